@@ -31,44 +31,54 @@
 
 mod admin;
 mod bus;
+mod close;
 mod credentials;
 pub mod e2e;
 mod error;
+mod files;
 pub mod headers;
-mod raw;
+mod message;
+mod publish;
+mod read;
+mod request;
+mod rooms;
+mod rpc;
 pub mod state;
 pub mod testing;
 mod transport;
+mod work;
 
 pub use admin::backup::Backup;
-pub use bus::keeper::{EndedDevices, Keeper, is_keeper, keeper_identity};
-pub use bus::requester::{Asked, Replier, Reply, Requester, ServiceError};
-pub use bus::room_publisher::RoomPublisher;
-pub use bus::worker::{
-    Backlog, ConsumerSetup, DeadLetter, DeadLetters, FailedJob, Job, JobError, JobOutcome, Jobs, LeasedJob, Notice,
-    Worker, WorkerEnd, WorkerEvent,
-};
-pub use bus::{
-    AddedMember, Entry, FileReader, FileWriter, Importer, Messages, Page, Reader, Request, Service, Stats, StoredFile,
-    Subscribe, Unibus,
-};
+pub use bus::Unibus;
+pub use bus::health::Stats;
+pub use credentials::keeper::{EndedDevices, Keeper, is_keeper, keeper_identity};
 pub use credentials::profile_nodes::{ProfileNodes, learnt_path};
 pub use credentials::{Credentials, CredentialsError, Environment, ProfileChoice, Profiles};
 pub use error::reason::Reason;
 pub use error::{Error, ErrorCode, Situation};
-pub use raw::blob::{BlobReader, BlobWriter};
-pub use raw::certificates::RoomCreation;
-pub use raw::client::Client;
-pub use raw::consumer::{Consumer, ConsumerUpdate, Fetched};
-pub use raw::look_back::Seen;
-pub use raw::page::PageStart;
-pub use raw::position::{MessageRef, Position};
-pub use raw::publish::{Ack, Comparison, Message, MessageId, Publisher, PublisherBuilder, Receipt, ResumePoint};
-pub use raw::restore::HistoryCut;
-pub use raw::rooms::{CreatedRoom, PurgeBefore, RoomKey, RoomSettings};
-pub use raw::rooms_consumer::RoomsConsumer;
-pub use raw::subscribe::{Item, Received, RosterChange, Start, SubscribeOptions, Subscription};
-pub use raw::succession::Handover;
+pub use files::blob::{BlobReader, BlobWriter};
+pub use files::{FileReader, FileWriter, StoredFile};
+pub use message::Message;
+pub use message::id::{Comparison, MessageId};
+pub use message::position::{MessageRef, Position};
+pub use message::received::{Item, Received, RosterChange};
+pub use publish::import::Importer;
+pub use publish::publisher::{Ack, Publisher, PublisherBuilder, Receipt};
+pub use publish::resume::ResumePoint;
+pub use publish::room_publisher::RoomPublisher;
+pub use read::look_back::Seen;
+pub use read::page::PageStart;
+pub use read::reader::{Entry, Page, Reader};
+pub use read::subscribe::{Messages, Subscribe};
+pub use read::subscription::{Start, SubscribeOptions, Subscription};
+pub use request::protocol::{Asked, Replier, Reply, Requester, ServiceError};
+pub use request::serve::{Request, Service};
+pub use rooms::AddedMember;
+pub use rpc::certificates::RoomCreation;
+pub use rpc::client::Client;
+pub use rpc::restore::HistoryCut;
+pub use rpc::rooms::{CreatedRoom, PurgeBefore, RoomKey, RoomSettings};
+pub use rpc::succession::Handover;
 pub use transport::addresses::ADDRESS_REFRESH_INTERVAL;
 pub use transport::config::ClientConfig;
 pub use transport::event::ClientEvent;
@@ -77,3 +87,9 @@ pub use transport::trace::{in_same_trace, in_trace};
 pub use transport::vitals::{ConnectionChange, ConnectionEvent, ConnectionState};
 pub use unibus_machine::Certified;
 pub use unibus_proto as proto;
+pub use work::consumer::{Consumer, ConsumerUpdate, Fetched};
+pub use work::rooms_consumer::RoomsConsumer;
+pub use work::{
+    Backlog, ConsumerSetup, DeadLetter, DeadLetters, FailedJob, Job, JobError, JobOutcome, Jobs, LeasedJob, Notice,
+    Worker, WorkerEnd, WorkerEvent,
+};

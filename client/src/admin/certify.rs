@@ -13,7 +13,7 @@ use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, Right, Signed, UserCertificate, UserRole};
 
 use crate::error::reason::NOT_CERTIFIED;
-use crate::raw::certificates::{check_same_root, wire};
+use crate::rpc::certificates::{check_same_root, wire};
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;

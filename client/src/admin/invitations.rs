@@ -8,7 +8,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::invitation_service_client::InvitationServiceClient;
 use unibus_proto::v1::{self, Acceptance, RoomInvitation, RoomInvitationProof, RosterEvent, RosterOp, Signed};
 
-use crate::raw::rooms::RESIGNS_MAX;
+use crate::rpc::rooms::RESIGNS_MAX;
 use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;

@@ -4,7 +4,7 @@ pub(crate) mod attention;
 pub(crate) mod backup;
 pub(crate) mod certify;
 pub(crate) mod cluster;
-pub(crate) mod devices;
+pub(crate) mod erasure;
 pub(crate) mod grants;
 pub(crate) mod invitations;
 pub(crate) mod membership;

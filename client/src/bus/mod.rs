@@ -1,25 +1,6 @@
 //! The front door: one handle that publishes to any room and reads it, encrypted or not.
 
-mod close;
-mod compare;
-mod desk;
-mod files;
-mod forgotten;
-mod forwarding;
-mod health;
-mod ids;
-mod import;
-pub(crate) mod keeper;
-mod position;
-mod read;
-mod request;
-pub(crate) mod requester;
-pub(crate) mod room_publisher;
-mod rooms;
-mod serve;
-mod subscribe;
-mod succession;
-pub(crate) mod worker;
+pub(crate) mod health;
 
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -33,15 +14,8 @@ use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Room, RoomPolicy};
 
-pub use files::{FileReader, FileWriter, StoredFile};
-pub use health::Stats;
-pub use import::Importer;
-pub use read::{Entry, Page, Reader};
-pub use rooms::AddedMember;
-pub use serve::{Request, Service};
-pub use subscribe::{Messages, Subscribe};
-
 use crate::e2e::{KeyStore, Sealer, Seals, Trust};
+use crate::request::line::Lines;
 use crate::state::RoomState;
 use crate::{
     Client, ClientConfig, CreatedRoom, Error, ErrorCode, Platform, PublisherBuilder, RoomPublisher, TokioPlatform,
@@ -67,32 +41,32 @@ use crate::{
 /// ```
 #[derive(Clone)]
 pub struct Unibus<P: Platform = TokioPlatform> {
-    client: Client<P>,
+    pub(crate) client: Client<P>,
     /// The sealer of which each reader and publisher gets a fork.
-    keys: Arc<Sealer<P>>,
+    pub(crate) keys: Arc<Sealer<P>>,
     /// The open request lines. A line uses the key store and the trust file of `keys`, so both are replaced together.
-    lines: Arc<request::Lines<P>>,
+    pub(crate) lines: Arc<Lines<P>>,
 }
 
-fn invalid(step: &str, why: impl Display) -> Error {
+pub(crate) fn invalid(step: &str, why: impl Display) -> Error {
     Error::new(ErrorCode::Invalid, format!("{step}: {why}"))
 }
 
-fn subject(text: &str) -> Result<Subject, Error> {
+pub(crate) fn subject(text: &str) -> Result<Subject, Error> {
     text.parse().map_err(|why| invalid(&format!("room {text:?}"), why))
 }
 
 /// Returns the filter that selects only this room.
-fn filter_of(subject: &Subject) -> SubjectFilter {
+pub(crate) fn filter_of(subject: &Subject) -> SubjectFilter {
     subject.as_str().parse().expect("a subject is a filter that selects itself")
 }
 
-fn room_id(room: &Room) -> Result<RoomId, Error> {
+pub(crate) fn room_id(room: &Room) -> Result<RoomId, Error> {
     RoomId::from_bytes(&room.room_id).map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))
 }
 
 /// Calls a handler and returns its work. The result is `None` if either the call or the work panics.
-fn catch_panics<F>(call: impl FnOnce() -> F) -> BoxFuture<'static, Option<F::Output>>
+pub(crate) fn catch_panics<F>(call: impl FnOnce() -> F) -> BoxFuture<'static, Option<F::Output>>
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -154,7 +128,7 @@ impl<P: Platform> Unibus<P> {
     }
 
     /// Replaces the sealer, and leaves behind the request lines that were opened with the previous one.
-    fn with_sealer(mut self, sealer: Sealer<P>) -> Self {
+    pub(crate) fn with_sealer(mut self, sealer: Sealer<P>) -> Self {
         self.client.pins = sealer.pinning_client().pins;
         Self { client: self.client, keys: sealer.into(), lines: Arc::default() }
     }

@@ -3,6 +3,7 @@
 mod command;
 mod environment;
 mod error;
+pub(crate) mod keeper;
 mod parts;
 pub(crate) mod profile_nodes;
 mod profiles;

@@ -5,9 +5,9 @@ use unibus_proto::id::RoomId;
 use unibus_proto::message_signature;
 use unibus_proto::v1::ContentDigest;
 
-use super::keyring::derive;
+use super::keyrings::keyring::derive;
 use crate::headers::{TRACEPARENT, TRACESTATE, UNVERIFIED};
-use crate::raw::publish::Outgoing;
+use crate::message::id::Outgoing;
 use crate::transport::platform::Platform;
 use crate::{Client, Message, MessageId};
 

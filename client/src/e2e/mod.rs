@@ -12,36 +12,36 @@
 //! `store.rs` keeps pins and letters sealed, so that a restarted program, or another one of the same device, continues
 //! from the last committed state. The protocol is in `docs/internals/encryption.md` and `keyrings.md`.
 
-mod attached;
 mod backup;
 pub(crate) mod digest;
-mod inbound;
-mod keyring;
-mod olm;
-mod outbound;
-mod rooms;
-mod roster;
-mod saved_keys;
+mod keyrings;
+mod letters;
+mod messages;
+mod opener;
 mod sealer;
+mod state;
 mod store;
-mod trail;
 mod trust;
-mod trust_file;
 
 pub use crate::error::refusal::{Outlook, Refusal};
-pub use backup::{BadRecoveryKey, RecoveryKey};
+pub use backup::recovery_key::{BadRecoveryKey, RecoveryKey};
+pub use backup::room_keys::{BackupStatus, Restored};
+pub use backup::saved_keys::SavedKeys;
+pub use keyrings::giving::{ReturnedKeys, SharedKeyrings, SharedState};
+pub use keyrings::succession::Replacement;
+pub use letters::history::GivenHistory;
+pub use messages::reading::Opened;
 #[allow(deprecated, reason = "programs written for earlier versions use it")]
-pub use rooms::Answer;
-pub use rooms::{AckFuture, Opener, Seals};
-pub use saved_keys::SavedKeys;
-pub use sealer::{
-    BackupStatus, GivenHistory, InvitationTerms, Joined, Opened, Replacement, Restored, RestoredRoster, ReturnedKeys,
-    Sealer, SharedKeyrings, SharedState,
-};
-pub(crate) use sealer::{Bases, EntrySeals, Rank};
+pub use opener::Answer;
+pub use opener::{AckFuture, Opener, Seals};
+pub use sealer::Sealer;
+pub(crate) use state::bases::{Bases, Rank};
+pub(crate) use state::entries::EntrySeals;
 pub use store::KeyStore;
-pub use trust::{Acquaintance, ReplacedKey};
-pub use trust_file::Trust;
+pub use trust::acquaintance::{Acquaintance, ReplacedKey};
+pub use trust::file::Trust;
+pub use trust::invitations::{InvitationTerms, Joined};
+pub use trust::rosters::RestoredRoster;
 
 #[cfg(test)]
 mod tests;

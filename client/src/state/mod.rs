@@ -20,6 +20,7 @@
 //! ```
 
 mod browse;
+pub(crate) mod calls;
 mod cron;
 mod entry;
 mod error;

@@ -14,7 +14,7 @@ use unibus_proto::v1::SealedBody;
 use vodozemac::megolm::{GroupSession, InboundGroupSession, MegolmMessage, SessionConfig};
 
 use super::{NOW, ROOM, Scene, opening};
-use crate::e2e::inbound::{InboundSession, Shown};
+use crate::e2e::messages::inbound::{InboundSession, Shown};
 
 const BATCHES: u32 = 300;
 const BATCH: u32 = 64;

@@ -6,8 +6,8 @@ use unibus_proto::v1::{RoomPolicy, RosterOp};
 
 use super::{CLUSTER, NOW, ROOM, Scene, identity, opening, somebody};
 use crate::e2e::Refusal;
-use crate::e2e::inbound::Shown;
-use crate::e2e::outbound::OutboundSession;
+use crate::e2e::messages::inbound::Shown;
+use crate::e2e::messages::outbound::OutboundSession;
 
 fn choose(scene: &mut Scene, guests: Option<bool>) {
     scene.events.push(&identity("alice"), |event| {

@@ -9,11 +9,11 @@ use unibus_proto::v1::{KeyringTerms, Mail, StoredKeyring};
 use super::{CLUSTER, NOW, ROOM, Scene, identity};
 use crate::TokioPlatform;
 use crate::e2e::Refusal;
-use crate::e2e::keyring::{Giver, Keyring, Locked, Reader};
-use crate::e2e::olm::Olm;
-use crate::e2e::outbound::OutboundSession;
+use crate::e2e::keyrings::keyring::{Giver, Keyring, Locked, Reader};
+use crate::e2e::letters::olm::Olm;
+use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::store::KeyStore;
-use crate::e2e::trust::Devices;
+use crate::e2e::trust::acquaintance::Devices;
 
 fn terms(scene: &Scene, writer: &Identity) -> KeyringTerms {
     let roster = scene.roster();

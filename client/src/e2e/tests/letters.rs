@@ -10,7 +10,7 @@ use unibus_proto::v1::{
 };
 
 use super::identity;
-use crate::e2e::olm::Olm;
+use crate::e2e::letters::olm::Olm;
 use crate::e2e::store::{Records, Store};
 use crate::{ErrorCode, Situation, TokioPlatform};
 

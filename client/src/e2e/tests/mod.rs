@@ -48,11 +48,11 @@ use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::*;
 
-use crate::e2e::Refusal;
-use crate::e2e::attached::Body;
-use crate::e2e::inbound::{InboundSession, Shown};
-use crate::e2e::outbound::OutboundSession;
-use crate::e2e::roster::Roster;
+use super::Refusal;
+use super::messages::attached::Body;
+use super::messages::inbound::{InboundSession, Shown};
+use super::messages::outbound::OutboundSession;
+use super::trust::roster::Roster;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub const ROOM: RoomId = RoomId([1; 16]);

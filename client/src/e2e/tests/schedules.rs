@@ -11,8 +11,8 @@ use unibus_proto::v1::{RoomRole, SealedBody};
 
 use super::{CLUSTER, Events, NOW, ROOM, identity, opening};
 use crate::e2e::Refusal;
-use crate::e2e::inbound::{InboundSession, Shown};
-use crate::e2e::outbound::OutboundSession;
+use crate::e2e::messages::inbound::{InboundSession, Shown};
+use crate::e2e::messages::outbound::OutboundSession;
 
 const PEOPLE: [&str; 4] = ["alice", "bob", "carol", "dave"];
 

@@ -25,7 +25,7 @@ use crate::room::retention;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Headers of requests that look for a free replier (`client/src/bus/requester.rs`).
+/// Headers of requests that look for a free replier (`client/src/request/protocol.rs`).
 const SEARCHES: [&str; 2] = ["unibus-ask", "unibus-offer"];
 
 /// Returns whether a message with these headers looks for a free replier, and so is no job.

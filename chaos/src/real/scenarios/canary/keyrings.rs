@@ -1,4 +1,4 @@
-//! The secrets of keyrings. The SDK never shows them, so they are derived here as `client/src/e2e/keyring.rs` does.
+//! The secrets of keyrings. The SDK never shows them, so they are derived here as `client/src/e2e/keyrings/keyring.rs` does.
 
 use prost::Message;
 use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;

@@ -1,0 +1,188 @@
+//! Rotates the secret of a service. The service's *keeper* has the user key and is never deployed. The service runs as
+//! another device of that user, so its consumers, message ids and memberships outlive each secret.
+//!
+//! The keeper derives a device's keys from its own key and the device's time of creation. It therefore needs no storage
+//! to continue an interrupted rotation.
+
+use ed25519_dalek::SigningKey;
+use ring::hmac;
+use unibus_proto::files::{Identity, PublicCard, Root};
+use unibus_proto::id::{DeviceId, Handle};
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, RoomRole};
+
+use crate::bus::{Unibus, invalid};
+use crate::e2e::{KeyStore, Sealer};
+use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
+
+/// Creates the identity of a new [`Keeper`] from `fill`, which must be fit for keys.
+pub fn keeper_identity(handle: Handle, kind: DeviceKind, now_ms: u64, fill: impl FnMut(&mut [u8])) -> Identity {
+    let mut identity = Identity::generate(handle, kind, now_ms, fill);
+    identity.device_key = keeper_key(&identity).expect("a new user has its key");
+    identity
+}
+
+/// Returns whether [`keeper_identity`] has made an identity. Any other identity with a user key may have been deployed, and
+/// would stay valid after a rotation.
+pub fn is_keeper(identity: &Identity) -> bool {
+    keeper_key(identity).is_some_and(|key| key == identity.device_key)
+}
+
+fn keeper_key(identity: &Identity) -> Option<SigningKey> {
+    Some(SigningKey::from_bytes(&derive(identity.user_signer()?, &[])))
+}
+
+fn derive(key: &SigningKey, info: &[u8]) -> [u8; 32] {
+    let tag =
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), &[&b"unibus/keeper/v1"[..], info].concat());
+    tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// The devices that a [`Keeper`] has ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EndedDevices {
+    /// Their ids.
+    pub devices: Vec<DeviceId>,
+    /// The places where the change does not hold yet.
+    pub missing: Vec<String>,
+}
+
+/// The devices of a service, by its signed list.
+#[derive(Default)]
+struct Devices {
+    /// The live devices that the keeper has derived, oldest first.
+    deployed: Vec<Identity>,
+    /// All live devices except the keeper.
+    live: Vec<DeviceId>,
+    ended: Vec<DeviceId>,
+}
+
+/// Issues and ends the identities with which a service runs. Every call can be repeated after an interruption.
+pub struct Keeper<P: Platform = TokioPlatform> {
+    client: Client<P>,
+    root: Option<Root>,
+}
+
+impl<P: Platform> Keeper<P> {
+    /// Acts as the identity of `bus`. The error is `INVALID` unless that [is a keeper](is_keeper).
+    pub fn new(bus: Unibus<P>) -> Result<Self, Error> {
+        let client = bus.client;
+        if !is_keeper(client.identity()) {
+            let step = format!("rotate {}", client.identity().handle);
+            return Err(invalid(&step, "found an identity that may be deployed, expected the service's keeper"));
+        }
+        // Keys go only to the keeper's own devices. With the root, a stranger's room could hold up a rotation.
+        let identity = client.identity().clone().with_root(None);
+        let keeper = Client::unconnected(client.core.platform.clone(), client.core.config.clone(), identity);
+        keeper.add_nodes(&client.node_addresses());
+        Ok(Self { client: keeper, root: client.root() })
+    }
+
+    /// Returns the service's newest identity, and adds one if there is none.
+    pub async fn current(&self) -> Result<Identity, Error> {
+        self.newest_of(1).await
+    }
+
+    /// Returns a new identity that has all of the keeper's keyrings. The earlier one works until
+    /// [`finish`](Self::finish), and until then a repeated call returns the same identity.
+    pub async fn rotate(&self) -> Result<Identity, Error> {
+        self.newest_of(2).await
+    }
+
+    /// Retires the identities before the newest. Their schedules keep firing.
+    pub async fn finish(&self) -> Result<EndedDevices, Error> {
+        let mut deployed = self.devices().await?.deployed;
+        if let Some(newest) = deployed.pop() {
+            self.share(&newest).await?;
+        }
+        self.end(deployed.iter().map(Identity::device_id).collect(), DeviceEnd::Retired).await
+    }
+
+    /// Revokes all devices except the keeper, which suspends their schedules. [`rotate`](Self::rotate) follows.
+    pub async fn revoke(&self) -> Result<EndedDevices, Error> {
+        self.end(self.devices().await?.live, DeviceEnd::Revoked).await
+    }
+
+    /// Returns the newest identity, after adding one if there are fewer than `count`.
+    async fn newest_of(&self, count: usize) -> Result<Identity, Error> {
+        let Devices { mut deployed, ended, .. } = self.devices().await?;
+        let has_enough = deployed.len() >= count;
+        let device = match deployed.pop() {
+            Some(newest) if has_enough => newest,
+            earlier => {
+                let earliest_ms = earlier.map_or(0, |earlier| earlier.created_ms + 1);
+                let mut device = self.device_at(self.client.core.platform.wall_ms().max(earliest_ms));
+                while ended.contains(&device.device_id()) {
+                    device = self.device_at(device.created_ms + 1);
+                }
+                self.client.add_device(&device).await?;
+                device
+            }
+        };
+        self.share(&device).await?;
+        Ok(device.with_root(self.root))
+    }
+
+    async fn share(&self, device: &Identity) -> Result<(), Error> {
+        let sealer = Sealer::with_store(self.client.clone(), KeyStore::in_memory());
+        Box::pin(sealer.share_keyrings(device.device_id())).await.map(drop)
+    }
+
+    async fn end(&self, devices: Vec<DeviceId>, reason: DeviceEnd) -> Result<EndedDevices, Error> {
+        let mut missing = Vec::new();
+        for device in &devices {
+            missing = self.client.end_device(*device, reason).await?.missing;
+        }
+        Ok(EndedDevices { devices, missing })
+    }
+
+    fn device_at(&self, created_ms: u64) -> Identity {
+        let keeper = self.client.identity();
+        let cluster = self.client.cluster_id();
+        let mut index = 0u8;
+        let fill = |secret: &mut [u8]| {
+            index += 1;
+            let info = [&cluster.0[..], &created_ms.to_be_bytes(), &[index]].concat();
+            secret.copy_from_slice(&derive(&keeper.device_key, &info));
+        };
+        keeper.add_device(cluster, created_ms, fill, |_| {}).expect("a keeper has the user key")
+    }
+
+    async fn devices(&self) -> Result<Devices, Error> {
+        let (_, list, bundles) = self.client.own_devices().await?;
+        let ended = list.ended.iter().filter_map(|ended| DeviceId::from_bytes(&ended.device_id).ok()).collect();
+        let mut devices = Devices { ended, ..Devices::default() };
+        for hash in &list.bundle_hashes {
+            let signed = bundles.iter().find(|bundle| bundle.payload_hash()[..] == hash[..]);
+            let bundle = signed.and_then(|signed| signed.decode_unverified::<DeviceBundle>().ok()).unwrap_or_default();
+            let id = DeviceId::from_bytes(&bundle.device_id).map_err(|_| {
+                let message = format!(
+                    "devices of {}: the node has left out a device that the user's list names. The node is faulty or \
+                     compromised; use another one, and tell the cluster's admins",
+                    list.user
+                );
+                Error::new(ErrorCode::Corrupt, message)
+            })?;
+            devices.live.extend(Some(id).filter(|id| *id != self.client.identity().device_id()));
+            devices.deployed.extend(Some(self.device_at(bundle.created_ms)).filter(|it| it.device_id() == id));
+        }
+        devices.deployed.sort_by_key(|device| device.created_ms);
+        Ok(devices)
+    }
+}
+
+impl<P: Platform> Unibus<P> {
+    /// Prepares a room for the replacement of the caller's key, so that `to` can [readmit](Self::readmit) the caller.
+    /// The user `to` gets all keyrings that this device can open, and the admin role if the caller has it.
+    ///
+    /// Cancel safe: repeating a cancelled call completes it.
+    pub async fn entrust(&self, room: &Subject, to: &PublicCard) -> Result<(), Error> {
+        let own = &self.client.identity().handle;
+        if self.client.room(room).await?.own_role() == RoomRole::Admin {
+            self.client.pass_role(room, own, &to.handle, sha256(&to.user_key)).await?;
+        }
+        Box::pin(self.keys().pass_keyrings(room, None, &to.handle)).await.map(drop)
+    }
+}

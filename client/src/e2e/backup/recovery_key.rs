@@ -1,0 +1,250 @@
+//! Backups of room keys. Each key is sealed with one that is derived from the user's recovery key, which nodes never
+//! see. Without the recovery key nobody can read a backup, or add an entry that a device would accept.
+
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+use chacha20poly1305::aead::{Aead, KeyInit, Payload};
+use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
+use prost::Message;
+use ring::{hkdf, hmac};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use unibus_proto::id::Handle;
+use unibus_proto::input::text::word;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{BackedUpKey, KeyBackup, RoomKey};
+use zeroize::Zeroizing;
+
+use crate::e2e::keyrings::keyring::{Keyring, Secret};
+use crate::e2e::messages::inbound::InboundSession;
+use crate::transport::platform::{Platform, random};
+
+const CONTEXT: &[u8] = b"unibus/backup/v1";
+const CHECK: &[u8] = b"unibus/backup/v1/check";
+const NONCE_BYTES: usize = 24;
+const SUM_BYTES: usize = 4;
+/// Digits between two dashes.
+const GROUP: usize = 8;
+
+/// The key of a backup: 32 random bytes. Whoever holds it can read all that its user can read.
+#[derive(Clone)]
+pub struct RecoveryKey(Zeroizing<[u8; 32]>);
+
+impl Serialize for RecoveryKey {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(serializer)
+    }
+}
+
+impl<'d> Deserialize<'d> for RecoveryKey {
+    fn deserialize<D: Deserializer<'d>>(deserializer: D) -> Result<Self, D::Error> {
+        <[u8; 32]>::deserialize(deserializer).map(|key| Self(Zeroizing::new(key)))
+    }
+}
+
+impl fmt::Debug for RecoveryKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RecoveryKey")
+    }
+}
+
+/// The reason why a text is no recovery key. It repeats none of the text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BadRecoveryKey {
+    /// It has a wrong number of digits, or other characters.
+    Malformed {
+        /// Hexadecimal digits that were found.
+        digits: usize,
+    },
+    /// A digit is wrong.
+    Mistyped,
+}
+
+impl fmt::Display for BadRecoveryKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Malformed { digits } => {
+                write!(
+                    f,
+                    "found {digits} hexadecimal digits, expected 72 in groups, as `key backup create` printed them"
+                )
+            }
+            Self::Mistyped => f.write_str("its check digits do not match: one of the 72 digits is wrong"),
+        }
+    }
+}
+
+impl FromStr for RecoveryKey {
+    type Err = BadRecoveryKey;
+
+    fn from_str(text: &str) -> Result<Self, BadRecoveryKey> {
+        let text = Zeroizing::new(word(text));
+        // People paste keys with quotation marks around them.
+        let plain = |c: &char| !c.is_whitespace() && !matches!(*c, '-' | '>' | '"');
+        let digits: Zeroizing<Vec<u8>> = Zeroizing::new(
+            text.chars().filter(plain).map(|c| c.to_digit(16).map_or(u8::MAX, |digit| digit as u8)).collect(),
+        );
+        let found = digits.iter().filter(|digit| **digit != u8::MAX).count();
+        if found != digits.len() || found != 2 * (32 + SUM_BYTES) {
+            return Err(BadRecoveryKey::Malformed { digits: found });
+        }
+        let bytes: Zeroizing<Vec<u8>> = Zeroizing::new(digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect());
+        let key = Self(Zeroizing::new(bytes[..32].try_into().expect("the digits were counted")));
+        if key.sum() == bytes[32..] { Ok(key) } else { Err(BadRecoveryKey::Mistyped) }
+    }
+}
+
+impl RecoveryKey {
+    /// Generates a key from the platform's randomness.
+    pub fn generate(platform: &impl Platform) -> Self {
+        Self(Zeroizing::new(random(platform)))
+    }
+
+    /// The text that people keep: nine groups of eight hexadecimal digits, the last of which detects typing errors.
+    pub fn to_text(&self) -> Zeroizing<String> {
+        let mut text = Zeroizing::new(String::with_capacity(10 * GROUP));
+        for (at, byte) in self.0.iter().chain(&self.sum()).enumerate() {
+            if at > 0 && (2 * at).is_multiple_of(GROUP) {
+                text.push('-');
+            }
+            text.extend([byte >> 4, byte & 15].map(|digit| char::from_digit(digit.into(), 16).expect("below 16")));
+        }
+        text
+    }
+
+    fn sum(&self) -> [u8; SUM_BYTES] {
+        let text = Zeroizing::new([CONTEXT, &self.0[..]].concat());
+        sha256(&text)[..SUM_BYTES].try_into().expect("SHA-256 is longer")
+    }
+
+    /// A tag in the backup's description that shows whether a recovery key belongs to it.
+    pub(in crate::e2e) fn check(&self) -> Bytes {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0[..]), CHECK);
+        Bytes::copy_from_slice(tag.as_ref())
+    }
+
+    /// The description of the user's next backup.
+    pub(in crate::e2e) fn begin(&self, user: &Handle, version: u64, created_ms: u64) -> KeyBackup {
+        KeyBackup { user: user.to_string(), version, key_check: self.check(), created_ms }
+    }
+
+    fn cipher(&self, session_id: &[u8]) -> XChaCha20Poly1305 {
+        let mut key = Zeroizing::new([0; 32]);
+        let derived = hkdf::Salt::new(hkdf::HKDF_SHA256, CONTEXT).extract(&self.0[..]);
+        let filled = derived.expand(&[session_id], hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut key[..]));
+        filled.expect("HKDF gives 32 bytes");
+        XChaCha20Poly1305::new(&Key::from(*key))
+    }
+
+    /// Seals a session for the backup.
+    pub(in crate::e2e) fn seal(
+        &self,
+        of: BackupSlot<'_>,
+        session: &InboundSession,
+        nonce: [u8; NONCE_BYTES],
+    ) -> BackedUpKey {
+        self.seal_key(of, session.first_index(), &session.export(), nonce)
+    }
+
+    /// Seals the secret of a keyring for the backup.
+    pub(in crate::e2e) fn seal_keyring(
+        &self,
+        of: BackupSlot<'_>,
+        keyring: &Keyring,
+        nonce: [u8; NONCE_BYTES],
+    ) -> BackedUpKey {
+        let room_id = keyring.terms().room_id.clone();
+        let key = RoomKey { room_id, key: Bytes::from_owner(keyring.secret.clone()), ..RoomKey::default() };
+        BackedUpKey { is_keyring: true, ..self.seal_key(of, 0, &key, nonce) }
+    }
+
+    fn seal_key(&self, of: BackupSlot<'_>, first_index: u32, key: &RoomKey, nonce: [u8; NONCE_BYTES]) -> BackedUpKey {
+        let plain = Zeroizing::new(key.encode_to_vec());
+        let payload = Payload { msg: &plain, aad: &of.covered(first_index) };
+        let sealed = self.cipher(of.session_id).encrypt(&XNonce::from(nonce), payload).expect("a key is short");
+        let session_id = Bytes::copy_from_slice(of.session_id);
+        BackedUpKey { session_id, first_index, sealed: [&nonce[..], &sealed].concat().into(), is_keyring: false }
+    }
+
+    /// Opens a session of the backup; `None` if none of the user's devices sealed it for this place.
+    pub(in crate::e2e) fn open(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<InboundSession> {
+        let (session_id, opening) = InboundSession::import(&self.open_key(user, version, key)?)?;
+        (session_id[..] == key.session_id[..]).then_some(opening)
+    }
+
+    /// Like [`open`](Self::open), for the secret of a keyring.
+    pub(in crate::e2e) fn open_keyring(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<Secret> {
+        self.open_key(user, version, key)?.key[..].try_into().ok().map(Zeroizing::new)
+    }
+
+    fn open_key(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<RoomKey> {
+        let of = BackupSlot { user, version, session_id: &key.session_id };
+        let (nonce, msg) = key.sealed.split_at_checked(NONCE_BYTES)?;
+        let payload = Payload { msg, aad: &of.covered(key.first_index) };
+        let plain =
+            self.cipher(of.session_id).decrypt(&XNonce::try_from(nonce).ok()?, payload).map(Zeroizing::new).ok()?;
+        RoomKey::decode(&plain[..]).ok()
+    }
+}
+
+/// The place that a backed-up session is bound to.
+#[derive(Clone, Copy)]
+pub(in crate::e2e) struct BackupSlot<'a> {
+    pub user: &'a Handle,
+    /// The version of the backup.
+    pub version: u64,
+    pub session_id: &'a [u8],
+}
+
+impl BackupSlot<'_> {
+    fn covered(&self, first_index: u32) -> Vec<u8> {
+        let (version, first_index) = (self.version.to_be_bytes(), first_index.to_be_bytes());
+        [self.user.as_str().as_bytes(), &[0], &version, self.session_id, &first_index].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::Scene;
+    use super::*;
+
+    fn key(byte: u8) -> RecoveryKey {
+        RecoveryKey(Zeroizing::new([byte; 32]))
+    }
+
+    #[test]
+    fn a_recovery_key_comes_back_from_its_text_and_slips_are_noticed() {
+        let text = key(0xa7).to_text();
+        assert_eq!((text.len(), text.split('-').count()), (80, 9));
+        let read = |text: &str| text.parse::<RecoveryKey>().map(|key| *key.0);
+        assert_eq!(read(&text), Ok([0xa7; 32]));
+        assert_eq!(read(&format!(" {}\n", text.replace('-', " ").to_uppercase())), Ok([0xa7; 32]));
+        assert_eq!(read(&format!("\u{feff}> “{}”", text.replacen('-', "–\n> ", 4))), Ok([0xa7; 32]));
+        assert_eq!(read(&text.replacen("a7", "a8", 1)), Err(BadRecoveryKey::Mistyped));
+        assert_eq!(read(&text[1..]), Err(BadRecoveryKey::Malformed { digits: 71 }));
+        assert_eq!(read("correct horse"), Err(BadRecoveryKey::Malformed { digits: 4 }));
+        assert!(!format!("{:?}", key(0xa7)).contains("167"));
+    }
+
+    #[test]
+    fn p7_a_backup_opens_with_its_recovery_key_where_it_was_put() {
+        let mut scene = Scene::new();
+        let (bob, session_id) = ("bob".parse().expect("a handle"), scene.sealing.id());
+        let sealed =
+            key(1).seal(BackupSlot { user: &bob, version: 2, session_id: &session_id }, &scene.opening, [3; 24]);
+        let message = scene.say("hello", 5);
+        scene.opening = key(1).open(&bob, 2, &sealed).expect("bob's own");
+        assert_eq!(scene.read(&message), Ok(Bytes::from_static(b"hello")), "a device that joined later reads it");
+        assert!(key(2).open(&bob, 2, &sealed).is_none(), "another recovery key");
+        assert!(key(1).open(&bob, 3, &sealed).is_none(), "from an earlier backup");
+        assert!(key(1).open(&"carol".parse().expect("a handle"), 2, &sealed).is_none(), "another user's");
+        for planted in [
+            BackedUpKey { first_index: 1, ..sealed.clone() },
+            BackedUpKey { session_id: vec![1; 32].into(), ..sealed.clone() },
+            BackedUpKey { sealed: sealed.sealed.slice(1..), ..sealed.clone() },
+        ] {
+            assert!(key(1).open(&bob, 2, &planted).is_none(), "{planted:?}");
+        }
+    }
+}

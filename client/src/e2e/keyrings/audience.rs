@@ -1,0 +1,192 @@
+//! The audience of a room with keyrings: the keys of all its readers, read in one call and verified here.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use ed25519_dalek::VerifyingKey;
+use unibus_proto::id::{DeviceId, Handle, RoomId};
+use unibus_proto::limits::{INVITEES_MAX, ROOM_MEMBERS_MAX};
+use unibus_proto::signed::{sha256, stand_in_device};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{
+    AudienceMember, DeviceBundle, GetAudienceRequest, GetAudienceResponse, KeyringTerms, RoomInvitationProof,
+};
+
+use super::keyring::Reader;
+use crate::e2e::letters::recipients::{Member, Recipient, live};
+use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::e2e::trust::acquaintance::{Acquaintance, Devices, ReplacedKey};
+use crate::e2e::trust::roster::Roster;
+use crate::transport::platform::Platform;
+use crate::{Error, ErrorCode, RoomKey};
+
+/// Attempts to read a roster and the members of the same moment.
+const ATTEMPTS_MAX: usize = 16;
+
+/// The verified readers of a room.
+pub(in crate::e2e) struct Audience {
+    pub room: RoomId,
+    /// The terms of this device's keyring for these readers.
+    pub terms: KeyringTerms,
+    /// The keys that read the room's state: those of the members and of open invitations.
+    pub state_readers: Vec<Reader>,
+    /// The keys that read messages. Open invitations are among them if the room shares its history.
+    pub readers: Vec<Reader>,
+    /// The devices among them that may run a client without keyrings.
+    pub letter_readers: Vec<Recipient>,
+    /// The id of the keyring that this device stored last, as nodes say.
+    pub stored: Bytes,
+}
+
+/// The key of an invitation, if it is open and the device that has signed it is still among the members' readers.
+fn invitee(roster: &Roster, members: &[Reader], proof: &RoomInvitationProof, now_ms: u64) -> Option<Reader> {
+    let invitation = roster.open_invitation(proof, now_ms)?;
+    let signer: DeviceBundle = proof.bundle.as_ref()?.decode_unverified().ok()?;
+    members.iter().find(|it| it.user.as_str() == invitation.actor_user && signer.device_id == it.device.0[..])?;
+    Some(Reader {
+        user: invitation.user.parse().ok()?,
+        device: stand_in_device(&invitation.invitation_key),
+        key: VerifyingKey::try_from(&invitation.invitation_key[..]).ok()?.to_montgomery().to_bytes(),
+        expires_ms: invitation.expires_ms,
+    })
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Brings a room's roster in `state` up to date, and verifies the devices of its members.
+    pub(in crate::e2e) async fn read_audience(&self, state: &mut State, room: RoomId) -> Result<Audience, Error> {
+        for _ in 0..ATTEMPTS_MAX {
+            // Before nodes are asked: a later device list that another program saves meanwhile is no sign of a lie.
+            let met = self.read(Acquaintance::all).await?;
+            let known = self.acquaintances(&met).await?;
+            let Some(mut answer) = self.fetch_audience(state, room).await? else { continue };
+            self.continue_roster(state, room, answer.roster.take()).await?;
+
+            let roster = &state.rosters[&room];
+            if roster.head() == answer.roster_hash && roster.epoch() == answer.epoch {
+                return self.verify_audience(state, room, &known, answer).await;
+            }
+            // The room has changed meanwhile, or a restore has lost the newest events or bumps of the loaded roster.
+            state.drop_roster(room);
+        }
+        let message = format!(
+            "room {room}: nothing was sent, because the room's members changed during each of {ATTEMPTS_MAX} attempts to \
+             read their keys; try again"
+        );
+        Err(Error::new(ErrorCode::EpochStale, message))
+    }
+
+    /// Reads all pages of the audience; `None` if the room changed between them.
+    async fn fetch_audience(&self, state: &State, room: RoomId) -> Result<Option<GetAudienceResponse>, Error> {
+        let roster = state.rosters.get(&room);
+        let request = GetAudienceRequest {
+            room: Some(RoomKey::from(room).wire()),
+            from_height: roster.map_or(0, |roster| roster.next_height()),
+            from_epoch: roster.map_or(0, |roster| roster.next_bump()),
+            page_token: String::new(),
+        };
+        let mut answer = self.client.audience(request.clone()).await?;
+        while !answer.next_page_token.is_empty() {
+            let page_token = std::mem::take(&mut answer.next_page_token);
+            let page = self.client.audience(GetAudienceRequest { page_token, ..request.clone() }).await?;
+            let is_endless = page.members.is_empty() || answer.members.len() > ROOM_MEMBERS_MAX as usize;
+            if is_endless || page.roster_hash != answer.roster_hash || page.epoch != answer.epoch {
+                return Ok(None);
+            }
+            answer.members.extend(page.members);
+            answer.next_page_token = page.next_page_token;
+        }
+        Ok(Some(answer))
+    }
+
+    async fn verify_audience(
+        &self,
+        state: &State,
+        room: RoomId,
+        known: &BTreeMap<Handle, Acquaintance>,
+        answer: GetAudienceResponse,
+    ) -> Result<Audience, Error> {
+        let shown: BTreeMap<&str, &AudienceMember> =
+            answer.members.iter().filter_map(|member| Some((&*member.user.as_ref()?.handle, member))).collect();
+        let mut members = Vec::new();
+        for (user, fingerprint) in state.rosters[&room].readers() {
+            members.extend(self.shown_member(room, shown.get(user.as_str()).copied(), user, fingerprint)?);
+        }
+        let mut admitted = self.admit(room, known, members).await?;
+        admitted.sort_by(|one, other| one.user.cmp(&other.user));
+
+        let mut hashed = Vec::new();
+        let mut readers = Vec::new();
+        let mut letter_readers = Vec::new();
+        for devices in admitted {
+            let member = shown[devices.user.as_str()];
+            let own = devices.readers(member.devices.as_ref().map_or(&[][..], |answer| &answer.user_key))?;
+            hashed.extend([devices.user.as_str().as_bytes(), &[0], &devices.fingerprint, &devices.hash].concat());
+            hashed.extend((own.len() as u32).to_be_bytes());
+            hashed.extend(own.iter().flat_map(|reader| reader.key));
+            readers.extend(own);
+            let needs_letters = |to: &Recipient| member.letter_devices.iter().any(|id| id[..] == to.device.0[..]);
+            letter_readers.extend(live(room, devices).filter(needs_letters));
+        }
+
+        let roster = &state.rosters[&room];
+        let now_ms = self.client.core.platform.wall_ms();
+        let proofs = answer.invitations.iter().take(INVITEES_MAX);
+        let mut invitees: Vec<_> = proofs.filter_map(|proof| invitee(roster, &readers, proof, now_ms)).collect();
+        invitees.sort_by_key(|invitee| invitee.key);
+        invitees.dedup_by_key(|invitee| invitee.key);
+        hashed.extend(invitees.iter().flat_map(|invitee| invitee.key));
+        let state_readers = [&readers[..], &invitees[..]].concat();
+        if roster.policy().share_history {
+            readers.extend(invitees);
+        }
+
+        let writer = self.client.identity().device_name();
+        if state.rosters[&room].standing_at(&writer.user, u64::MAX).is_none() {
+            // Letters travel only between members, and the clients that need them refuse a guest's messages.
+            letter_readers.clear();
+        }
+        let terms = KeyringTerms {
+            room_id: room.to_bytes(),
+            user: writer.user,
+            device_id: writer.device_id,
+            epoch: answer.epoch,
+            roster_hash: answer.roster_hash,
+            recovered_ms: answer.recovered_ms,
+            audience_hash: Bytes::copy_from_slice(&sha256(&hashed)),
+            is_for_state: false,
+        };
+        Ok(Audience { room, terms, state_readers, readers, letter_readers, stored: answer.keyring_id })
+    }
+
+    /// A member of the signed roster, as a node shows them.
+    fn shown_member(
+        &self,
+        room: RoomId,
+        shown: Option<&AudienceMember>,
+        user: Handle,
+        fingerprint: [u8; 32],
+    ) -> Result<Option<Member>, Error> {
+        let Some(AudienceMember { user: Some(about), devices: Some(answer), .. }) = shown else {
+            let message = format!(
+                "room {room}: the node has left out the devices of the member {user}, who could not read your messages, so \
+                 nothing was sent. The node is faulty or compromised; use another one, and tell the cluster's admins"
+            );
+            return Err(Error::new(ErrorCode::Corrupt, message));
+        };
+        let cluster = self.client.cluster_id();
+        let devices = Devices::read(cluster, user.clone(), answer, self.client.core.platform.wall_ms())?;
+        let devices = devices.unwrap_or_else(|| Devices::none(user, sha256(&answer.user_key)));
+        Ok(Member::new(about, ReplacedKey::read(cluster, about), devices, fingerprint))
+    }
+
+    /// The devices in a room with keyrings that may run a client of version 0.1, and so still get letters. While there
+    /// are any, publishing is slower. Empty for other rooms.
+    pub async fn letter_readers(&self, subject: &Subject) -> Result<Vec<(Handle, DeviceId)>, Error> {
+        let room = self.client.room(subject).await?;
+        let mut state = self.state.lock().await;
+        let id = self.verify_room(&mut state, subject, &room, Purpose::Read).await?;
+        let Some(id) = id.filter(|_| room.keyrings) else { return Ok(Vec::new()) };
+        let audience = self.read_audience(&mut state, id).await?;
+        Ok(audience.letter_readers.into_iter().map(|to| (to.user, to.device)).collect())
+    }
+}

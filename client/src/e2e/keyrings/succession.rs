@@ -1,0 +1,158 @@
+//! Gives a member's keyrings to a successor, and accepts the room that follows one without an admin.
+
+use unibus_machine::STATE_LEVEL;
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Consumer, RoomMember, RoomRole};
+
+use super::giving::{Walk, head_of};
+use super::keyring::Keyring;
+use crate::e2e::messages::signed::signed_place;
+use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::e2e::trust::pins::room_place;
+use crate::e2e::trust::roster::Roster;
+use crate::e2e::trust::rosters;
+use crate::{Error, ErrorCode, Platform};
+
+/// A room whose subject this device has pinned to another room.
+pub struct Replacement {
+    /// The members of an encrypted or signed room, by its verified roster. Empty for other rooms.
+    pub members: Vec<RoomMember>,
+    /// True if the new room is encrypted.
+    pub is_encrypted: bool,
+    subject: Subject,
+    old: RoomId,
+    new: Option<(RoomId, Roster)>,
+}
+
+/// Returns whether the successor of `from` gets the keyrings that were made under an event.
+fn is_passed_on(roster: &Roster, from: &Handle, event: &[u8; 32]) -> bool {
+    roster.belonged_after(from, event) || (roster.policy().share_history && roster.shares(event))
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Returns whether the consumers of `from` may have unfinished jobs whose keys neither a handover to `to` nor a
+    /// readmission passes on, such as jobs that `from` has inherited. Only the nodes know the jobs, so this is a reason to
+    /// ask a person, and never a reason to [give keys](Self::share_all_history).
+    pub async fn has_outside_jobs(&self, subject: &Subject, from: &Handle, to: &Handle) -> Result<bool, Error> {
+        let found = self.client.room(subject).await?;
+        let mut state = State::default();
+        let Some(room) = self.verify_room(&mut state, subject, &found, Purpose::Read).await? else { return Ok(false) };
+        let consumers = self.client.list_consumers(Some(room.into()), true).await?.consumers;
+        let roster = &state.rosters[&room];
+
+        let mut outside = roster.spans(found.head.saturating_add(1));
+        outside.retain(|(event, _)| !(is_passed_on(roster, from, event) || roster.belonged_after(to, event)));
+        let has_job = |consumer: &Consumer| {
+            outside.iter().any(|(_, span)| {
+                span.start.max(consumer.acked_to).max(found.floor) < span.end
+                    || consumer.dead_sequences.iter().any(|dead| span.contains(dead))
+            })
+        };
+        Ok(roster.uses_keyrings() && consumers.iter().filter(|it| it.user == from.as_str()).any(has_job))
+    }
+
+    /// Gives a member all keyrings of a room that this device can open, even if the room does not share its history. The
+    /// caller must be an admin of the room. Returns false if some keys were not passed on. Repeating it is harmless.
+    pub async fn share_all_history(&self, subject: &Subject, user: &Handle) -> Result<bool, Error> {
+        let (_, members) = Box::pin(self.room_with_members(subject)).await?;
+        let role_of = |user: &Handle| members.iter().find(|member| member.user == user.as_str()).map(RoomMember::role);
+        if role_of(&self.client.identity().handle) != Some(RoomRole::Admin) {
+            let message = format!("only an admin of room {subject} can share all its history; ask one to do it");
+            return Err(Error::new(ErrorCode::Forbidden, message));
+        }
+        if role_of(user).is_none() {
+            let message = format!(
+                "{user} is not a member of room {subject}; to add them, run: unibusctl room member add {subject} {user}"
+            );
+            return Err(Error::new(ErrorCode::UserNotFound, message));
+        }
+        Box::pin(self.pass_keyrings(subject, None, user)).await
+    }
+
+    /// Gives `to` the keyrings of a room's state, of its shared history, and of the time in which `from` was a member.
+    /// Returns false if this device lacks some keys of that time. A user who is not a member is given nothing.
+    /// Without `from`, that time is the whole life of the room.
+    pub(crate) async fn pass_keyrings(
+        &self,
+        subject: &Subject,
+        from: Option<&Handle>,
+        to: &Handle,
+    ) -> Result<bool, Error> {
+        let found = self.client.room(subject).await?;
+        let mut state = State::default();
+        let Some(room) = self.verify_room(&mut state, subject, &found, Purpose::Read).await? else { return Ok(true) };
+        if state.rosters[&room].standing_at(to.as_str(), u64::MAX).is_none() {
+            return Ok(true);
+        }
+        if !state.rosters[&room].may_have_keyrings() {
+            return Ok(false);
+        }
+
+        let mut readers = self.read_audience(&mut state, room).await?.readers;
+        readers.retain(|reader| reader.user == *to);
+        if readers.is_empty() {
+            let message = format!(
+                "{to} has no active device under the key that the room has recorded; after `user rekey`, run: unibusctl \
+                 user readmit {to} --key {to}.pub"
+            );
+            return Err(Error::new(ErrorCode::Forbidden, message));
+        }
+        if found.feature_level >= STATE_LEVEL {
+            self.share_state(&mut state, room).await?;
+        }
+
+        let roster = &state.rosters[&room];
+        let may_read = |keyring: &Keyring| {
+            let head = head_of(keyring);
+            // A roster without the keyring's event may lack the removal of `to`.
+            roster.contains(&head) && from.is_none_or(|from| is_passed_on(roster, from, &head))
+        };
+        let mut walk = Walk::new(room);
+        self.give(&mut walk, &readers, may_read).await?;
+        let is_wanted = |head: &[u8; 32]| from.is_none_or(|from| roster.belonged_after(from, head));
+        Ok(roster.uses_keyrings() && !walk.unopened.iter().any(is_wanted))
+    }
+
+    /// The room that nodes show for a subject, if the key store pins another one. Changes nothing.
+    pub async fn replacement(&self, subject: &Subject) -> Result<Option<Replacement>, Error> {
+        let found = self.client.room(subject).await?;
+        let id =
+            RoomId::from_bytes(&found.room_id).map_err(|why| Error::new(ErrorCode::VersionSkew, why.to_string()))?;
+        let pinned = self.stored_pin(subject.as_str()).await?.and_then(|pinned| pinned.parse::<RoomId>().ok());
+        let Some(old) = pinned.filter(|old| *old != id) else { return Ok(None) };
+        let plaintext =
+            Replacement { members: Vec::new(), is_encrypted: false, subject: subject.clone(), old, new: None };
+        if !found.policy.is_some_and(|policy| policy.encrypt || policy.sign) {
+            return Ok(Some(plaintext));
+        }
+
+        let mut roster = Roster::new(id, self.client.cluster_id());
+        self.fetch_events(id, &mut roster, None).await?;
+        let policy = roster.policy();
+        if roster.subject() != subject.as_str() || !(policy.encrypt || policy.sign) {
+            let message =
+                format!("{subject}: room {id} was not created as it is described, so a node lies; use another node");
+            return Err(Error::new(ErrorCode::Corrupt, message));
+        }
+        let members = roster.member_list();
+        Ok(Some(Replacement { members, is_encrypted: policy.encrypt, new: Some((id, roster)), ..plaintext }))
+    }
+
+    /// Pins a [replacement](Self::replacement) in place of the earlier room. A lying node looks the same as a room that an
+    /// admin of the cluster has removed, so a person must confirm the removal and the members.
+    pub async fn accept_replacement(&self, replacement: Replacement) -> Result<(), Error> {
+        let Replacement { subject, old, new, is_encrypted, .. } = replacement;
+        let mut state = self.state.lock().await;
+        self.let_go(&mut state, subject.as_str(), old).await?;
+        let Some((room, mut roster)) = new else { return Ok(()) };
+        let now_ms = self.client.core.platform.wall_ms();
+        let place = if is_encrypted { room_place } else { signed_place }(subject.as_str());
+        self.change(|records| {
+            rosters::save_created(records, room, &mut roster, now_ms)?;
+            records.put(&place, &room.to_string());
+            Ok(())
+        })
+        .await
+    }
+}

@@ -1,0 +1,307 @@
+//! The history of a room for new members, where the room's policy shares it: a member who can read it passes on the
+//! keys that they have, each with its owner's certificate. The keys are a blob of the room, so that any number fits
+//! into one letter.
+
+use bytes::{Bytes, BytesMut};
+use prost::Message as _;
+use unibus_machine::STATE_LEVEL;
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, SharedKeys, device_letter::Content};
+
+use super::olm::Olm;
+use crate::e2e::backup::room_keys;
+use crate::e2e::keyrings::giving::Walk;
+use crate::e2e::messages::inbound::{Hex, InboundSession};
+use crate::e2e::messages::reading::keep;
+use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::e2e::store::Records;
+use crate::e2e::trust::roster::Roster;
+use crate::transport::platform::Platform;
+use crate::{Error, ErrorCode};
+
+/// Prefix of the records of histories that were announced but not fetched yet.
+const PLACES: &str = "history/";
+/// Largest history in bytes: more than a million sessions. A larger one is an attempt to exhaust memory.
+const BYTES_MAX: u64 = 1 << 30;
+
+/// Counts of what a member was given of a room's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GivenHistory {
+    /// Number of keys. Each opens the messages that one device sealed in one session, or under one keyring.
+    pub keys: usize,
+    /// Number of devices that were given them.
+    pub devices: usize,
+    /// Number of devices that cannot be sent keys yet: they were never used with an encrypted room.
+    pub missed: usize,
+}
+
+fn proof_place(session_id: &[u8]) -> String {
+    format!("proof/{}", Hex(session_id))
+}
+
+/// Saves the proof of a session's owner that came with the key: devices that are given the key later need it.
+pub(in crate::e2e) fn keep_proof<P: Platform>(
+    records: &mut Records<'_, P>,
+    session_id: &[u8],
+    letter: &DeviceLetter,
+    key: &SessionKey,
+) {
+    let session = Some(SessionKey { cert: key.cert.clone(), ..SessionKey::default() });
+    let proof = SharedKey { session, user_key: letter.user_key.clone(), bundle: letter.bundle.clone() };
+    records.put(&proof_place(session_id), &text(&proof));
+}
+
+/// Records an announced history; it is fetched after the letters are read.
+pub(in crate::e2e) fn note<P: Platform>(records: &mut Records<'_, P>, history: &RoomHistory) {
+    let hash = history.keys.as_ref().map(|blob| blob.hash.clone()).unwrap_or_default();
+    records.put(&format!("{PLACES}{}", Hex(&hash)), &text(history));
+}
+
+/// Text of a message, for records, which are JSON and have no bytes.
+fn text(message: &impl prost::Message) -> String {
+    vodozemac::base64_encode(message.encode_to_vec())
+}
+
+fn message<M: prost::Message + Default>(text: &str) -> M {
+    let bytes = vodozemac::base64_decode(text).ok();
+    bytes.and_then(|bytes| M::decode(&*bytes).ok()).unwrap_or_default()
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Gives a member's devices the keys of messages that were published before the member joined, as far as this
+    /// device has them. `None` if the room does not share its history.
+    pub async fn share_history(&self, subject: &Subject, user: &Handle) -> Result<Option<GivenHistory>, Error> {
+        self.share(subject, user, None).await
+    }
+
+    /// Like [`share_history`](Self::share_history), and also gives the member the keyrings of their own membership, which
+    /// repairs devices that lack them. With `earlier_key` that includes the time before their user key was replaced: make
+    /// sure first that the new key is really theirs. `None` if the room neither shares its history nor has keyrings.
+    pub async fn share_with_member(
+        &self,
+        subject: &Subject,
+        user: &Handle,
+        earlier_key: bool,
+    ) -> Result<Option<GivenHistory>, Error> {
+        self.share(subject, user, Some(earlier_key)).await
+    }
+
+    /// Shares the history, and the keyrings of the membership if `earlier_key` is set.
+    async fn share(
+        &self,
+        subject: &Subject,
+        user: &Handle,
+        earlier_key: Option<bool>,
+    ) -> Result<Option<GivenHistory>, Error> {
+        let found = self.client.room(subject).await?;
+        let mut state = self.state.lock().await;
+        let Some(room) = self.verify_room(&mut state, subject, &found, Purpose::Read).await? else { return Ok(None) };
+        self.read_roster(&mut state, room).await?;
+        if found.feature_level >= STATE_LEVEL {
+            self.share_state(&mut state, room).await?;
+        }
+        let roster = &state.rosters[&room];
+        let shares = roster.policy().share_history;
+        let has_keyrings = roster.may_have_keyrings();
+        if !(shares || has_keyrings && earlier_key.is_some()) {
+            return Ok(None);
+        }
+
+        if has_keyrings && earlier_key.is_some() && roster.members().iter().all(|(member, _)| member != user) {
+            let message = format!(
+                "{user} is not a member of room {subject}; to add them, run: unibusctl room member add {subject} {user}"
+            );
+            return Err(Error::new(ErrorCode::UserNotFound, message));
+        }
+
+        let mut given = GivenHistory { keys: 0, devices: 0, missed: 0 };
+        let keeps_sessions = self.is_lasting().await? && self.read(|records| has_sessions(records, room)).await?;
+        let shares_sessions = shares && (!roster.uses_keyrings() || keeps_sessions);
+        // Keyrings come first: they need no file, so they also reach the members of a work queue.
+        if has_keyrings {
+            let (keyrings, readers) =
+                self.give_to_member(&mut state, &mut Walk::new(room), user, earlier_key == Some(true)).await?;
+            if readers == 0 && earlier_key.is_some() {
+                let message = format!(
+                    "{user} cannot be given keys of room {subject}: the user is revoked, has no active device, has a new \
+                     user key, or was removed by a change that a restore has lost. In the last two cases, remove the member \
+                     and add them again; after `user rekey`, first verify the new key with `unibusctl device verify`"
+                );
+                return Err(Error::new(ErrorCode::Forbidden, message));
+            }
+            given.keys = keyrings;
+            given.devices = if keyrings > 0 { readers } else { 0 };
+        }
+        if shares_sessions {
+            let sessions = self.share_sessions(&mut state, room, &found, user).await?;
+            given.keys += sessions.keys;
+            given.devices = given.devices.max(sessions.devices);
+            given.missed = sessions.missed;
+        }
+        Ok(Some(given))
+    }
+
+    /// Sends a member's devices the keys that this device has received in letters.
+    async fn share_sessions(
+        &self,
+        state: &mut State,
+        room: RoomId,
+        found: &Room,
+        user: &Handle,
+    ) -> Result<GivenHistory, Error> {
+        self.get_ready(state).await?;
+        while self.read_letters(state).await? {}
+        let own = self.client.identity().device_id();
+        let mut devices = self.member_devices(state, room, user.as_str()).await?;
+        devices.retain(|to| to.device != own);
+        let keys = self.read(|records| shared_keys(records, room, &state.rosters[&room])).await?;
+        let mut given = GivenHistory { keys: keys.keys.len(), devices: 0, missed: 0 };
+        if keys.keys.is_empty() || devices.is_empty() {
+            return Ok(given);
+        }
+        if found.until_acked {
+            let subject = &found.subject;
+            let message = format!(
+                "{user} cannot be given the keys of earlier forward-secret messages: they travel as a file, but room \
+                 {subject} is a work queue and cannot store files; run `unibusctl room update {subject} --retain \
+                 all`, and then `unibusctl room member share {subject} {user}`"
+            );
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        let mut blob = self.client.write_blob(room, "history").await?;
+        blob.write(&keys.encode_to_vec()).await?;
+        let history = RoomHistory { room_id: room.to_bytes(), keys: Some(blob.finish().await?) };
+        for device in devices {
+            let is_stranger = !self.read(Olm::partners).await?.contains(&device.device);
+            let content = Content::RoomHistory(history.clone());
+            match self.write(&device, content, is_stranger).await {
+                Ok(true) => given.devices += 1,
+                Ok(false) => given.missed += 1,
+                // Its one-time key is malformed.
+                Err(error) if error.code == ErrorCode::Invalid => given.missed += 1,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(given)
+    }
+
+    /// Fetches the announced histories. One that cannot be fetched now is tried again with the next letters.
+    pub(in crate::e2e) async fn take_histories(&self) -> Result<(), Error> {
+        let told = self.read(|records| records.names(PLACES)).await?;
+        for place in told {
+            let Some(history) = self.read(|records| records.get::<String>(&place)).await? else { continue };
+            let keys = match self.fetch_history(message(&history)).await {
+                Ok(keys) => keys,
+                Err(error) => {
+                    tracing::debug!(code = %error.code, "the history of a room is not there");
+                    if error.is_transient() {
+                        continue;
+                    }
+                    SharedKeys::default()
+                }
+            };
+            self.change(|records| {
+                keys.keys.iter().try_for_each(|key| self.take_shared(records, key))?;
+                records.remove(&place);
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn fetch_history(&self, history: RoomHistory) -> Result<SharedKeys, Error> {
+        let invalid = |error: String| Error::new(ErrorCode::Invalid, error);
+        let room = RoomId::from_bytes(&history.room_id).map_err(|error| invalid(error.to_string()))?;
+        let blob = history.keys.filter(|blob| blob.size <= BYTES_MAX);
+        let mut parts = self.client.read_blob(room, blob.ok_or_else(|| invalid("too large".into()))?)?;
+        let mut keys = BytesMut::new();
+        while let Some(part) = parts.next().await? {
+            keys.extend_from_slice(&part);
+        }
+        SharedKeys::decode(keys.freeze()).map_err(|error| invalid(error.to_string()))
+    }
+
+    /// Saves a key that its owner's device has certified, with the proof of that, so that it can be passed on again.
+    fn take_shared(&self, records: &mut Records<'_, P>, key: &SharedKey) -> Result<(), Error> {
+        let Some((id, opening)) = InboundSession::passed_on(key, self.client.cluster_id()) else { return Ok(()) };
+        if keep(records, &id, opening)? {
+            room_keys::note(records, &InboundSession::place(&id))?;
+            records.put(&proof_place(&id), &text(&with_key(key.clone(), Bytes::new())));
+        }
+        Ok(())
+    }
+}
+
+/// The keys of a room's sessions that may be passed on, each with the proof of its owner.
+fn shared_keys<P: Platform>(records: &Records<'_, P>, room: RoomId, roster: &Roster) -> Result<SharedKeys, Error> {
+    let mut keys = SharedKeys::default();
+    for place in records.names(InboundSession::PLACES)? {
+        let opening = records.get::<InboundSession>(&place)?;
+        let Some(opening) = opening.filter(|opening| opening.is_of(room) && opening.is_shared(roster)) else {
+            continue;
+        };
+        let proof: Option<String> = records.get(&proof_place(&InboundSession::session_of(&place)))?;
+        keys.keys.extend(proof.map(|proof| with_key(message(&proof), opening.exported())));
+    }
+    Ok(keys)
+}
+
+/// Returns whether the store has a session of a room.
+fn has_sessions<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<bool, Error> {
+    for place in records.names(InboundSession::PLACES)? {
+        if records.get::<InboundSession>(&place)?.is_some_and(|opening| opening.is_of(room)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn with_key(mut proof: SharedKey, exported: Bytes) -> SharedKey {
+    if let Some(session) = &mut proof.session {
+        session.exported = exported;
+    }
+    proof
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::e2e::Refusal;
+    use crate::e2e::tests::{CLUSTER, Scene, identity};
+
+    /// Alice's session, as another member passes it on.
+    fn pass_on(scene: &Scene, exported: Bytes) -> SharedKey {
+        let (proof, cert) = (scene.alice().actor_proof(CLUSTER), scene.sealing.key().cert);
+        let session = Some(SessionKey { cert, exported, ..SessionKey::default() });
+        SharedKey { session, user_key: proof.user_key, bundle: proof.bundle }
+    }
+
+    #[test]
+    fn p7_a_key_that_is_passed_on_stays_its_owners() {
+        let mut scene = Scene::new();
+        let message = scene.say("one", 5);
+        let passed_on = pass_on(&scene, scene.opening.exported());
+        let bobs = identity("bob").actor_proof(CLUSTER);
+        let as_bobs = SharedKey { user_key: bobs.user_key, bundle: bobs.bundle, ..passed_on.clone() };
+        assert!(InboundSession::passed_on(&as_bobs, CLUSTER).is_none());
+        let another = pass_on(&scene, Scene::new().opening.exported());
+        assert!(InboundSession::passed_on(&another, CLUSTER).is_none(), "alice did not certify it");
+        scene.opening = InboundSession::passed_on(&passed_on, CLUSTER).expect("hers").1;
+        assert_eq!(scene.read(&message), Ok(Bytes::from_static(b"one")));
+    }
+
+    #[test]
+    fn p7_a_key_that_was_altered_on_the_way_gives_way_to_its_owners() {
+        let mut scene = Scene::new();
+        let (first, second) = (scene.say("one", 5), scene.say("two", 6));
+        let mut altered = scene.opening.exported().to_vec();
+        altered[20] ^= 1;
+        let passed_on = InboundSession::passed_on(&pass_on(&scene, altered.into()), CLUSTER);
+        let hers = std::mem::replace(&mut scene.opening, passed_on.expect("nothing shows yet that the key is wrong").1);
+        assert_eq!(scene.read(&first), Err(Refusal::Forged));
+        assert!(scene.opening.extend(hers));
+        assert_eq!(scene.read(&second), Ok(Bytes::from_static(b"two")));
+    }
+}

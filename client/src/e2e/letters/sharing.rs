@@ -1,0 +1,201 @@
+//! Letters to other devices, above all those with the key of an outbound session.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use unibus_proto::id::{DeviceId, RoomId};
+use unibus_proto::v1::{DeviceLetter, DeviceName, OneTimeKey, OutgoingMail, SessionKey, device_letter::Content};
+
+use super::olm::Olm;
+use super::recipients::Recipient;
+use crate::e2e::messages::inbound::InboundSession;
+use crate::e2e::messages::outbound::{Given, OutboundSession};
+use crate::e2e::sealer::Sealer;
+use crate::e2e::store::Records;
+use crate::transport::platform::Platform;
+use crate::{Error, ErrorCode};
+
+/// Devices that are sent a key in one request. Nodes take such letters in one piece, and other publishers wait
+/// meanwhile: with 250 their p99 was 2.4 times as high, with 32 unchanged (docs/reference/performance.md).
+const TOLD_TOGETHER: usize = 32;
+
+/// The claimed one-time key of each device.
+type OneTimeKeys = BTreeMap<DeviceId, Vec<u8>>;
+
+/// Sealed letters with the key of a session.
+pub(in crate::e2e) struct KeyLetters {
+    /// Index of the next message when they were sealed.
+    from: u32,
+    mail: Vec<OutgoingMail>,
+}
+
+impl<P: Platform> Sealer<P> {
+    /// A letter from this device, without its content.
+    pub(in crate::e2e) fn letter(&self, to: Option<&Recipient>) -> DeviceLetter {
+        let identity = self.client.identity();
+        let proof = identity.actor_proof(self.client.cluster_id());
+        DeviceLetter {
+            to: to.map(Recipient::name),
+            to_key: to.map(|to| to.bundle.ed25519_key.clone()).unwrap_or_default(),
+            from: Some(identity.device_name()),
+            user_key: proof.user_key,
+            bundle: proof.bundle,
+            content: None,
+        }
+    }
+
+    /// Sends one letter, in a new Olm session or in the newest one. Returns whether it was sealed and lies in the
+    /// mailbox.
+    pub(in crate::e2e) async fn write(
+        &self,
+        to: &Recipient,
+        content: Content,
+        in_new_session: bool,
+    ) -> Result<bool, Error> {
+        let key = if in_new_session { self.claim(&[to]).await?.remove(&to.device) } else { None };
+        let seal = |records: &mut Records<'_, P>| {
+            let olm = Olm::load(records, self.client.identity())?;
+            self.seal_letter(records, &olm, to, key.as_deref(), content)
+        };
+        let Some(mail) = self.change(seal).await? else { return Ok(false) };
+        Ok(self.client.send_mail(to.room, vec![mail]).await?.is_empty())
+    }
+
+    /// Seals a letter, which may be sent once the records are committed: a ratchet is never used twice.
+    fn seal_letter(
+        &self,
+        records: &mut Records<'_, P>,
+        olm: &Olm,
+        to: &Recipient,
+        one_time_key: Option<&[u8]>,
+        content: Content,
+    ) -> Result<Option<OutgoingMail>, Error> {
+        let letter = DeviceLetter { content: Some(content), ..self.letter(Some(to)) };
+        let sealed = olm.seal(records, (to.device, &to.bundle.curve25519_key), one_time_key, &letter)?;
+        Ok(sealed.map(|(kind, ciphertext)| OutgoingMail { to: Some(to.name()), kind, ciphertext }))
+    }
+
+    /// Claims a one-time key of each recipient with which this device has no Olm session yet.
+    pub(in crate::e2e) async fn claim_for_strangers(&self, recipients: &[Recipient]) -> Result<OneTimeKeys, Error> {
+        let own = self.client.identity().device_id();
+        let partners = self.read(Olm::partners).await?;
+        let is_stranger = |to: &&Recipient| to.device != own && !partners.contains(&to.device);
+        let strangers: Vec<&Recipient> = recipients.iter().filter(is_stranger).collect();
+
+        let mut keys = OneTimeKeys::new();
+        for part in strangers.chunks(TOLD_TOGETHER) {
+            keys.extend(self.claim(part).await?);
+        }
+        Ok(keys)
+    }
+
+    /// Seals the session's key for the recipients that lack it, and records that they may have it from now on.
+    pub(in crate::e2e) fn seal_letters(
+        &self,
+        records: &mut Records<'_, P>,
+        sealing: &mut OutboundSession,
+        recipients: &[Recipient],
+        one_time_keys: &OneTimeKeys,
+    ) -> Result<KeyLetters, Error> {
+        let own = self.client.identity().device_id();
+        let lacks = |to: &&Recipient| to.device != own && !sealing.given.to.contains_key(&to.device.to_string());
+        let missing: Vec<&Recipient> = recipients.iter().filter(lacks).collect();
+        let mut letters = KeyLetters { from: sealing.next_index(), mail: Vec::new() };
+        if missing.is_empty() {
+            return Ok(letters);
+        }
+
+        let olm = Olm::load(records, self.client.identity())?;
+        let partners = Olm::partners(records)?;
+        let session_key = sealing.key();
+        for to in missing {
+            let due_from = *sealing.given.due.entry(to.device.to_string()).or_insert(letters.from);
+            // A device gets only one letter for a session, so a late one also opens the messages that it has missed.
+            // It has the current key too, for clients that never ask for keys and so cannot import an exported one.
+            let mut key = session_key.clone();
+            if due_from < letters.from
+                && let Some(earlier) = earlier_key(records, sealing, due_from)?
+            {
+                key.exported = earlier.exported;
+            }
+            // Another program may have begun an Olm session since the claim, and the recipient keeps only a few.
+            let one_time_key = one_time_keys.get(&to.device).filter(|_| !partners.contains(&to.device));
+            let content = Content::SessionKey(key);
+            match self.seal_letter(records, &olm, to, one_time_key.map(Vec::as_slice), content) {
+                // A device without a one-time key is sent the key once it has published some.
+                Ok(mail) => letters.mail.extend(mail),
+                // A member whose device publishes malformed keys does not hold up the others.
+                Err(error) if error.code == ErrorCode::Invalid => {
+                    tracing::debug!(user = %to.user, device = %to.device, %error, "a device is given no key");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        records.put(&Given::place(&sealing.id()), &sealing.given);
+        Ok(letters)
+    }
+
+    /// Sends the letters with a session's key, and records which devices they have reached.
+    pub(in crate::e2e) async fn send_letters(
+        &self,
+        room: RoomId,
+        session_id: &[u8],
+        letters: KeyLetters,
+    ) -> Result<(), Error> {
+        let mut told = BTreeSet::new();
+        for part in letters.mail.chunks(TOLD_TOGETHER) {
+            told.extend(part.iter().filter_map(|mail| device_of(mail.to.as_ref())));
+            let undelivered = self.client.send_mail(room, part.to_vec()).await?;
+            for device in undelivered.iter().filter_map(|letter| device_of(letter.to.as_ref())) {
+                told.remove(&device);
+            }
+        }
+        if told.is_empty() {
+            return Ok(());
+        }
+
+        let place = Given::place(session_id);
+        self.change(|records| {
+            let Some(mut given) = records.get::<Given>(&place)? else { return Ok(()) };
+            told.into_iter().for_each(|device| given.confirm(device, letters.from));
+            records.put(&place, &given);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Claims a one-time key of each device, to begin an Olm session with. All devices must be of one room.
+    async fn claim(&self, strangers: &[&Recipient]) -> Result<OneTimeKeys, Error> {
+        let Some(room) = strangers.first().map(|to| to.room) else { return Ok(BTreeMap::new()) };
+        let claimed = self.client.claim_keys(room, strangers.iter().map(|to| to.name()).collect()).await?;
+        let mut keys = BTreeMap::new();
+        for (to, claimed) in strangers.iter().zip(claimed) {
+            let Some(signed) = claimed.key else { continue };
+            let key = signed.verify::<OneTimeKey>(self.client.cluster_id(), &[&to.bundle.ed25519_key]).ok();
+            let key = key.filter(|key| key.user == to.user.as_str() && key.device_id == to.device.0[..]);
+            let key = key.ok_or_else(|| {
+                let message = format!(
+                    "cannot share the room's key: the one-time key of device {} of user {}, which is needed to \
+                     encrypt for that device, has an invalid signature, so a node may have replaced it",
+                    to.device, to.user
+                );
+                Error::new(ErrorCode::Corrupt, format!("{message}; nothing was sent"))
+            })?;
+            keys.insert(to.device, key.key.to_vec());
+        }
+        Ok(keys)
+    }
+}
+
+/// The key of a session from an earlier message on; `None` if this store keeps no keys for reading.
+fn earlier_key<P: Platform>(
+    records: &Records<'_, P>,
+    sealing: &OutboundSession,
+    from: u32,
+) -> Result<Option<SessionKey>, Error> {
+    let opening = records.get::<InboundSession>(&InboundSession::place(&sealing.id()))?;
+    Ok(opening.and_then(|mut opening| opening.key_from(sealing.given.cert(), from)))
+}
+
+fn device_of(name: Option<&DeviceName>) -> Option<String> {
+    DeviceId::from_bytes(&name?.device_id).ok().map(|device| device.to_string())
+}

@@ -1,0 +1,367 @@
+//! Inbound Megolm sessions: this device opens messages with them, those of others and its own.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use unibus_machine::verify_bundle;
+use unibus_proto::id::{ClusterId, RoomId};
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{
+    DeviceLetter, DeviceName, Header, RoomKey, RoomRole, SealedBody, SealedContent, SessionCert, SessionKey, SharedKey,
+    Signed,
+};
+use vodozemac::megolm::{
+    DecryptedMessage, DecryptionError, ExportedSessionKey, InboundGroupSession, InboundGroupSessionPickle,
+    MegolmMessage, SessionConfig, SessionKey as MegolmKey,
+};
+
+use super::attached;
+use crate::e2e::Refusal;
+use crate::e2e::trust::roster::Roster;
+
+pub(in crate::e2e) const ALGORITHM: &str = "megolm1";
+
+/// Largest difference between the time in a message that is not stored and this device's clock, in milliseconds;
+/// clocks of hosts should be closer.
+pub(in crate::e2e) const LIVE_MS: u64 = 5 * 60 * 1_000;
+
+/// An inbound session: opens the messages of one sending device.
+#[derive(Serialize, Deserialize)]
+pub(in crate::e2e) struct InboundSession {
+    #[serde(with = "pickled_inbound")]
+    session: InboundGroupSession,
+    room: [u8; 16],
+    user: String,
+    device: Vec<u8>,
+    /// SHA-256 of the user key that vouches for the device.
+    fingerprint: [u8; 32],
+    epoch: u64,
+    /// SHA-256 of the newest roster event that the sender knew when the session began.
+    roster: [u8; 32],
+    /// The key came from another member, who may have altered it.
+    #[serde(default)]
+    is_passed_on: bool,
+    /// Each index that was opened, with the place and the short hash of its message.
+    seen: BTreeMap<u32, (u64, [u8; 16])>,
+    /// The place from which on `seen` is complete: an earlier copy of the session may have been dropped from memory.
+    #[serde(skip)]
+    pub seen_from: u64,
+    /// Messages that were opened ahead of their turn, by short hash.
+    #[serde(skip)]
+    ahead: BTreeMap<[u8; 16], DecryptedMessage>,
+}
+
+/// A copy of a session that opens messages beside it.
+pub(in crate::e2e) struct Helper(InboundGroupSession);
+
+impl Helper {
+    /// Opens a ciphertext and returns its short hash and content. `None` if it does not open: the session itself
+    /// finds the reason.
+    pub fn open(&mut self, ciphertext: &[u8]) -> Option<([u8; 16], DecryptedMessage)> {
+        let opened = self.0.decrypt(&MegolmMessage::from_bytes(ciphertext).ok()?).ok()?;
+        Some((short_hash(ciphertext), opened))
+    }
+}
+
+/// A message as nodes show it.
+pub(in crate::e2e) struct Shown<'a> {
+    pub room: RoomId,
+    /// The message's place; after all stored messages if it is not stored.
+    pub sequence: u64,
+    /// The local time, for a message that is not stored.
+    pub live_ms: Option<u64>,
+    pub user: &'a str,
+    pub device: &'a [u8],
+    pub headers: &'a [Header],
+    /// The reader has opened all messages between this place and the message.
+    pub read_from: u64,
+}
+
+impl InboundSession {
+    /// Prefix of the records of inbound sessions.
+    pub const PLACES: &str = "opening/";
+
+    /// Name of the record of a session.
+    pub fn place(session_id: &[u8]) -> String {
+        format!("{}{}", Self::PLACES, Hex(session_id))
+    }
+
+    /// The session id in the name of a record.
+    pub fn session_of(place: &str) -> Vec<u8> {
+        let digits = place.trim_start_matches(Self::PLACES).as_bytes();
+        let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
+        digits.chunks(2).filter_map(byte).collect()
+    }
+
+    /// The session of a letter, with its id. `None` unless the session belongs to the device that sent the letter.
+    pub fn of(
+        letter: &DeviceLetter,
+        key: &SessionKey,
+        cluster: ClusterId,
+        device_key: &[u8],
+    ) -> Option<(Vec<u8>, Self)> {
+        let cert: SessionCert = key.cert.as_ref()?.verify(cluster, &[device_key]).ok()?;
+        let from = letter.from.as_ref()?;
+        let session = match &key.exported[..] {
+            [] => InboundGroupSession::new(&MegolmKey::from_bytes(&key.key).ok()?, SessionConfig::version_1()),
+            // An exported key has no signature of the session, but the session's device signed the letter.
+            again => {
+                InboundGroupSession::import(&ExportedSessionKey::from_bytes(again).ok()?, SessionConfig::version_1())
+            }
+        };
+        let is_its_own = id(&session.session_id())?[..] == cert.session_id[..]
+            && (&cert.user, &cert.device_id) == (&from.user, &from.device_id)
+            && cert.algorithm == ALGORITHM;
+        let opening = Self {
+            session,
+            room: cert.room_id[..].try_into().ok()?,
+            user: cert.user,
+            device: cert.device_id.to_vec(),
+            fingerprint: sha256(&letter.user_key),
+            epoch: cert.epoch,
+            roster: cert.roster_hash[..].try_into().ok()?,
+            is_passed_on: false,
+            seen: BTreeMap::new(),
+            seen_from: 0,
+            ahead: BTreeMap::new(),
+        };
+        is_its_own.then(|| (cert.session_id.to_vec(), opening))
+    }
+
+    /// A session that another member passes on, with its id. Its owner's device has certified the session, and its
+    /// owner that device.
+    pub fn passed_on(shared: &SharedKey, cluster: ClusterId) -> Option<(Vec<u8>, Self)> {
+        let key = shared.session.as_ref()?;
+        let cert: SessionCert = key.cert.as_ref()?.decode_unverified().ok()?;
+        let owner = cert.user.parse().ok()?;
+        let device = verify_bundle(cluster, shared.bundle.as_ref()?, &owner, &shared.user_key).ok()?;
+        let from = Some(DeviceName { user: cert.user, device_id: device.id.to_bytes() });
+        let letter = DeviceLetter { from, user_key: shared.user_key.clone(), ..DeviceLetter::default() };
+        let (id, opening) = Self::of(&letter, key, cluster, &device.bundle.ed25519_key)?;
+        Some((id, Self { is_passed_on: true, ..opening }))
+    }
+
+    /// The key from the first message on that this session opens, for devices that are given the room's history.
+    pub fn exported(&self) -> Bytes {
+        self.session.export_at_first_known_index().to_bytes().into()
+    }
+
+    /// Returns whether members may give others its key: the room shares its history, and did so when the session began.
+    pub fn is_shared(&self, roster: &Roster) -> bool {
+        roster.policy().share_history && roster.shares(&self.roster)
+    }
+
+    /// The session as a backup keeps it: everything but the messages that were seen.
+    pub fn export(&self) -> RoomKey {
+        RoomKey {
+            room_id: Bytes::copy_from_slice(&self.room),
+            user: self.user.clone(),
+            device_id: Bytes::copy_from_slice(&self.device),
+            user_key_fingerprint: Bytes::copy_from_slice(&self.fingerprint),
+            epoch: self.epoch,
+            key: self.exported(),
+            roster_hash: Bytes::copy_from_slice(&self.roster),
+        }
+    }
+
+    /// Returns whether the same device has certified both sessions.
+    pub fn has_owner_of(&self, other: &Self) -> bool {
+        self.device == other.device
+    }
+
+    /// SHA-256 of the user key that vouches for the sending device.
+    pub fn fingerprint(&self) -> [u8; 32] {
+        self.fingerprint
+    }
+
+    /// Returns whether the session belongs to a room.
+    pub fn is_of(&self, room: RoomId) -> bool {
+        self.room == room.0
+    }
+
+    /// The key from a message on, for a device that has not been given it in time.
+    pub fn key_from(&mut self, cert: Signed, index: u32) -> Option<SessionKey> {
+        let exported = self.session.export_at(index)?.to_bytes().into();
+        Some(SessionKey { cert: Some(cert), key: Bytes::new(), exported })
+    }
+
+    /// Restores a session from a backup, with its id.
+    pub fn import(key: &RoomKey) -> Option<([u8; 32], Self)> {
+        let exported = ExportedSessionKey::from_bytes(&key.key).ok()?;
+        let session = InboundGroupSession::import(&exported, SessionConfig::version_1());
+        let session_id = id(&session.session_id())?;
+        let opening = Self {
+            session,
+            room: key.room_id[..].try_into().ok()?,
+            user: key.user.clone(),
+            device: key.device_id.to_vec(),
+            fingerprint: key.user_key_fingerprint[..].try_into().ok()?,
+            epoch: key.epoch,
+            roster: key.roster_hash[..].try_into().ok()?,
+            is_passed_on: false,
+            seen: BTreeMap::new(),
+            seen_from: 0,
+            ahead: BTreeMap::new(),
+        };
+        Some((session_id, opening))
+    }
+
+    /// The index of the first message that it opens.
+    pub fn first_index(&self) -> u32 {
+        self.session.first_known_index()
+    }
+
+    /// Number of messages that it remembers in order to detect replays.
+    pub fn seen_count(&self) -> usize {
+        self.seen.len()
+    }
+
+    /// Returns whether the session reaches back to a message.
+    pub fn reaches(&self, ciphertext: &[u8]) -> bool {
+        MegolmMessage::from_bytes(ciphertext).map_or(true, |message| message.message_index() >= self.first_index())
+    }
+
+    /// Takes over the key of `other` if that is the same session from an earlier message on, or the owner's key where
+    /// another member had passed on a wrong one. Returns whether it did.
+    pub fn extend(&mut self, mut other: Self) -> bool {
+        let is_same = self.session.connected(&mut other.session);
+        if !is_same && self.is_passed_on && !other.is_passed_on {
+            *self = other;
+            return true;
+        }
+        let is_more = is_same && other.first_index() < self.first_index();
+        if is_more {
+            self.session = other.session;
+        }
+        is_more
+    }
+
+    /// A copy that opens messages on another core.
+    pub fn helper(&self) -> Helper {
+        Helper(InboundGroupSession::from_pickle(self.session.pickle()))
+    }
+
+    /// Takes over the messages that a [`Helper`] has opened, in place of those of the last time.
+    pub fn take_ahead(&mut self, opened: BTreeMap<[u8; 16], DecryptedMessage>) {
+        self.ahead = opened;
+    }
+
+    fn decrypt(&mut self, ciphertext: &[u8], hash: &[u8; 16]) -> Result<DecryptedMessage, Refusal> {
+        if let Some(opened) = self.ahead.remove(hash) {
+            return Ok(opened);
+        }
+        let message = MegolmMessage::from_bytes(ciphertext).map_err(|_| Refusal::Forged)?;
+        self.session.decrypt(&message).map_err(|error| match error {
+            DecryptionError::UnknownMessageIndex(..) => Refusal::KeyPending,
+            _ => Refusal::Forged,
+        })
+    }
+
+    /// Opens a message. The first check that fails names the reason.
+    pub fn open(&mut self, shown: &Shown<'_>, sealed: &SealedBody, roster: &Roster) -> Result<Bytes, Refusal> {
+        self.check_sender(shown, sealed, roster)?;
+        let hash = short_hash(&sealed.ciphertext);
+        let opened = self.decrypt(&sealed.ciphertext, &hash)?;
+        let content = SealedContent::decode(&*opened.plaintext).map_err(|_| Refusal::Misbound)?;
+        let is_bound = content.room_id == shown.room.0[..]
+            && content.user == shown.user
+            && content.device_id == shown.device
+            && content.epoch == sealed.epoch
+            && content.headers_hash == headers_hash(shown.headers);
+        if !is_bound {
+            return Err(Refusal::Misbound);
+        }
+        if self.contradicts(&content, shown) {
+            return Err(Refusal::Forked);
+        }
+        if shown.live_ms.is_some_and(|now| now.abs_diff(content.sealed_ms) > LIVE_MS) {
+            return Err(Refusal::Stale);
+        }
+        match self.seen.insert(opened.message_index, (shown.sequence, hash)) {
+            Some(before) if before.1 != hash => Err(self.put_back(opened.message_index, before, Refusal::Rollback)),
+            // A message that is not stored has no place at which it could be read again.
+            Some(before) if before.0 != shown.sequence || shown.live_ms.is_some() => {
+                Err(self.put_back(opened.message_index, before, Refusal::Replay))
+            }
+            _ => attached::body(content, &sealed.attached).ok_or(Refusal::Misbound),
+        }
+    }
+
+    /// Checks that the session belongs to the device that nodes name, and that its user may publish at this place.
+    fn check_sender(&self, shown: &Shown<'_>, sealed: &SealedBody, roster: &Roster) -> Result<(), Refusal> {
+        let is_its_own = self.room == shown.room.0 && self.user == shown.user && self.device == shown.device;
+        let epoch = roster.epoch_at(shown.sequence);
+        if is_its_own && shown.live_ms.is_some() && self.epoch == sealed.epoch && self.epoch < epoch {
+            return Err(Refusal::Stale);
+        }
+        if !is_its_own || self.epoch != sealed.epoch || self.epoch != epoch {
+            return Err(Refusal::BadCert);
+        }
+        let takes_guests = roster.takes_guests_at(shown.sequence);
+        let may_publish = match roster.standing_at(shown.user, shown.sequence) {
+            // A guest cannot write in a member's name.
+            Some((role, fingerprint)) => fingerprint == self.fingerprint && (role >= RoomRole::Member || takes_guests),
+            None => takes_guests,
+        };
+        if !may_publish {
+            return Err(Refusal::GhostSender);
+        }
+        if roster.has(&self.roster, shown.sequence) { Ok(()) } else { Err(Refusal::Forked) }
+    }
+
+    /// Returns whether its sender saw an earlier message at another place than this reader did.
+    fn contradicts(&self, content: &SealedContent, shown: &Shown<'_>) -> bool {
+        let (index, sequence) = (content.stored_index, content.stored_sequence);
+        let was_read = sequence >= shown.read_from.max(self.seen_from) && index >= self.first_index();
+        let is_there = || self.seen.get(&index).is_some_and(|(at, _)| *at == sequence);
+        sequence > 0 && (sequence >= shown.sequence || (was_read && !is_there()))
+    }
+
+    fn put_back(&mut self, index: u32, before: (u64, [u8; 16]), refusal: Refusal) -> Refusal {
+        self.seen.insert(index, before);
+        refusal
+    }
+}
+
+/// The id of a session: its public key, which vodozemac gives as text.
+pub(in crate::e2e) fn id(text: &str) -> Option<[u8; 32]> {
+    vodozemac::base64_decode(text).ok()?.try_into().ok()
+}
+
+fn short_hash(ciphertext: &[u8]) -> [u8; 16] {
+    sha256(ciphertext)[..16].try_into().expect("half of it")
+}
+
+pub(in crate::e2e) fn headers_hash(headers: &[Header]) -> Bytes {
+    let lengths = headers.iter().map(Message::encoded_len);
+    let mut encoded: Vec<u8> = Vec::with_capacity(lengths.map(|it| prost::length_delimiter_len(it) + it).sum());
+    for header in headers {
+        header.encode_length_delimited(&mut encoded).expect("a vector grows");
+    }
+    Bytes::copy_from_slice(&sha256(&encoded))
+}
+
+/// Formats bytes as lower-case hexadecimal digits.
+pub(in crate::e2e) struct Hex<'a>(pub &'a [u8]);
+
+impl std::fmt::Display for Hex<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+mod pickled_inbound {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{InboundGroupSession, InboundGroupSessionPickle};
+
+    pub fn serialize<S: Serializer>(session: &InboundGroupSession, serializer: S) -> Result<S::Ok, S::Error> {
+        session.pickle().serialize(serializer)
+    }
+
+    pub fn deserialize<'d, D: Deserializer<'d>>(deserializer: D) -> Result<InboundGroupSession, D::Error> {
+        InboundGroupSessionPickle::deserialize(deserializer).map(InboundGroupSession::from_pickle)
+    }
+}

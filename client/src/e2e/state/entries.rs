@@ -1,0 +1,316 @@
+//! Seals and opens the keys, locks and schedules of encrypted and signed rooms. The protocol is in
+//! `docs/internals/state.md`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use unibus_machine::verify_bundle;
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::limits::KEYRINGS_PER_DAY_MAX;
+use unibus_proto::signed::sha256;
+use unibus_proto::state::Place;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{KeyringTerms, Room, RoomRole, StateContent, StateEntry, StateKind, StateTerms};
+
+use crate::e2e::Refusal;
+use crate::e2e::keyrings::giving::SharedState;
+use crate::e2e::keyrings::keyring::{Keyring, Reader, schedule_terms};
+use crate::e2e::keyrings::session::COMPARE_EVERY;
+use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::e2e::trust::roster::Roster;
+use crate::e2e::trust::rosters;
+use crate::transport::platform::{Platform, random};
+use crate::{Error, ErrorCode};
+
+/// The author of a signed entry.
+pub(in crate::e2e) struct Author {
+    /// The fingerprint of the user key that vouches for the signing device.
+    pub fingerprint: [u8; 32],
+    /// The body, decrypted.
+    pub body: Bytes,
+}
+
+/// The keyring with which this device writes state. Usually an earlier program has stored it, which only a write finds out.
+struct StateWriter {
+    keyring: Keyring,
+    readers: Vec<Reader>,
+    /// True if later members may read the messages from the time of this keyring.
+    shares_history: bool,
+}
+
+/// Seals and opens the state of one encrypted or signed room.
+pub(crate) struct EntrySeals<P: Platform> {
+    sealer: Sealer<P>,
+    room: RoomId,
+    subject: Subject,
+    is_encrypted: bool,
+    writer: tokio::sync::Mutex<Option<Arc<StateWriter>>>,
+    renewals: AtomicU64,
+    /// The time at which the roster last agreed with the store, and the program's number of saved rosters then.
+    compared: parking_lot::Mutex<Option<(Duration, u64)>>,
+}
+
+impl<P: Platform> EntrySeals<P> {
+    /// Verifies the room that a node has named for a subject. `None` if it is neither encrypted nor signed.
+    pub async fn of(sealer: Sealer<P>, subject: &Subject, found: &Room) -> Result<Option<Self>, Error> {
+        let mut state = sealer.state.lock().await;
+        let encrypted = sealer.verify_room(&mut state, subject, found, Purpose::State).await?;
+        let room = encrypted.or(state.signed.subjects.get(subject.as_str()).copied());
+        drop(state);
+        let is_encrypted = encrypted.is_some();
+        Ok(room.map(|room| Self {
+            sealer,
+            room,
+            subject: subject.clone(),
+            is_encrypted,
+            writer: Default::default(),
+            renewals: 0.into(),
+            compared: Default::default(),
+        }))
+    }
+
+    pub fn is_encrypted(&self) -> bool {
+        self.is_encrypted
+    }
+
+    pub fn sealer(&self) -> &Sealer<P> {
+        &self.sealer
+    }
+
+    /// See [`Sealer::share_state`].
+    pub async fn share(&self) -> Result<SharedState, Error> {
+        let mut state = self.sealer.state.lock().await;
+        self.sealer.load_roster(&mut state, self.room).await?;
+        self.sealer.share_state(&mut state, self.room).await
+    }
+
+    /// Encrypts a body if the room is encrypted, and signs it with its terms. After `EPOCH_STALE`, call
+    /// [`renew`](Self::renew).
+    pub async fn seal(
+        &self,
+        kind: StateKind,
+        name: &str,
+        mut terms: StateTerms,
+        body: Bytes,
+    ) -> Result<StateContent, Error> {
+        let client = &self.sealer.client;
+        let place = Place { cluster: client.cluster_id(), room: self.room, kind, name };
+        let mut content = StateContent { body, ..StateContent::default() };
+        if self.is_encrypted {
+            let writer = self.writer().await?;
+            let keyring = match kind == StateKind::Schedule && !writer.shares_history {
+                true => &self.store_schedule_keyring(&writer, name, &content.body).await?,
+                false => &writer.keyring,
+            };
+            terms.keyring_id = Bytes::copy_from_slice(&keyring.id());
+            content.body = keyring.seal_entry(place, &content.body, random(&client.core.platform));
+        } else {
+            let mut state = self.sealer.state.lock().await;
+            self.sealer.load_roster(&mut state, self.room).await?;
+            terms.roster_hash = state.rosters[&self.room].head();
+            content.actor = Some(client.identity().actor_proof(place.cluster));
+        }
+        content.terms = Some(terms);
+        content.sign(place, &client.identity().device_key);
+        Ok(content)
+    }
+
+    /// Stores a keyring for one schedule. Later members are given the keyrings of current entries, and a shared one would
+    /// also open the messages that other schedules have published before they joined.
+    async fn store_schedule_keyring(&self, writer: &StateWriter, name: &str, body: &[u8]) -> Result<Keyring, Error> {
+        let terms = schedule_terms(self.sealer.client.identity(), writer.keyring.terms(), name, body);
+        let keyring = self.sealer.derive_keyring(self.room, terms)?;
+        self.sealer.put_keyring(&keyring, &writer.readers).await.map_err(|error| {
+            if error.code != ErrorCode::QuotaExceeded {
+                return error;
+            }
+            let message = format!(
+                "schedule {name:?} needs a keyring of its own, of which a user may store {KEYRINGS_PER_DAY_MAX} a day in a \
+                 room that does not share its history (--share-history is off): {}",
+                error.message
+            );
+            Error { message, ..error }
+        })?;
+        self.sealer.back_up_keyring(&keyring).await;
+        Ok(keyring)
+    }
+
+    /// The keyring for the next write. It is given up once this program has seen a later roster, or a reader has expired.
+    async fn writer(&self) -> Result<Arc<StateWriter>, Error> {
+        let mut writer = self.writer.lock().await;
+        let mut state = self.sealer.state.lock().await;
+        let now_ms = self.sealer.client.core.platform.wall_ms();
+        let is_current = |writer: &Arc<StateWriter>| {
+            let has_head =
+                state.rosters.get(&self.room).is_some_and(|it| it.head() == writer.keyring.terms().roster_hash);
+            has_head && writer.readers.iter().all(|reader| reader.expires_ms == 0 || reader.expires_ms > now_ms)
+        };
+        let current = writer.take().filter(is_current);
+        let next = match current {
+            Some(current) if !self.is_behind_store(&state.rosters[&self.room]).await? => current,
+            _ => self.derive(&mut state).await?,
+        };
+        Ok(writer.insert(next).clone())
+    }
+
+    /// Returns whether the device has seen a removal that the loaded roster lacks. A node learns a write even if it refuses
+    /// it, so the removed member could read it. This program's removals count at once, and those of others within a second.
+    async fn is_behind_store(&self, roster: &Roster) -> Result<bool, Error> {
+        let now = self.sealer.client.core.platform.now();
+        let saved = self.sealer.shared.saved_rosters.load(Ordering::Relaxed);
+        let compared = *self.compared.lock();
+        if compared.is_some_and(|(at, saved_then)| saved_then == saved && now < at + COMPARE_EVERY) {
+            return Ok(false);
+        }
+
+        let is_behind = self.sealer.read(|records| rosters::is_outdated(records, self.room, roster)).await?;
+        *self.compared.lock() = (!is_behind).then_some((now, saved));
+        Ok(is_behind)
+    }
+
+    async fn derive(&self, state: &mut State) -> Result<Arc<StateWriter>, Error> {
+        let subject = &self.subject;
+        let no_keyrings = || {
+            let message = format!(
+                "room {subject} is forward secret, so later readers could not decrypt its values and schedules; use an \
+                 encrypted room with keyrings. Locks without a value work here"
+            );
+            Error::new(ErrorCode::Invalid, message)
+        };
+        let audience = self.sealer.read_audience(state, self.room).await?;
+        if !state.rosters[&self.room].uses_keyrings() {
+            return Err(no_keyrings());
+        }
+        let keyring = self.sealer.derive_keyring(self.room, KeyringTerms { is_for_state: true, ..audience.terms })?;
+        let shares_history = state.rosters[&self.room].policy().share_history;
+        Ok(Arc::new(StateWriter { keyring, readers: audience.state_readers, shares_history }))
+    }
+
+    /// The number of times that the keyring was stored.
+    pub fn renewals(&self) -> u64 {
+        self.renewals.load(Ordering::Relaxed)
+    }
+
+    /// Prepares for another attempt after nodes have refused content with `EPOCH_STALE`, unless a concurrent write has
+    /// done that since the content was sealed.
+    pub async fn renew(&self, renewals_before: u64) -> Result<(), Error> {
+        let mut writer = self.writer.lock().await;
+        let mut state = self.sealer.state.lock().await;
+        if !self.is_encrypted {
+            return self.sealer.read_roster(&mut state, self.room).await;
+        }
+        if self.renewals() != renewals_before {
+            return Ok(());
+        }
+
+        let renewed = writer.insert(self.derive(&mut state).await?);
+        self.sealer.put_keyring(&renewed.keyring, &renewed.readers).await?;
+        self.renewals.fetch_add(1, Ordering::Relaxed);
+        self.sealer.back_up_keyring(&renewed.keyring).await;
+        self.sealer.share_state(&mut state, self.room).await.map(drop)
+    }
+
+    /// True if an entry is sealed for the readers for whom this device would seal it now, or needs no keyring.
+    pub async fn is_fresh(&self, entry: &StateEntry) -> Result<bool, Error> {
+        if !self.is_encrypted {
+            return Ok(true);
+        }
+        let own = self.writer().await?;
+        let id = entry.terms().map(|terms| terms.keyring_id.clone()).unwrap_or_default();
+        let mut state = self.sealer.state.lock().await;
+        let found = self.sealer.find_keyring(&mut state, self.room, &id, Bytes::new()).await?;
+        let readers = |terms: &KeyringTerms| {
+            // Each schedule may have an audience hash of its own.
+            let audience = (entry.kind() != StateKind::Schedule).then(|| terms.audience_hash.clone());
+            (terms.epoch, terms.roster_hash.clone(), audience)
+        };
+        Ok(found.is_ok_and(|(keyring, _)| readers(keyring.terms()) == readers(own.keyring.terms())))
+    }
+
+    /// Forgets the keyring for writing, so that the next write reads the room's current readers.
+    pub async fn forget_writer(&self) {
+        *self.writer.lock().await = None;
+    }
+
+    /// Verifies an entry, and returns its body.
+    pub async fn open(&self, entry: &StateEntry) -> Result<Result<Bytes, Refusal>, Error> {
+        let mut state = self.sealer.state.lock().await;
+        Ok(self.sealer.open_entry(&mut state, self.room, entry).await?.map(|author| author.body))
+    }
+}
+
+impl<P: Platform> Sealer<P> {
+    async fn load_roster(&self, state: &mut State, room: RoomId) -> Result<(), Error> {
+        if state.rosters.contains_key(&room) { Ok(()) } else { self.read_roster(state, room).await }
+    }
+
+    /// Checks that the device which nodes name has signed an entry, and that its user could publish under the roster that
+    /// it has signed.
+    pub(in crate::e2e) async fn open_entry(
+        &self,
+        state: &mut State,
+        room: RoomId,
+        entry: &StateEntry,
+    ) -> Result<Result<Author, Refusal>, Error> {
+        self.load_roster(state, room).await?;
+        let place = Place { cluster: self.client.cluster_id(), room, kind: entry.kind(), name: &entry.name };
+        let (Some(content), Ok(user)) = (&entry.content, entry.user.parse::<Handle>()) else {
+            return Ok(Err(Refusal::Forged));
+        };
+        let no_terms = StateTerms::default();
+        let terms = content.terms.as_ref().unwrap_or(&no_terms);
+
+        let signed = if !state.rosters[&room].policy().encrypt {
+            open_signed(place, entry, &user, content).map(|author| (author, terms.roster_hash.clone()))
+        } else if terms.keyring_id.is_empty() {
+            Err(Refusal::NotEncrypted)
+        } else {
+            let found = self.find_keyring(state, room, &terms.keyring_id, Bytes::new()).await?;
+            found.and_then(|(keyring, _)| {
+                Ok((open_sealed(place, entry, content, &keyring)?, keyring.terms().roster_hash.clone()))
+            })
+        };
+        let (author, event) = match signed {
+            Ok((author, event)) => (author, <[u8; 32]>::try_from(&event[..]).unwrap_or_default()),
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+
+        if !state.rosters[&room].contains(&event) {
+            self.read_roster(state, room).await?;
+        }
+        Ok(match state.rosters[&room].standing_after(&user, &event) {
+            Some((role, pinned)) if role >= RoomRole::Member && pinned == author.fingerprint => Ok(author),
+            _ => Err(Refusal::GhostSender),
+        })
+    }
+}
+
+fn open_signed(place: Place<'_>, entry: &StateEntry, user: &Handle, content: &StateContent) -> Result<Author, Refusal> {
+    let actor = content.actor.as_ref().ok_or(Refusal::Forged)?;
+    let bundle = actor.bundle.as_ref().ok_or(Refusal::Forged)?;
+    let device = verify_bundle(place.cluster, bundle, user, &actor.user_key).map_err(|_| Refusal::Forged)?;
+    if entry.device_id != device.id.0[..] || !content.is_by(place, &device.bundle.ed25519_key) {
+        return Err(Refusal::Forged);
+    }
+    Ok(Author { fingerprint: sha256(&actor.user_key), body: content.body.clone() })
+}
+
+fn open_sealed(
+    place: Place<'_>,
+    entry: &StateEntry,
+    content: &StateContent,
+    keyring: &Keyring,
+) -> Result<Author, Refusal> {
+    let terms = keyring.terms();
+    let is_authors = terms.user == entry.user && terms.device_id == entry.device_id;
+    if !(terms.is_for_state && is_authors && keyring.locked.verified.room == place.room) {
+        return Err(Refusal::BadCert);
+    }
+    if !content.is_by(place, &keyring.locked.verified.device.bundle.ed25519_key) {
+        return Err(Refusal::Forged);
+    }
+    let body = keyring.open_entry(place, &content.body).ok_or(Refusal::Forged)?;
+    Ok(Author { fingerprint: sha256(&keyring.locked.actor.user_key), body })
+}

@@ -1,0 +1,163 @@
+//! Opens the messages that schedules publish in encrypted and signed rooms. Such a message carries the schedule as its
+//! author signed it, so the reader checks that the nodes have fired it at one of its times, and only once.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use prost::Message as _;
+use unibus_proto::signed::sha256;
+use unibus_proto::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEADER, firing_headers};
+use unibus_proto::v1::timetable::Times;
+use unibus_proto::v1::{RoomRole, SealedBody, StateContent, StateEntry, StateKind, StateTerms};
+
+use crate::e2e::Refusal;
+use crate::e2e::messages::reading::Opened;
+use crate::e2e::sealer::{Sealer, State};
+use crate::transport::platform::Platform;
+use crate::{Error, Received};
+
+/// Firings that a reader remembers: about 6 MiB.
+const REMEMBERED_MAX: usize = 65_536;
+/// Tolerated difference between the clocks of the author, the nodes and the reader.
+const SKEW_MS: u64 = 5 * 60_000;
+
+/// The hash of a schedule's signature, and the time of one occurrence.
+type Occurrence = ([u8; 16], u64);
+
+/// The place at which an occurrence was stored.
+#[derive(Clone, Copy)]
+struct Place {
+    history: u64,
+    sequence: u64,
+}
+
+/// The places at which a reader has seen occurrences.
+#[derive(Default)]
+pub(in crate::e2e) struct Firings {
+    places: BTreeMap<Occurrence, Place>,
+    order: VecDeque<Occurrence>,
+}
+
+impl Firings {
+    /// Remembers the place of an occurrence, and returns whether it was seen at another sequence of the same history.
+    fn is_replay(&mut self, occurrence: Occurrence, place: Place) -> bool {
+        if let Some(first) = self.places.get_mut(&occurrence) {
+            if first.history != place.history {
+                *first = place;
+            }
+            return first.sequence != place.sequence;
+        }
+        self.places.insert(occurrence, place);
+        self.order.push_back(occurrence);
+        if self.order.len() > REMEMBERED_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.places.remove(&oldest);
+        }
+        false
+    }
+}
+
+/// True if a message claims to come from a signed schedule.
+pub(in crate::e2e) fn is_firing(message: &Received) -> bool {
+    message.headers.last().is_some_and(|header| header.name == PROOF_HEADER)
+}
+
+/// The schedule of a message, and the time at which it was due. `None` unless the headers are exactly those of a firing.
+fn parse(message: &Received, is_encrypted: bool) -> Option<(StateEntry, u64)> {
+    let (proof, shown) = message.headers.split_last()?;
+    let mut content = StateContent::from_proof(&proof.value)?;
+    content.body =
+        if is_encrypted { SealedBody::decode(message.body.clone()).ok()?.ciphertext } else { message.body.clone() };
+
+    let added = shown.strip_prefix(&content.terms.as_ref()?.headers[..])?;
+    let value = |name: &str| added.iter().find(|header| header.name == name).map(|header| &header.value);
+    let name = value(SCHEDULE_HEADER)?.clone();
+    let due_ms = value(DUE_HEADER)?.parse().ok()?;
+    let missed = value(MISSED_HEADER).map_or(Some(0), |missed| missed.parse().ok())?;
+    let is_exact = added == firing_headers(&name, due_ms, missed) && !message.ephemeral;
+
+    let entry = StateEntry {
+        kind: StateKind::Schedule.into(),
+        name,
+        user: message.user.to_string(),
+        device_id: message.device.to_bytes(),
+        content: Some(content),
+        ..StateEntry::default()
+    };
+    is_exact.then_some((entry, due_ms))
+}
+
+/// Checks that a schedule was to fire at `due_ms`, and that this time has come. Returns the time that tells the
+/// occurrence from the others.
+fn check_time(terms: &StateTerms, due_ms: u64, now_ms: u64) -> Result<u64, Refusal> {
+    let timetable = terms.timetable.as_ref().filter(|timetable| timetable.check().is_ok()).ok_or(Refusal::Forged)?;
+    let occurrence_ms = match timetable.times {
+        // A delay runs on log time, which the reader does not know.
+        Some(Times::AfterMs(delay_ms)) => terms.signed_ms.saturating_add(delay_ms),
+        Some(Times::AtMs(time_ms)) if time_ms.max(1) == due_ms => time_ms,
+        _ => {
+            // A schedule that is put again keeps the one occurrence that was already due.
+            let is_late_enough =
+                timetable.next_after(due_ms).is_none_or(|next| next.saturating_add(SKEW_MS) > terms.signed_ms);
+            if timetable.next_after(due_ms.saturating_sub(1)) != Some(due_ms) || !is_late_enough {
+                return Err(Refusal::Forged);
+            }
+            due_ms
+        }
+    };
+    // The reader's clock may be the wrong one, so an early message is to be tried again.
+    if occurrence_ms > now_ms.saturating_add(SKEW_MS) { Err(Refusal::KeyPending) } else { Ok(occurrence_ms) }
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Verifies the message of a schedule, and takes the proof off a valid one, or the body off any other.
+    pub(in crate::e2e) async fn open_firing(&self, state: &mut State, mut message: Received) -> Result<Opened, Error> {
+        state.pass(message.room_id, message.sequence.0);
+        let opened = self.verify_firing(state, &message).await?;
+        if opened.is_ok() {
+            message.headers.pop();
+        }
+        let refusal = opened.as_ref().err().copied();
+        Ok(Opened { message: Received { body: opened.unwrap_or_default(), ..message }, refusal, is_plain: false })
+    }
+
+    async fn verify_firing(&self, state: &mut State, message: &Received) -> Result<Result<Bytes, Refusal>, Error> {
+        let room = message.room_id;
+        let is_encrypted = !state.signed.has(&message.subject, room);
+        let Some((entry, due_ms)) = parse(message, is_encrypted) else { return Ok(Err(Refusal::Forged)) };
+        let author = match self.open_entry(state, room, &entry).await? {
+            Ok(author) => author,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+
+        let may_publish = |state: &State| {
+            let standing = state.rosters[&room].standing_at(&message.user, message.sequence.0);
+            standing.is_some_and(|(role, pinned)| role >= RoomRole::Member && pinned == author.fingerprint)
+        };
+        if !may_publish(state) {
+            self.read_roster(state, room).await?;
+        }
+        if !may_publish(state) {
+            return Ok(Err(Refusal::GhostSender));
+        }
+
+        let content = entry.content.unwrap_or_default();
+        let schedule = *sha256(&content.signature).first_chunk().expect("a hash has 32 bytes");
+        let now_ms = self.client.core.platform.wall_ms();
+        let occurrence = match check_time(&content.terms.unwrap_or_default(), due_ms, now_ms) {
+            Ok(occurrence_ms) => (schedule, occurrence_ms),
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+
+        let is_replay = |state: &mut State| {
+            let place = Place { history: state.rosters[&room].history(), sequence: message.sequence.0 };
+            state.firings.is_replay(occurrence, place)
+        };
+        // A restore that has lost a firing makes it fire again, and the roster tells of that restore.
+        if is_replay(state) {
+            self.read_roster(state, room).await?;
+        }
+        Ok(if is_replay(state) { Err(Refusal::Replay) } else { Ok(author.body) })
+    }
+}

@@ -1,0 +1,5 @@
+//! Encrypts and verifies the keys, locks and schedules of a room.
+
+pub(super) mod bases;
+pub(super) mod entries;
+pub(super) mod firings;

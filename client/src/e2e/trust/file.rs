@@ -1,0 +1,369 @@
+//! Trust files. A program without a disk meets every room and every user for the first time, and would believe whatever
+//! nodes show it. A trust file tells it what another device has seen. Nodes cannot keep such pins, because they could
+//! deny having them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use unibus_proto::id::{ClusterId, Handle, RoomId};
+use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::RoomPolicy;
+
+use super::acquaintance::{Acquaintance, Devices};
+use super::roster::{Lineage, Roster};
+use crate::{Error, ErrorCode};
+
+const FORMAT: &str = "unibus.trust.v1";
+
+/// The advice of an error that contradicts the pins of a trust file.
+pub(in crate::e2e) const REMEDY: &str = "Nothing was sent. Either a node lies (it is faulty or compromised), or the trust file is \
+    out of date, for example after a restore from a backup. Ask an admin of the cluster, and only if they confirm the \
+    change, make a new trust file as this user: unibusctl trust export --forget-pins --out FILE. If the pins are part of a \
+    credentials bundle, run instead: unibusctl service refresh --forget-pins FILE";
+/// The advice of an error that breaks a rule of a trust file. A new export would keep the rule.
+const RULE_REMEDY: &str = "Nothing was sent. Ask an admin of the cluster whether the room is genuine. If it is, have it \
+    created again as the rule demands, or change the rule under \"encrypted\" in the trust file";
+
+/// The content of a trust file: encrypted and signed rooms and their members as a device has seen them, and subjects that must be
+/// encrypted. It holds no secrets, but whoever can change it decides which rooms a program trusts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Trust {
+    cluster: Option<ClusterId>,
+    rooms: BTreeMap<RoomId, PinnedRoom>,
+    subjects: BTreeMap<String, RoomId>,
+    users: BTreeMap<String, PinnedUser>,
+    rules: Vec<(SubjectFilter, Vec<Hash>)>,
+}
+
+/// A SHA-256 hash, in hexadecimal digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Hash(#[serde(with = "hex")] [u8; 32]);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::e2e) struct PinnedRoom {
+    subject: String,
+    #[serde(with = "hex")]
+    id: [u8; 16],
+    creation: Hash,
+    anchor: Hash,
+    created_ms: u64,
+    admins: Vec<Hash>,
+    /// The room is signed plaintext instead of encrypted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    signed: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PinnedUser {
+    fingerprint: Hash,
+    list_version: u64,
+    list_hash: Hash,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Rule {
+    filter: String,
+    #[serde(default)]
+    creators: Vec<Hash>,
+}
+
+/// Unknown fields are refused, since a misspelt rule would protect nothing.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct File {
+    format: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cluster: Option<String>,
+    #[serde(default)]
+    encrypted: Vec<Rule>,
+    #[serde(default)]
+    rooms: Vec<PinnedRoom>,
+    #[serde(default)]
+    users: BTreeMap<String, PinnedUser>,
+}
+
+impl PinnedRoom {
+    /// The pin of a room, with the hashes of its roster's creation and anchor.
+    pub fn new(subject: &str, id: RoomId, (creation, anchor): ([u8; 32], [u8; 32]), lineage: Lineage) -> Self {
+        Self {
+            subject: subject.into(),
+            id: id.0,
+            creation: Hash(creation),
+            anchor: Hash(anchor),
+            created_ms: lineage.created_ms,
+            admins: lineage.admins.into_iter().map(Hash).collect(),
+            signed: false,
+        }
+    }
+
+    /// Says whether the room is signed plaintext instead of encrypted.
+    pub fn signed(self, signed: bool) -> Self {
+        Self { signed, ..self }
+    }
+
+    /// Returns whether the room is signed plaintext instead of encrypted.
+    pub fn is_signed(&self) -> bool {
+        self.signed
+    }
+
+    /// The room's subject.
+    pub fn subject(&self) -> &str {
+        &self.subject
+    }
+
+    /// The room's id.
+    pub fn id(&self) -> RoomId {
+        RoomId(self.id)
+    }
+
+    /// The facts by which its successor is recognised.
+    pub fn lineage(&self) -> Lineage {
+        Lineage { created_ms: self.created_ms, admins: self.admins.iter().map(|hash| hash.0).collect() }
+    }
+}
+
+fn contradiction(object: &str, what: &str) -> Error {
+    Error::new(ErrorCode::Corrupt, format!("{object}: {what}. {REMEDY}"))
+}
+
+fn broken_rule(subject: &Subject, what: &str) -> Error {
+    Error::new(ErrorCode::Corrupt, format!("{subject}: {what}. {RULE_REMEDY}"))
+}
+
+impl Trust {
+    /// Parses the text of a trust file.
+    pub fn parse(text: &str) -> Result<Self, Error> {
+        let malformed =
+            |problem: &dyn std::fmt::Display| Error::new(ErrorCode::Invalid, format!("trust file: {problem}"));
+        // The parser's own message may quote the text, which could be a secret that was given by mistake.
+        let file: File = serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
+            malformed(&format_args!(
+                "line {}, column {}: expected JSON of the format {FORMAT}",
+                error.line(),
+                error.column()
+            ))
+        })?;
+        if file.format != FORMAT {
+            return Err(malformed(&format_args!("it has another format, expected {FORMAT}")));
+        }
+
+        let cluster = file.cluster.map(|id| id.parse()).transpose().map_err(|error| malformed(&error))?;
+        let mut trust = Self { cluster, users: file.users, ..Self::default() };
+        for Rule { filter, creators } in file.encrypted {
+            trust.rules.push((filter.parse().map_err(|error| malformed(&error))?, creators));
+        }
+        file.rooms.into_iter().for_each(|room| trust.insert(room));
+        Ok(trust)
+    }
+
+    /// The text of the trust file.
+    pub fn to_text(&self) -> String {
+        let rule = |(filter, creators): &(SubjectFilter, Vec<Hash>)| Rule {
+            filter: filter.as_str().into(),
+            creators: creators.clone(),
+        };
+        let file = File {
+            format: FORMAT.into(),
+            cluster: self.cluster.map(|cluster| cluster.to_string()),
+            encrypted: self.rules.iter().map(rule).collect(),
+            rooms: self.rooms.values().cloned().collect(),
+            users: self.users.clone(),
+        };
+        serde_json::to_string_pretty(&file).expect("maps have text for keys") + "\n"
+    }
+
+    /// Refuses plaintext rooms under a filter, which also protects rooms that do not exist yet. If `creators` has
+    /// fingerprints of user keys, a room that is not pinned must have been created with one of those keys. Without
+    /// them, a node can still invent an encrypted room of which it is a member.
+    pub fn require_encryption(&mut self, filter: SubjectFilter, creators: Vec<[u8; 32]>) {
+        self.rules.retain(|(known, _)| *known != filter);
+        self.rules.push((filter, creators.into_iter().map(Hash).collect()));
+    }
+
+    /// Adds the rules of an earlier trust file, except for filters that have a rule here.
+    pub fn keep_rules_of(&mut self, earlier: Self) {
+        for rule in earlier.rules {
+            if self.rules.iter().all(|(filter, _)| *filter != rule.0) {
+                self.rules.push(rule);
+            }
+        }
+    }
+
+    /// Adds the pins of another trust file, except for subjects and users that are pinned here.
+    pub fn keep_pins_of(&mut self, other: Self) {
+        for room in other.rooms.into_values() {
+            if !self.has_subject_of(&room) {
+                self.insert(room);
+            }
+        }
+        for (user, pinned) in other.users {
+            self.users.entry(user).or_insert(pinned);
+        }
+    }
+
+    /// The subjects of the pinned rooms.
+    pub fn pinned_subjects(&self) -> Vec<Subject> {
+        self.subjects.keys().filter_map(|subject| subject.parse().ok()).collect()
+    }
+
+    /// Returns whether a rule covers the subject, but no room is pinned under it.
+    pub fn lacks_pin(&self, subject: &Subject) -> bool {
+        self.requires_encryption(subject) && self.room(subject).is_none()
+    }
+
+    /// A trust file with the rules of this one, which pins no cluster, room or user.
+    pub fn without_pins(&self) -> Self {
+        Self { rules: self.rules.clone(), ..Self::default() }
+    }
+
+    /// A trust file for a cluster, with the rules of this one and no pins.
+    pub(in crate::e2e) fn renewed(&self, cluster: ClusterId) -> Self {
+        Self { cluster: Some(cluster), ..self.without_pins() }
+    }
+
+    /// Pins a room as its roster shows it.
+    pub(in crate::e2e) fn pin_room(&mut self, id: RoomId, roster: &Roster) {
+        let hashes = (roster.creation().unwrap_or_default(), roster.anchor().unwrap_or_default());
+        self.insert(PinnedRoom::new(roster.subject(), id, hashes, roster.lineage()).signed(roster.policy().sign));
+    }
+
+    /// All pinned rooms.
+    pub(in crate::e2e) fn rooms(&self) -> impl Iterator<Item = &PinnedRoom> {
+        self.rooms.values()
+    }
+
+    /// Returns whether some room is pinned under the subject of this one.
+    pub(in crate::e2e) fn has_subject_of(&self, room: &PinnedRoom) -> bool {
+        self.subjects.contains_key(&room.subject)
+    }
+
+    /// Adds the pin of a room.
+    pub(in crate::e2e) fn insert(&mut self, room: PinnedRoom) {
+        self.subjects.insert(room.subject.clone(), room.id());
+        self.rooms.insert(room.id(), room);
+    }
+
+    /// Pins a user's key and device list.
+    pub(in crate::e2e) fn pin_user(&mut self, devices: &Devices) {
+        let pinned = PinnedUser {
+            fingerprint: Hash(devices.fingerprint),
+            list_version: devices.version,
+            list_hash: Hash(devices.hash),
+        };
+        self.users.insert(devices.user.to_string(), pinned);
+    }
+
+    /// The pinned room of a subject.
+    pub(in crate::e2e) fn room(&self, subject: &Subject) -> Option<&PinnedRoom> {
+        self.rooms.get(self.subjects.get(subject.as_str())?)
+    }
+
+    /// A pinned user.
+    pub(in crate::e2e) fn user(&self, user: &Handle) -> Option<Acquaintance> {
+        let pinned = self.users.get(user.as_str())?;
+        Some(Acquaintance::pinned(pinned.fingerprint.0, pinned.list_version, pinned.list_hash.0))
+    }
+
+    /// Refuses nodes of another cluster.
+    pub(in crate::e2e) fn check_cluster(&self, found: ClusterId) -> Result<(), Error> {
+        match self.cluster.filter(|expected| *expected != found) {
+            Some(expected) => Err(contradiction(
+                "trust file",
+                &format!("it is for cluster {expected}, but the nodes belong to cluster {found}"),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether a rule covers the subject.
+    pub(in crate::e2e) fn requires_encryption(&self, subject: &Subject) -> bool {
+        self.rules.iter().any(|(filter, _)| filter.matches(subject))
+    }
+
+    /// Returns whether a rule names this key as a creator of the subject.
+    pub(in crate::e2e) fn names_creator(&self, subject: &Subject, creator: [u8; 32]) -> bool {
+        self.rules.iter().any(|(filter, creators)| filter.matches(subject) && creators.contains(&Hash(creator)))
+    }
+
+    /// Refuses a room that breaks a rule. `roster` is `None` if nodes call the room plaintext.
+    pub(in crate::e2e) fn check_rules(
+        &self,
+        subject: &Subject,
+        id: RoomId,
+        roster: Option<&Roster>,
+    ) -> Result<(), Error> {
+        for (filter, creators) in self.rules.iter().filter(|(filter, _)| filter.matches(subject)) {
+            let filter = filter.as_str();
+            let Some(roster) = roster else {
+                let what =
+                    format!("a node reports a plaintext room, but the trust file requires encryption under {filter}");
+                return Err(broken_rule(subject, &what));
+            };
+            if !(creators.is_empty() || creators.contains(&Hash(roster.creator())) || self.rooms.contains_key(&id)) {
+                let what =
+                    format!("the room was created with a user key that the trust file does not allow under {filter}");
+                return Err(broken_rule(subject, &what));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to create a room that this file would then refuse to use. `creator` is the fingerprint of a user key.
+    pub(in crate::e2e) fn check_new_room(
+        &self,
+        subject: &Subject,
+        policy: RoomPolicy,
+        creator: [u8; 32],
+    ) -> Result<(), Error> {
+        let creator = Hash(creator);
+        let is_allowed = |creators: &[Hash]| policy.encrypt && (creators.is_empty() || creators.contains(&creator));
+        let succeeds =
+            |pinned: &PinnedRoom| (policy.encrypt || pinned.signed && policy.sign) && pinned.admins.contains(&creator);
+        let broken = self.rules.iter().find(|(filter, creators)| filter.matches(subject) && !is_allowed(creators));
+        let why = match broken {
+            Some((filter, _)) if !policy.encrypt => format!("requires encryption under {}", filter.as_str()),
+            Some((filter, _)) => format!("allows only other users to create rooms under {}", filter.as_str()),
+            None if self.room(subject).is_none_or(succeeds) => return Ok(()),
+            None => {
+                "pins an earlier room of this subject, which only one of its admins may replace, and only with a room \
+                     that is protected as well"
+                    .into()
+            }
+        };
+        let message = format!(
+            "create room {subject}: this program would refuse the room, because its trust file {why}; nothing was \
+             created. Ask an admin to create the room, and to add this user"
+        );
+        Err(Error::new(ErrorCode::Forbidden, message))
+    }
+
+    /// Refuses a roster that contradicts the pins of its room.
+    pub(in crate::e2e) fn check_roster(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
+        let Some(pinned) = self.rooms.get(&id) else { return Ok(()) };
+        if roster.creation() != Some(pinned.creation.0) {
+            return Err(contradiction(&pinned.subject, "the room's creation differs from the one in the trust file"));
+        }
+        if !roster.contains(&pinned.anchor.0) {
+            let what = "the room's membership history (roster) on the node lacks a change that the trust file records, such \
+                 as a member's removal";
+            return Err(contradiction(&pinned.subject, what));
+        }
+        Ok(())
+    }
+
+    /// The error for a subject that no longer stands for its pinned room, without proof that an admin wanted that.
+    pub(in crate::e2e) fn redirected(pinned: &PinnedRoom, id: RoomId, is_encrypted: bool) -> Error {
+        let kind = if is_encrypted { "encrypted" } else { "plaintext" };
+        let (pinned_kind, article) = if pinned.signed { ("signed", "a") } else { ("encrypted", "an") };
+        let what = format!(
+            "the trust file pins the {pinned_kind} room {}, but a node reports the {kind} room {id}, which is not \
+             {article} {pinned_kind} room that one of its admins has created later",
+            pinned.id()
+        );
+        contradiction(&pinned.subject, &what)
+    }
+}

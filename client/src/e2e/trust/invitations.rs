@@ -1,0 +1,318 @@
+//! Makes invitations and joins their rooms. The key in the token authenticates both directions: it signs the invitee's
+//! user key for the members, and the rooms' rosters for the invitee.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use unibus_machine::{INVITEES_LEVEL, verify_invitation};
+use unibus_proto::files::{InvitationToken, Root};
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{
+    Acceptance, ActorProof, Invitation, Room, RoomInvitation, RoomInvitationProof, RoomRole, Signed, UserCertificate,
+};
+
+use super::roster::Roster;
+use crate::admin::certify::certificate_of;
+use crate::e2e::Trust;
+use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::rpc::certificates::wire;
+use crate::transport::platform::Platform;
+use crate::{Error, ErrorCode, Reason};
+
+/// The terms of an invitation.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct InvitationTerms {
+    /// The rooms that the user joins, each with a role. The inviting user must be an admin of each.
+    pub rooms: Vec<(Subject, RoomRole)>,
+    /// The time for which the token is valid; at most 30 days.
+    pub lifetime: Duration,
+    /// Clients of version 0.1 refuse an encrypted room once somebody has joined it by invitation. Unless this is set, a
+    /// room in which such clients may run is refused.
+    pub new_clients_only: bool,
+}
+
+impl InvitationTerms {
+    /// An invitation to these rooms.
+    pub fn new(rooms: Vec<(Subject, RoomRole)>, lifetime: Duration) -> Self {
+        Self { rooms, lifetime, new_clients_only: false }
+    }
+}
+
+/// The result of joining the rooms of an invitation.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Joined {
+    /// Handle of the admin who made the invitation.
+    pub inviter: String,
+    /// Each room's subject, with the user's role or the reason why the user is not a member.
+    pub rooms: Vec<(String, Result<RoomRole, Error>)>,
+    /// The trust file, with the rooms as the inviting admin knew them.
+    pub trust: Trust,
+    /// The root of the inviting admin, to be saved with the identity.
+    pub root: Option<Root>,
+}
+
+/// The record of the key of the invitation that this device has made for a user.
+fn invited_place(user: &Handle) -> String {
+    format!("invited/{user}")
+}
+
+fn lie(what: &str) -> Error {
+    let message = format!(
+        "{what}. This means that a node lies (it is faulty or compromised); use another node, and tell the cluster's admins"
+    );
+    Error::new(ErrorCode::Corrupt, message)
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Invites the user of a new token, in place of any unused invitation of that user. Returns the end of its validity, in
+    /// milliseconds since the Unix epoch. Needs the cluster's admin role.
+    ///
+    /// The lifetime counts from the time of this machine's clock, or from that of the nodes if it is earlier. The error is
+    /// `INVALID` if the invitation would have expired already by the nodes' clocks.
+    pub async fn invite(&self, token: &InvitationToken, terms: &InvitationTerms) -> Result<u64, Error> {
+        check(terms)?;
+        self.client.who_am_i().await?;
+        self.client.check_can_certify(&format!("invite {}", token.user)).await?;
+        let identity = self.client.identity();
+        let cluster = self.client.cluster_id();
+        let key = token.key.verifying_key().to_bytes();
+        let mut invitation = Invitation {
+            user: token.user.to_string(),
+            invitation_key: Bytes::copy_from_slice(&key),
+            expires_ms: self.expiry(&token.user, terms.lifetime)?,
+            actor_user: identity.handle.to_string(),
+            rooms: Vec::new(),
+            root: wire(self.client.root()),
+        };
+        for (subject, role) in &terms.rooms {
+            let room = RoomInvitation {
+                user: invitation.user.clone(),
+                role: (*role).into(),
+                invitation_key: invitation.invitation_key.clone(),
+                expires_ms: invitation.expires_ms,
+                actor_user: invitation.actor_user.clone(),
+                ..self.room_to_invite_to(subject, terms.new_clients_only).await?
+            };
+            invitation.rooms.push(Signed::sign(cluster, &room, &[&identity.device_key]));
+        }
+        self.client.create_invitation(Signed::sign(cluster, &invitation, &[&identity.device_key, &token.key])).await?;
+        self.put(&invited_place(&token.user), &key).await?;
+        let certificate = UserCertificate { is_invitation: true, ..certificate_of(&token.user, sha256(&key)) };
+        self.client.certify_change(certificate).await?;
+
+        for (subject, _) in &terms.rooms {
+            let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
+            if room.feature_level >= INVITEES_LEVEL {
+                Box::pin(self.give_to_invited(&room, &token.user)).await?;
+            }
+        }
+        Ok(invitation.expires_ms)
+    }
+
+    /// The end of an invitation. The nodes' time can only bring it forward, so neither they nor a wrong clock of this
+    /// machine can extend it alone.
+    fn expiry(&self, user: &Handle, lifetime: Duration) -> Result<u64, Error> {
+        let lifetime_ms = lifetime.as_millis() as u64;
+        let own_ms = self.client.core.signing_ms();
+        let nodes_ms = self.client.core.cluster_ms();
+        let behind_ms = nodes_ms.saturating_sub(own_ms);
+        if behind_ms > lifetime_ms {
+            let message = format!(
+                "invite {user}: this machine's clock is {} s behind the nodes' clocks, so an invitation for {} s would \
+                 have expired already; nothing was changed. Correct the clock that is wrong, which `date -u` shows here \
+                 and on the nodes",
+                behind_ms / 1_000,
+                lifetime.as_secs()
+            );
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        Ok(own_ms.min(nodes_ms).saturating_add(lifetime_ms))
+    }
+
+    /// The fields of an invitation that describe a room, from its verified roster if it has one.
+    async fn room_to_invite_to(&self, subject: &Subject, new_clients_only: bool) -> Result<RoomInvitation, Error> {
+        let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
+        if room.own_role() != RoomRole::Admin {
+            let message = format!("you are not an admin of room {subject}, so you cannot invite to it");
+            return Err(Error::new(ErrorCode::Forbidden, message));
+        }
+        let room = Room { policy: Some(self.client.verify_chain(&room, Some(subject)).await?.policy), ..room };
+        if !new_clients_only {
+            self.check_no_older_clients(subject, &room).await?;
+        }
+        // A room that is not found now must not pass for a plaintext room, which the invitee would not pin.
+        let mut state = State::default();
+        let encrypted = self.verify_room(&mut state, subject, &room, Purpose::Read).await?;
+        let pinned = encrypted.or(state.signed.subjects.get(subject.as_str()).copied());
+        let (roster_height, roster_hash) = match &pinned {
+            Some(id) => (state.rosters[id].next_height() - 1, state.rosters[id].head()),
+            None => (room.roster_height, room.roster_hash),
+        };
+        Ok(RoomInvitation {
+            room_id: room.room_id,
+            subject: room.subject,
+            roster_height,
+            roster_hash,
+            is_pinned: pinned.is_some(),
+            ..RoomInvitation::default()
+        })
+    }
+
+    async fn check_no_older_clients(&self, subject: &Subject, room: &Room) -> Result<(), Error> {
+        let found = match self.letter_readers(subject).await?.first() {
+            Some((user, device)) => format!("device {device} of {user} has recently used such a client"),
+            None if room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings => {
+                "in a forward-secret room the members' versions are not known".into()
+            }
+            None => return Ok(()),
+        };
+        let message = format!(
+            "clients of version 0.1 cannot use room {subject} once somebody has joined it by invitation, and {found}; \
+             nothing was changed"
+        );
+        Err(Error::new(ErrorCode::VersionSkew, message))
+    }
+
+    /// Deletes the unused invitation of a user. Needs the cluster's admin role.
+    pub async fn withdraw_invitation(&self, user: &Handle) -> Result<(), Error> {
+        let withdrawn = self.client.withdraw_invitation(user).await;
+        // Another admin may have withdrawn it, and this device must not wait for its acceptance for ever.
+        if withdrawn.as_ref().map_or_else(|error| error.code == ErrorCode::UserNotFound, |()| true) {
+            self.change(|records| {
+                records.remove(&invited_place(user));
+                Ok(())
+            })
+            .await?;
+        }
+        withdrawn
+    }
+
+    /// The fingerprint with which a user is added to a room, unless only the nodes know the user: that of the key which
+    /// this device [knows](Self::known), or else of the key that has accepted this device's invitation.
+    ///
+    /// With a root, a key that the device has only met does not count. The key must be compared, certified or invited by
+    /// this device, or else the error is `FORBIDDEN`.
+    pub async fn fingerprint_of(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
+        if self.client.root().is_none() {
+            return match self.known(user).await? {
+                Some(known) => Ok(Some(known.fingerprint)),
+                None => self.invited_key(user).await,
+            };
+        }
+        if *user == self.client.identity().handle {
+            return Ok(Some(sha256(self.client.identity().user_key.as_bytes())));
+        }
+        if let Some(compared) = self.compared_key(user).await? {
+            return Ok(Some(compared));
+        }
+        match Box::pin(self.certified_key(user)).await {
+            Err(error) if error.has(Reason::NotCertified) => self.invited_key(user).await?.map(Some).ok_or(error),
+            certified => certified.map(Some),
+        }
+    }
+
+    /// The fingerprint of the key that has accepted this device's invitation; `None` if the device has made none.
+    async fn invited_key(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
+        let Some(key) = self.read(|records| records.get::<[u8; 32]>(&invited_place(user))).await? else {
+            return Ok(None);
+        };
+        let signed = self.client.invitation_of(user).await?.invitation.and_then(|stored| stored.acceptance);
+        let acceptance = signed.and_then(|signed| signed.verify::<Acceptance>(self.client.cluster_id(), &[&key]).ok());
+        let acceptance = acceptance.filter(|acceptance| acceptance.user == user.as_str()).ok_or_else(|| {
+            let message = format!(
+                "{user} has not accepted the invitation that this device made, so the key that the nodes report is not \
+                 trusted. If {user} has become a user in another way, ask for their device id and run: unibusctl device \
+                 verify ID {user}"
+            );
+            Error::new(ErrorCode::Forbidden, message)
+        })?;
+        Ok(Some(sha256(&acceptance.user_key)))
+    }
+
+    /// Joins the rooms of an [accepted](crate::Client::accept_invitation) invitation, and makes the trust file. It can be
+    /// repeated. A room that refuses the user does not keep the user out of the others.
+    pub async fn join_rooms(&self, token: &InvitationToken) -> Result<Joined, Error> {
+        let (invitation, inviter) = self.own_invitation(token).await?;
+        let mut trust = self.shared.trust.clone();
+        let mut rooms = Vec::new();
+        for signed in invitation.rooms {
+            let room: RoomInvitation = signed
+                .decode_unverified()
+                .map_err(|error| Error::new(ErrorCode::VersionSkew, format!("invitation: {error}")))?;
+            let proof = RoomInvitationProof {
+                invitation: Some(signed),
+                user_key: inviter.user_key.clone(),
+                bundle: inviter.bundle.clone(),
+            };
+            let added = match self.client.add_invited(token, &room, proof).await {
+                Err(error) if error.is_transient() => return Err(error),
+                added => added,
+            };
+            if added.is_ok() && room.is_pinned {
+                self.enter_invited(token, &room, &mut trust).await?;
+            }
+            let role = room.role();
+            rooms.push((room.subject, added.map(|()| role)));
+        }
+        let trust = self.fork().trusting(trust).export_trust().await?;
+        let root = invitation.root[..].try_into().ok().map(Root);
+        Ok(Joined { inviter: invitation.actor_user, root, rooms, trust })
+    }
+
+    /// The invitation that a token's key has signed, with the proof of its author.
+    async fn own_invitation(&self, token: &InvitationToken) -> Result<(Invitation, ActorProof), Error> {
+        let stored = self.client.invitation_of(&token.user).await?.invitation.unwrap_or_default();
+        let inviter = stored.actor.unwrap_or_default();
+        match verify_invitation(token.cluster, &stored.invitation.unwrap_or_default(), &inviter) {
+            Ok((invitation, _)) if invitation.invitation_key == token.key.verifying_key().as_bytes()[..] => {
+                Ok((invitation, inviter))
+            }
+            _ => Err(lie("the invitation that the node shows is not the one of this token")),
+        }
+    }
+
+    /// Pins a room whose roster continues the one that the inviting admin knew, and takes the keyrings that wait in it.
+    async fn enter_invited(
+        &self,
+        token: &InvitationToken,
+        invitation: &RoomInvitation,
+        trust: &mut Trust,
+    ) -> Result<(), Error> {
+        let id = RoomId::from_bytes(&invitation.room_id)
+            .map_err(|error| Error::new(ErrorCode::VersionSkew, format!("invitation: {error}")))?;
+        let mut roster = Roster::new(id, self.client.cluster_id());
+        self.fetch_events(id, &mut roster, None).await?;
+        if !invitation.roster_hash[..].try_into().is_ok_and(|head: [u8; 32]| roster.contains(&head)) {
+            let subject = &invitation.subject;
+            return Err(lie(&format!("{subject}: the room's roster is not the one that the invitation was made for")));
+        }
+        trust.check_roster(id, &roster)?;
+        trust.pin_room(id, &roster);
+        if roster.may_have_keyrings() {
+            Box::pin(self.take_invited(id, &token.key)).await?;
+        }
+        Ok(())
+    }
+}
+
+fn check(terms: &InvitationTerms) -> Result<(), Error> {
+    let invalid = |message: String| Err(Error::new(ErrorCode::Invalid, message));
+    if terms.lifetime > INVITATION_LIFETIME_MAX {
+        let days = INVITATION_LIFETIME_MAX.as_secs() / (24 * 3600);
+        return invalid(format!("an invitation may be valid for at most {days} days; choose a shorter time"));
+    }
+    if terms.rooms.len() > INVITATION_ROOMS_MAX {
+        return invalid(format!("found {} rooms, expected at most {INVITATION_ROOMS_MAX}", terms.rooms.len()));
+    }
+    for (at, (subject, role)) in terms.rooms.iter().enumerate() {
+        if *role == RoomRole::Unspecified || terms.rooms[..at].iter().any(|(earlier, _)| earlier == subject) {
+            return invalid(format!("room {subject}: expected it once, with the role reader, member or admin"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,13 @@
+//! Decides which rooms, members and user keys this device accepts, from signed data and from what it has seen before.
+
+pub(super) mod acquaintance;
+pub(super) mod creators;
+pub(super) mod file;
+pub(super) mod invitations;
+pub(super) mod own_changes;
+pub(super) mod people;
+pub(super) mod pins;
+pub(super) mod plaintext;
+pub(super) mod roster;
+pub(super) mod rosters;
+pub(super) mod trail;

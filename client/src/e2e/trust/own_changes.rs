@@ -1,0 +1,171 @@
+//! The changes of rooms that this device signs. Each is checked against the device's pins before it is signed, and
+//! pinned once it is stored, so that a node cannot hide it from its own author.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, ready};
+use parking_lot::Mutex;
+use unibus_proto::code::Outcome;
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{ReadRosterResponse, Room, RosterEntry, RosterEvent, RosterOp};
+
+use super::pins::room_place;
+use super::roster::Roster;
+use super::rosters;
+use crate::e2e::messages::signed::signed_place;
+use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::rpc::signing::{Chain, Pins, Recorder};
+use crate::transport::platform::Platform;
+use crate::{Client, Error, ErrorCode, Reason, Situation};
+
+impl<P: Platform> Sealer<P> {
+    /// Returns the sealer's client, bound to its key store and trust file. That client signs no change of a room that
+    /// contradicts them, and pins the rooms that it creates and the changes that it makes.
+    pub fn pinning_client(&self) -> Client<P> {
+        let mut client = self.client.clone();
+        client.pins = Some(Arc::new(OwnChanges { sealer: self.fork(), last: Mutex::default() }));
+        client
+    }
+}
+
+struct OwnChanges<P: Platform> {
+    sealer: Sealer<P>,
+    /// The roster that was changed last, so that a series of changes verifies each signature once.
+    last: Mutex<Option<Roster>>,
+}
+
+impl<P: Platform> Pins for OwnChanges<P> {
+    fn approve<'a>(
+        &'a self,
+        chain: &'a Chain,
+        event: &RosterEvent,
+    ) -> BoxFuture<'a, Result<Option<Recorder<'a>>, Error>> {
+        let op = event.op();
+        let encrypts = event.policy.unwrap_or(chain.policy).encrypt;
+        Box::pin(async move {
+            let nothing = || recorder(|_| ready(Ok(())));
+            let mut state = State::default();
+            let refusal = match self.check(&mut state, chain).await {
+                Ok(()) => {
+                    return Ok(match state.drop_roster(chain.room) {
+                        Some(roster) if roster.head() != chain.head => None,
+                        Some(roster) => Some(recorder(move |entry| self.record(chain, roster, entry))),
+                        None if encrypts => Some(recorder(move |_| self.record_encryption(chain))),
+                        None => Some(nothing()),
+                    });
+                }
+                Err(error) => error,
+            };
+
+            let is_unusable = refusal.situation == Situation::KeyStore;
+            let is_contradicted = refusal.code == ErrorCode::Corrupt && !is_unusable;
+            let is_distrusted = is_contradicted || refusal.has(Reason::NotCertified);
+            match op {
+                // A user must be able to get rid of a room that the device distrusts.
+                RosterOp::Close | RosterOp::Leave if is_unusable || is_distrusted => Ok(Some(nothing())),
+                // Plaintext rooms work without a key store.
+                _ if is_unusable && !encrypts && !chain.policy.sign => Ok(Some(nothing())),
+                // A member whom a restore has brought back is removed before the restore is accepted.
+                RosterOp::Remove if is_contradicted => {
+                    let roster = self.outdated_roster(chain).await?.ok_or(refusal)?;
+                    let is_current = roster.head() == chain.head;
+                    Ok(is_current.then(|| recorder(move |entry| self.record_removal(chain, roster, entry))))
+                }
+                _ => Err(refusal),
+            }
+        })
+    }
+
+    fn key_of<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<Option<[u8; 32]>, Error>> {
+        Box::pin(self.sealer.fingerprint_of(user))
+    }
+
+    fn latest_creation_ms<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Option<u64>, Error>> {
+        Box::pin(self.sealer.latest_creation_ms(subject))
+    }
+
+    fn record_creation(&self, room: RoomId, creation: RosterEntry, history: u64) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let mut roster = Roster::new(room, self.sealer.client.cluster_id());
+            roster.take_page(ReadRosterResponse { entries: vec![creation], history, ..Default::default() })?;
+            let now_ms = self.sealer.client.core.platform.wall_ms();
+
+            // A new encrypted room has no other reader, so it may take the place of any earlier room of its subject.
+            let pinned = self.sealer.change(|records| {
+                rosters::save_created(records, room, &mut roster, now_ms)?;
+                let place = if roster.policy().encrypt { room_place } else { signed_place };
+                records.remove(&signed_place(roster.subject()));
+                records.put(&place(roster.subject()), &room.to_string());
+                Ok(())
+            });
+            pinned.await.map_err(unrecorded)
+        })
+    }
+}
+
+impl<P: Platform> OwnChanges<P> {
+    /// Checks a room as a reader would. The roster of an encrypted or signed room is then in `state`.
+    async fn check(&self, state: &mut State, chain: &Chain) -> Result<(), Error> {
+        let last = self.last.lock().take().filter(|roster| roster.head() == chain.head);
+        if let Some(roster) = last {
+            state.rosters.insert(chain.room, roster);
+            self.sealer.read_roster(state, chain.room).await?;
+        }
+        let room = Room { room_id: chain.room.to_bytes(), policy: Some(chain.policy), ..Room::default() };
+        self.sealer.verify_room(state, &chain.subject, &room, Purpose::Read).await.map(drop)
+    }
+
+    /// The roster of a refused room, if it is the room that the device has pinned for its subject.
+    async fn outdated_roster(&self, chain: &Chain) -> Result<Option<Roster>, Error> {
+        let place = if chain.policy.sign { signed_place } else { room_place }(chain.subject.as_str());
+        let stored = self.sealer.read(|records| records.get::<String>(&place)).await?;
+        let is_trusted = self.sealer.shared.trust.room(&chain.subject).is_some_and(|pinned| pinned.id() == chain.room);
+        if stored != Some(chain.room.to_string()) && !is_trusted {
+            return Ok(None);
+        }
+        let mut roster = Roster::new(chain.room, self.sealer.client.cluster_id());
+        self.sealer.fetch_events(chain.room, &mut roster, None).await?;
+        self.sealer.check_creation(chain.room, &roster).await?;
+        Ok(Some(roster))
+    }
+
+    async fn record(&self, chain: &Chain, mut roster: Roster, entry: RosterEntry) -> Result<(), Error> {
+        let mut state = State::default();
+        roster.extend(vec![entry])?;
+        if roster.is_closed() {
+            return self.sealer.let_go(&mut state, chain.subject.as_str(), chain.room).await;
+        }
+        self.sealer.check_roster(&mut state, chain.room, Some(roster)).await?;
+        *self.last.lock() = state.drop_roster(chain.room);
+        Ok(())
+    }
+
+    /// Pins a plaintext room that has become encrypted.
+    async fn record_encryption(&self, chain: &Chain) -> Result<(), Error> {
+        self.sealer.put(&room_place(chain.subject.as_str()), &chain.room.to_string()).await
+    }
+
+    /// Keeps keys from a member who was removed from an outdated roster, whichever roster the nodes show later.
+    async fn record_removal(&self, chain: &Chain, mut roster: Roster, entry: RosterEntry) -> Result<(), Error> {
+        roster.extend(vec![entry])?;
+        self.sealer.change(|records| rosters::save_ended(records, chain.room, &mut roster)).await?;
+        self.sealer.retire_unless_for(chain.room, None);
+        self.sealer.shared.saved_rosters.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+fn recorder<'a, F>(record: impl FnOnce(RosterEntry) -> F + Send + 'a) -> Recorder<'a>
+where
+    F: Future<Output = Result<(), Error>> + Send + 'a,
+{
+    Box::new(|entry| record(entry).map(|recorded| recorded.map_err(unrecorded)).boxed())
+}
+
+fn unrecorded(error: Error) -> Error {
+    let message = format!("the nodes have stored the change, but this device could not pin it: {}", error.message);
+    Error { message, outcome: Outcome::Unknown, ..error }
+}

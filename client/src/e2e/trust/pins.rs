@@ -1,0 +1,369 @@
+//! The room that each subject stands for. A subject that once stood for an encrypted room must stand for the same one,
+//! until an admin of that room signs its removal or its successor, or a signed notice says that a restore has lost
+//! the room. Otherwise a node could redirect secrets.
+
+use std::collections::BTreeMap;
+
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Room, RoomMember, RoomPolicy};
+
+use super::acquaintance::Devices;
+use super::file::PinnedRoom;
+use super::plaintext::former_place;
+use super::roster::{Lineage, Roster};
+use super::rosters;
+use crate::e2e::Trust;
+use crate::e2e::messages::signed::{self, signed_place};
+use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::e2e::store::Records;
+use crate::transport::platform::Platform;
+use crate::{Error, ErrorCode, Reason, Situation};
+
+/// Prefix of the records of the rooms that subjects stand for.
+const PLACES: &str = "room/";
+
+/// The record of the room that a subject stands for.
+pub(in crate::e2e) fn room_place(subject: &str) -> String {
+    format!("{PLACES}{subject}")
+}
+
+/// The pins of all rooms that the store knows.
+fn stored_pins<P: Platform>(records: &Records<'_, P>) -> Result<Vec<PinnedRoom>, Error> {
+    let mut pins = Vec::new();
+    for prefix in [PLACES, signed::PLACES] {
+        for place in records.names(prefix)? {
+            let Some(room) = records.get::<String>(&place)?.and_then(|id| id.parse().ok()) else { continue };
+            let pin = rosters::pin_of(records, &place[prefix.len()..], room)?;
+            pins.extend(pin.map(|pin| pin.signed(prefix == signed::PLACES)));
+        }
+    }
+    Ok(pins)
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Checks the room that nodes name for a subject against the trust file and the store, and remembers an encrypted
+    /// one, whose roster must be in `state`.
+    pub(in crate::e2e) async fn pin(
+        &self,
+        state: &mut State,
+        subject: &Subject,
+        id: RoomId,
+        is_encrypted: bool,
+    ) -> Result<(), Error> {
+        let store = self.store().await?;
+        self.check_trusted(state, subject, id, is_encrypted).await?;
+        self.follow_store(state, subject.as_str(), id).await?;
+        let place = room_place(subject.as_str());
+        let mut known: Option<RoomId> = match state.rooms.get(subject.as_str()) {
+            Some(known) => Some(*known),
+            None if store.exists() => {
+                self.read(|records| records.get::<String>(&place)).await?.and_then(|id| id.parse().ok())
+            }
+            None => None,
+        };
+        if let Some(other) = known.filter(|known| *known != id)
+            && self.replace(state, subject.as_str(), other, id).await?
+        {
+            known = None;
+        }
+
+        let is_signed_encrypted = state.rosters.get(&id).is_some_and(|roster| roster.policy().encrypt);
+        if let Some(known) = known.or(is_signed_encrypted.then_some(id)).filter(|known| *known != id || !is_encrypted) {
+            let message = format!(
+                "{subject}: when this device last used this subject, it was the encrypted room {known}, but a node now \
+                 reports it as {} room {id}. The node shows no signature of an admin who removed the original room, so \
+                 it may be trying to redirect your messages; nothing was sent. Tell the cluster's admins. If they have \
+                 removed the room with --force, run: unibusctl room accept-new {subject}",
+                if is_encrypted { "the encrypted" } else { "the plaintext" }
+            );
+            return Err(Error::new(ErrorCode::Corrupt, message));
+        }
+        if !is_encrypted {
+            return Ok(());
+        }
+
+        let signed = state.rosters.get(&id).map_or("", Roster::subject);
+        if signed != subject.as_str() {
+            let message = format!(
+                "{subject}: a node reports that this subject belongs to room {id}, but that room was created as \
+                 {signed:?}. The node may be trying to redirect your messages, so nothing was sent; tell the cluster's \
+                 admins"
+            );
+            return Err(Error::new(ErrorCode::Corrupt, message));
+        }
+        if known.is_none() {
+            self.put(&place, &id.to_string()).await?;
+        }
+        state.rooms.insert(subject.to_string(), id);
+        Ok(())
+    }
+
+    /// Returns whether the key store or the trust file pins a room under this subject.
+    pub async fn has_pin(&self, subject: &Subject) -> Result<bool, Error> {
+        Ok(self.stored_pin(subject.as_str()).await?.is_some() || self.shared.trust.room(subject).is_some())
+    }
+
+    /// The id of the room that the key store pins under this subject.
+    pub(in crate::e2e) async fn stored_pin(&self, subject: &str) -> Result<Option<String>, Error> {
+        self.read(|records| {
+            let encrypted = records.get::<String>(&room_place(subject))?;
+            Ok(encrypted.or(records.get(&signed_place(subject))?))
+        })
+        .await
+    }
+
+    /// The latest signed time of creation among the rooms that the trust file and the key store pin under a subject, and
+    /// the removed room that it stood for.
+    pub(in crate::e2e) async fn latest_creation_ms(&self, subject: &Subject) -> Result<Option<u64>, Error> {
+        let mut known = Vec::from_iter(self.shared.trust.room(subject).map(PinnedRoom::lineage));
+        known.extend(self.former(subject).await?);
+        if let Some(room) = self.stored_pin(subject.as_str()).await?.and_then(|id| id.parse().ok()) {
+            known.extend(self.read(|records| rosters::lineage(records, room)).await?);
+        }
+        Ok(known.iter().map(|lineage| lineage.created_ms).max())
+    }
+
+    /// Looks up a room and its members, ordered by handle. The policy and the members of an encrypted or signed room
+    /// come from its verified roster, which is pinned. Nodes are trusted for other rooms.
+    pub async fn room_with_members(&self, subject: &Subject) -> Result<(Room, Vec<RoomMember>), Error> {
+        let room = self.client.room(subject).await?;
+        let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
+        let mut state = State::default();
+        let encrypted = match Box::pin(self.verify_room(&mut state, subject, &room, Purpose::Read)).await {
+            // Plaintext rooms work without a key store.
+            Err(error) if error.situation == Situation::KeyStore && !is_protected => None,
+            verified => verified?,
+        };
+
+        let Some(id) = encrypted.or(state.signed.subjects.get(subject.as_str()).copied()) else {
+            return Ok((room, self.client.members(subject).await?));
+        };
+        let roster = &state.rosters[&id];
+        Ok((Room { policy: Some(roster.policy()), ..room }, roster.member_list()))
+    }
+
+    /// Fails with `FORBIDDEN` if the trust file would refuse a room that this user creates with this policy. Such a room
+    /// would block its subject, because nobody else could remove it.
+    pub fn check_new_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<(), Error> {
+        self.shared.trust.check_new_room(subject, policy, sha256(self.client.identity().user_key.as_bytes()))
+    }
+
+    async fn check_trusted(
+        &self,
+        state: &mut State,
+        subject: &Subject,
+        id: RoomId,
+        is_encrypted: bool,
+    ) -> Result<(), Error> {
+        let trust = &self.shared.trust;
+        trust.check_rules(subject, id, state.rosters.get(&id).filter(|_| is_encrypted))?;
+        let Some(pinned) = trust.room(subject) else { return Ok(()) };
+        // A removal proves nothing here: the file does not change, so a node could show it at every start, and then any room.
+        let is_signed = state.rosters.get(&id).is_some_and(|roster| roster.policy().sign);
+        let agrees = (is_encrypted || (pinned.is_signed() && is_signed))
+            && (pinned.id() == id || self.is_successor(state, subject.as_str(), id, &pinned.lineage()).await?);
+        if agrees { Ok(()) } else { Err(Trust::redirected(pinned, id, is_encrypted)) }
+    }
+
+    /// Returns whether a subject stands for an encrypted room other than `id`, which no admin has replaced.
+    pub(in crate::e2e) async fn is_misbound(
+        &self,
+        state: &mut State,
+        subject: &str,
+        id: RoomId,
+    ) -> Result<bool, Error> {
+        self.follow_store(state, subject, id).await?;
+        match state.rooms.get(subject).copied().filter(|known| *known != id) {
+            Some(other) => Ok(!self.replace(state, subject, other, id).await?),
+            None => Ok(false),
+        }
+    }
+
+    /// Returns whether the subject of a message stands for another room on this device.
+    pub(crate) async fn knows_other_room(&self, message: &crate::Received) -> bool {
+        self.state.lock().await.rooms.get(&*message.subject).is_some_and(|known| *known != message.room_id)
+    }
+
+    /// Forgets that a subject stands for a room other than `id` if another program of this device has replaced that room
+    /// in the store. That program has also removed the records by which this one could verify the replacement.
+    async fn follow_store(&self, state: &mut State, subject: &str, id: RoomId) -> Result<(), Error> {
+        let Some(known) = state.rooms.get(subject).copied().filter(|known| *known != id) else { return Ok(()) };
+        let place = room_place(subject);
+        let is_replaced = self.store().await?.exists()
+            && self.read(|records| records.get::<String>(&place)).await? != Some(known.to_string());
+        if is_replaced {
+            self.let_go(state, subject, known).await?;
+        }
+        Ok(())
+    }
+
+    /// Forgets that a subject stands for the room `old` if an admin has signed its removal, or has created the room `new`
+    /// later. A former member is not shown the removal. A room that a restore has lost is forgotten too. Returns whether
+    /// the room was forgotten.
+    pub(in crate::e2e) async fn replace(
+        &self,
+        state: &mut State,
+        subject: &str,
+        old: RoomId,
+        new: RoomId,
+    ) -> Result<bool, Error> {
+        let was_stored = self.stored_pin(subject).await? == Some(old.to_string());
+        let mut is_replaced = self.is_removed(state, old).await?;
+        if !is_replaced && let Some(lineage) = self.read(|records| rosters::lineage(records, old)).await? {
+            is_replaced = self.is_successor(state, subject, new, &lineage).await?;
+        }
+        is_replaced = is_replaced || self.is_lost(old).await?;
+        // While the nodes were asked, another task may have verified the replacement, and removed the records for that.
+        if !is_replaced && was_stored {
+            is_replaced = self.stored_pin(subject).await?.is_none_or(|stored| stored == new.to_string());
+        }
+        if is_replaced {
+            self.let_go(state, subject, old).await?;
+        }
+        Ok(is_replaced)
+    }
+
+    /// Forgets that a subject stands for a room, but not that the room was encrypted.
+    pub(in crate::e2e) async fn let_go(&self, state: &mut State, subject: &str, room: RoomId) -> Result<(), Error> {
+        self.change(|records| {
+            if records.get::<String>(&room_place(subject))? == Some(room.to_string()) {
+                let lineage = rosters::lineage(records, room)?.unwrap_or_default();
+                records.put(&former_place(subject), &lineage);
+            }
+            // Another program of this device may have pinned the successor already.
+            for place in [room_place(subject), signed_place(subject)] {
+                if records.get::<String>(&place)? == Some(room.to_string()) {
+                    records.remove(&place);
+                }
+            }
+            rosters::forget(records, room);
+            Ok(())
+        })
+        .await?;
+        state.rooms.remove(subject);
+        state.signed.subjects.remove(subject);
+        self.retire_unless_for(room, None);
+        Ok(())
+    }
+
+    /// Returns whether an admin has signed that a room is removed. A node cannot claim it: the event must continue the
+    /// roster that began with the creation that this device saw.
+    async fn is_removed(&self, state: &mut State, room: RoomId) -> Result<bool, Error> {
+        Ok(self.proven_roster(state, room).await?.is_some_and(Roster::is_closed))
+    }
+
+    async fn is_successor(&self, state: &mut State, subject: &str, room: RoomId, of: &Lineage) -> Result<bool, Error> {
+        if !state.rosters.contains_key(&room) {
+            self.proven_roster(state, room).await?;
+        }
+        Ok(state.rosters.get(&room).is_some_and(|roster| roster.subject() == subject && roster.succeeds(of)))
+    }
+
+    /// The current roster of a room; `None` if nodes show none, or none that is valid.
+    async fn proven_roster<'a>(&self, state: &'a mut State, room: RoomId) -> Result<Option<&'a Roster>, Error> {
+        match self.read_roster(state, room).await {
+            Err(error) if error.is_transient() || error.situation == Situation::KeyStore => Err(error),
+            Err(_) => Ok(None),
+            Ok(()) => Ok(state.rosters.get(&room)),
+        }
+    }
+
+    /// Makes a trust file that pins all encrypted and signed rooms of this device's user, and their members, as this device sees
+    /// them now. It keeps the rules of this sealer's own trust file.
+    pub async fn export_trust(&self) -> Result<Trust, Error> {
+        let rooms = self.client.list_rooms(None).await?;
+        self.export(&rooms, |_| true).await
+    }
+
+    /// Like [`export_trust`](Self::export_trust), with only the rooms of these subjects, for a user who must not learn of
+    /// the others.
+    pub async fn export_trust_of(&self, subjects: &[Subject]) -> Result<Trust, Error> {
+        let mut rooms = Vec::new();
+        for subject in subjects {
+            match self.client.room(subject).await {
+                Err(error) if error.code == ErrorCode::RoomNotFound => {}
+                room => rooms.push(Room { subject: subject.to_string(), ..room? }),
+            }
+        }
+        self.export(&rooms, |pinned| subjects.iter().any(|subject| subject.as_str() == pinned)).await
+    }
+
+    /// Pins the encrypted and signed ones among `rooms`, and keeps the known pins of the subjects that are `is_wanted`.
+    async fn export(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
+        let mut trust = self.shared.trust.renewed(self.client.cluster_id());
+        let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
+        for room in rooms {
+            let pinned = match self.pinned_room(room).await {
+                // The new file refuses such a room by the same rule, and the other rooms can still be pinned.
+                Err(error) if error.code == ErrorCode::Corrupt && self.breaks_rule(room).await? => None,
+                Err(error) if error.has(Reason::NotCertified) => None,
+                pinned => pinned?,
+            };
+            let Some((id, state)) = pinned else { continue };
+            trust.pin_room(id, &state.rosters[&id]);
+            for (user, fingerprint) in state.rosters[&id].members() {
+                pinned_keys.entry(user).or_default().push(fingerprint);
+            }
+        }
+
+        // A node must not get rid of a pin by leaving its room out of the listing.
+        let stored = self.read(stored_pins).await?;
+        for pin in stored.into_iter().chain(self.shared.trust.rooms().cloned()) {
+            let is_missing = is_wanted(pin.subject()) && !trust.has_subject_of(&pin);
+            if is_missing && !self.is_removed(&mut State::default(), pin.id()).await? {
+                trust.insert(pin);
+            }
+        }
+
+        let known = self.acquaintances(pinned_keys.keys()).await?;
+        for (user, fingerprints) in &pinned_keys {
+            // A key that no room has signed gets no room keys, so it needs no pin.
+            let Some(mut devices) = self.devices(user).await?.filter(|it| fingerprints.contains(&it.fingerprint))
+            else {
+                continue;
+            };
+            self.meet(&known, std::slice::from_mut(&mut devices), self.signed_change(user).await?.as_ref()).await?;
+            match self.compared_key(user).await?.filter(|compared| *compared != devices.fingerprint) {
+                Some(compared) => trust.pin_user(&Devices::none(user.clone(), compared)),
+                None => trust.pin_user(&devices),
+            }
+        }
+        Ok(trust)
+    }
+
+    /// Returns whether a room of a listing is plaintext, or has a creator, that a rule of the trust file forbids.
+    async fn breaks_rule(&self, room: &Room) -> Result<bool, Error> {
+        let (Ok(subject), Ok(id)) = (room.subject.parse(), RoomId::from_bytes(&room.room_id)) else { return Ok(false) };
+        let trust = &self.shared.trust;
+        if room.policy.is_none_or(|policy| !policy.encrypt) {
+            return Ok(trust.requires_encryption(&subject));
+        }
+        let mut state = State::default();
+        let roster = self.proven_roster(&mut state, id).await?;
+        Ok(roster.is_some() && trust.check_rules(&subject, id, roster).is_err())
+    }
+
+    /// Verifies a room of a listing, and returns its id with a state that has its roster. `None` if the room is not
+    /// encrypted, has no entitled creator, or this user has lost it since the listing.
+    pub(in crate::e2e) async fn listed_room(&self, room: &Room) -> Result<Option<(RoomId, State)>, Error> {
+        match self.pinned_room(room).await {
+            Err(error) if error.has(Reason::NotCertified) => Ok(None),
+            pinned => Ok(pinned?.filter(|(_, state)| state.signed.subjects.is_empty())),
+        }
+    }
+
+    /// Like [`listed_room`](Self::listed_room), also for a signed room.
+    async fn pinned_room(&self, room: &Room) -> Result<Option<(RoomId, State)>, Error> {
+        let subject = room.subject.parse().map_err(|error| Error::new(ErrorCode::VersionSkew, format!("{error}")))?;
+        let mut state = State::default();
+        match self.verify_room(&mut state, &subject, room, Purpose::Read).await {
+            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => Ok(None),
+            verified => {
+                let id = verified?.or(state.signed.subjects.get(room.subject.as_str()).copied());
+                Ok(id.map(|id| (id, state)))
+            }
+        }
+    }
+}

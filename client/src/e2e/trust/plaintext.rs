@@ -1,0 +1,94 @@
+//! Plaintext rooms under subjects that were encrypted. Anybody may take the subject of a removed room, so a device
+//! remembers that room's admins, and sends plaintext only if one of them or its own user has chosen that.
+
+use unibus_proto::id::RoomId;
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
+
+use super::roster::Lineage;
+use super::trail::is_in_period;
+use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::error::reason::WAS_ENCRYPTED;
+use crate::transport::platform::Platform;
+use crate::{Error, ErrorCode};
+
+/// The record of the lineage of the encrypted room that a subject stood for last.
+pub(in crate::e2e) fn former_place(subject: &str) -> String {
+    format!("former/{subject}")
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Lets this device send plaintext to a subject whose encrypted room was removed, whoever has created the new room.
+    /// It applies at once to all programs with this key store. Returns false if there was nothing to accept.
+    pub async fn accept_plaintext(&self, subject: &Subject) -> Result<bool, Error> {
+        let room = self.client.room(subject).await?;
+        let encrypted = self.verify_room(&mut State::default(), subject, &room, Purpose::Read).await?;
+        if encrypted.is_some() || self.former(subject).await?.is_none() {
+            return Ok(false);
+        }
+        self.forget_former(subject).await.map(|()| true)
+    }
+
+    /// Refuses to write to a plaintext room that a stranger has put in the place of an encrypted one.
+    pub(in crate::e2e) async fn check_plaintext(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
+        let Some(mut former) = self.former(subject).await? else { return Ok(()) };
+        former.admins.push(sha256(self.client.identity().user_key.as_bytes()));
+
+        let creation = match self.client.room_creation(subject, id).await {
+            // Older nodes do not show the creation to the holder of a publish grant.
+            Err(error) if error.code == ErrorCode::RoomNotFound => {
+                let user = &self.client.identity().handle;
+                let found = format!(
+                    "whose creator is hidden from this user until one of its admins runs `unibusctl room member add \
+                     {subject} {user}`"
+                );
+                return Err(refusal(subject, &found));
+            }
+            creation => creation?,
+        };
+        if creation.policy.encrypt {
+            let message = format!(
+                "{subject}: room {id} was created encrypted, but is reported as plaintext. This means that a node lies (it \
+                 is faulty or compromised), so nothing was sent; tell the cluster's admins"
+            );
+            return Err(Error::new(ErrorCode::Corrupt, message));
+        }
+
+        let is_chosen = match creation.created_ms > former.created_ms {
+            true => former.admins.contains(&creation.fingerprint),
+            // A restore that has lost the encrypted room brings back the one before it.
+            false => self.client.restore_notices().await?.iter().any(|notice| is_in_period(notice, former.created_ms)),
+        };
+        if !is_chosen {
+            let found =
+                format!("that {} created, expected a later one by an admin of the encrypted room", creation.creator);
+            return Err(refusal(subject, &found));
+        }
+        self.forget_former(subject).await
+    }
+
+    /// The lineage of the encrypted room that a subject stood for last.
+    pub(in crate::e2e) async fn former(&self, subject: &Subject) -> Result<Option<Lineage>, Error> {
+        if !self.store().await?.exists() {
+            return Ok(None);
+        }
+        self.read(|records| records.get(&former_place(subject.as_str()))).await
+    }
+
+    async fn forget_former(&self, subject: &Subject) -> Result<(), Error> {
+        self.change(|records| {
+            records.remove(&former_place(subject.as_str()));
+            Ok(())
+        })
+        .await
+    }
+}
+
+fn refusal(subject: &Subject, found: &str) -> Error {
+    let message = format!(
+        "{subject}: {WAS_ENCRYPTED}, but found a plaintext room {found}; nothing was sent. To use the room all the same, \
+         run `unibusctl room accept-plaintext {subject}` with this program's credentials and key store, or restart a \
+         program that has no key store"
+    );
+    Error::new(ErrorCode::Corrupt, message)
+}

@@ -1,0 +1,412 @@
+//! Reads rosters from nodes, and compares them with what this device saw before, in any of its programs.
+//!
+//! Signatures alone do not suffice: anybody can sign a new roster for a known room id, and a roster that ends before
+//! a member's removal is validly signed too. The store therefore has two hashes for each room: that of its creation,
+//! and that of its [anchor](Roster::anchor). Events after the anchor only add members, so a node that hides them
+//! gains no reader, and a restore from a backup that lacks them locks nobody out.
+//!
+//! A hash that the store lacks, such as one that an earlier release did not write, is trusted at first sight.
+//!
+//! A signed notice of a restore sets the anchor back along its [`Trail`]. The store also has the memberships whose end
+//! this device has seen, so that a member whom the restore brings back is given no keys.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::ReadRosterResponse;
+
+use super::file::PinnedRoom;
+use super::pins::room_place;
+use super::roster::{Lineage, Roster};
+use super::trail::{Trail, is_in_period};
+use crate::e2e::messages::outbound::OutboundSession;
+use crate::e2e::sealer::{Sealer, State};
+use crate::e2e::store::Records;
+use crate::transport::platform::Platform;
+use crate::{Error, ErrorCode, HistoryCut};
+
+/// A room's roster that lacks changes that this device has seen, as after a restore from a backup.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RestoredRoster {
+    /// The members by this roster. Users who were removed after the backup are among them.
+    pub members: Vec<Handle>,
+    room: RoomId,
+    anchor: Option<[u8; 32]>,
+}
+
+impl<P: Platform> Sealer<P> {
+    /// The roster that nodes show for an encrypted room, if this device refuses it or some of its members because
+    /// changes are missing. Changes nothing. A roster with another creation is an error, since no restore explains it.
+    pub async fn restored_roster(&self, subject: &Subject) -> Result<Option<RestoredRoster>, Error> {
+        let known: Option<String> = self.read(|records| records.get(&room_place(subject.as_str()))).await?;
+        let Some(room) = known.and_then(|known| known.parse().ok()) else { return Ok(None) };
+        let seen = self.read(|records| Seen::load(records, room)).await?;
+
+        let mut roster = Roster::new(room, self.client.cluster_id());
+        self.fetch_events(room, &mut roster, None).await?;
+        seen.check_creation(room, &roster)?;
+        let members = roster.members().into_iter().map(|(user, _)| user).collect();
+        roster.note_ended(&seen.ended);
+        let lacks_changes = seen.is_ahead_of(&roster) || !roster.excluded().is_empty();
+        Ok(lacks_changes.then(|| RestoredRoster { members, room, anchor: roster.anchor() }))
+    }
+
+    /// Trusts a [restored roster](Self::restored_roster): its members can read what this device publishes from now
+    /// on. A lying node looks the same as a restore, so a person must confirm that there was one.
+    pub async fn accept_restored(&self, roster: &RestoredRoster) -> Result<(), Error> {
+        let mut state = self.state.lock().await;
+        state.drop_roster(roster.room);
+        self.retire_unless_for(roster.room, None);
+        self.change(|records| {
+            records.put(&anchor_place(roster.room), &roster.anchor);
+            records.remove(&ended_place(roster.room));
+            // The session's certificate may name a lost event, and readers would refuse its messages.
+            records.remove(&OutboundSession::place(roster.room));
+            Ok(())
+        })
+        .await
+    }
+
+    /// Brings a room's roster in `state` up to date.
+    pub(in crate::e2e) async fn read_roster(&self, state: &mut State, room: RoomId) -> Result<(), Error> {
+        self.continue_roster(state, room, None).await
+    }
+
+    /// Like [`read_roster`](Self::read_roster), with the next page if a node has sent it already.
+    ///
+    /// A new roster stays out of `state` until it is checked: otherwise a node could plant its first page there by
+    /// failing the request for the second.
+    pub(in crate::e2e) async fn continue_roster(
+        &self,
+        state: &mut State,
+        room: RoomId,
+        page: Option<ReadRosterResponse>,
+    ) -> Result<(), Error> {
+        if state.is_only_saved(room) {
+            return Ok(());
+        }
+        if let Some(roster) = state.rosters.get_mut(&room) {
+            self.fetch_events(room, roster, page).await?;
+            return self.check_roster(state, room, None).await;
+        }
+        let mut roster = Roster::new(room, self.client.cluster_id());
+        self.fetch_events(room, &mut roster, page).await?;
+        self.check_roster(state, room, Some(roster)).await
+    }
+
+    /// Adds the events that follow a roster. After a restore it replaces the roster, but only by a complete one.
+    pub(in crate::e2e) async fn fetch_events(
+        &self,
+        room: RoomId,
+        roster: &mut Roster,
+        page: Option<ReadRosterResponse>,
+    ) -> Result<(), Error> {
+        if !self.fetch_pages(room, roster, page).await? {
+            let mut restored = Roster::new(room, self.client.cluster_id());
+            if !self.fetch_pages(room, &mut restored, None).await? {
+                let message = format!("roster of room {room}: the cluster was restored while it was read; try again");
+                return Err(Error::new(ErrorCode::Overloaded, message));
+            }
+            *roster = restored;
+        }
+        self.shared.history.fetch_max(roster.history(), Ordering::Relaxed);
+        let empty = || {
+            format!(
+                "roster of room {room}: found no event in the membership history that the node returned, although \
+                 every room's history begins with its creation. This means that a node lies about this room (it is \
+                 faulty or compromised); use another node, and tell the cluster's admins"
+            )
+        };
+        roster.creation().map(drop).ok_or_else(|| Error::new(ErrorCode::Corrupt, empty()))
+    }
+
+    /// Adds pages to a roster, and returns false if one of them belongs to another history of the cluster.
+    async fn fetch_pages(
+        &self,
+        room: RoomId,
+        roster: &mut Roster,
+        mut sent: Option<ReadRosterResponse>,
+    ) -> Result<bool, Error> {
+        loop {
+            let page = match sent.take() {
+                Some(page) => page,
+                None => self.client.read_roster(room.into(), roster.next_height(), roster.next_bump()).await?,
+            };
+            if !roster.is_continued_by(&page) {
+                return Ok(false);
+            }
+            if roster.take_page(page)? {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// Compares the `new` roster, or else the one in `state`, with the store, and saves its hashes. After an error,
+    /// `state` has no roster of the room.
+    pub(in crate::e2e) async fn check_roster(
+        &self,
+        state: &mut State,
+        room: RoomId,
+        new: Option<Roster>,
+    ) -> Result<(), Error> {
+        let compared = state.anchors.get(&room).copied();
+        let Some(mut roster) = new.or(state.drop_roster(room)) else { return Ok(()) };
+        self.shared.trust.check_roster(room, &roster)?;
+        self.check_accepted(room, &roster)?;
+        let mut seen = self.read(|records| Seen::load(records, room)).await?;
+        let mut read_in = None;
+        loop {
+            let trail = self.compare_roster(room, &mut roster, &seen).await?;
+            let is_released = trail != seen.trail;
+            let found = seen.after(&mut roster, trail, self.client.core.platform.wall_ms());
+            // An anchor is saved once: a program that has run since before a restore must not bring a lost one back.
+            if (found.anchor == compared && found.anchor != seen.anchor && !is_released) || found == seen {
+                break;
+            }
+            let saved = self.change(|records| found.replace(records, room, &seen)).await?;
+            self.shared.saved_rosters.fetch_add(1, Ordering::Relaxed);
+            if saved == seen {
+                read_in = seen.anchor.map(|_| seen.trail.history()).filter(|history| *history < roster.history());
+                break;
+            }
+            seen = saved;
+        }
+        state.anchors.extend(roster.anchor().map(|anchor| (room, anchor)));
+        self.retire_unless_for(room, Some(&roster));
+        state.rosters.insert(room, roster);
+        if let Some(history) = read_in {
+            self.report_cut(room, &state.rosters[&room], history).await;
+        }
+        Ok(())
+    }
+
+    /// Tells the client's watchers where a restore has cut a room that this device last used in an earlier history.
+    async fn report_cut(&self, room_id: RoomId, roster: &Roster, history: u64) {
+        // The room may have been removed, and the news is no reason to fail the call that has found it.
+        let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
+        let cut = HistoryCut { room_id, subject: roster.subject().into(), sequence, excluded: roster.excluded() };
+        tracing::warn!("{cut}");
+        self.client.cuts().emit(cut);
+    }
+
+    /// Returns whether a signed notice says that a restore has lost a room: it was created after the backup, and this
+    /// device has not seen it since the restore.
+    pub(in crate::e2e) async fn is_lost(&self, room: RoomId) -> Result<bool, Error> {
+        let seen = self.read(|records| Seen::load(records, room)).await?;
+        let Some(Lineage { created_ms, .. }) = seen.lineage else { return Ok(false) };
+        let mut notices = self.client.restore_notices().await?;
+        notices.retain(|notice| is_in_period(notice, created_ms));
+        Ok(seen.trail.release(&notices).is_some_and(|rest| rest.pin().is_none()))
+    }
+
+    /// Refuses a roster from a backup of the cluster whose creation is not the one that this device has seen.
+    pub(in crate::e2e) async fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
+        self.read(|records| Seen::load(records, room)).await?.check_creation(room, roster)
+    }
+
+    /// Refuses a roster that contradicts what was `seen`, or lacks a part of it that no notice releases. Returns the trail
+    /// of the anchors that still hold.
+    async fn compare_roster(&self, room: RoomId, roster: &mut Roster, seen: &Seen) -> Result<Trail<[u8; 32]>, Error> {
+        seen.check_creation(room, roster)?;
+        if seen.is_ahead_of(roster) {
+            // Another program of this device may have read the roster later than this one. Reads are linearizable,
+            // so even a lagging node must show the anchor this time.
+            self.fetch_events(room, roster, None).await?;
+            // The roster was replaced if nodes now name another history.
+            self.shared.trust.check_roster(room, roster)?;
+            seen.check_creation(room, roster)?;
+        }
+        if !seen.is_ahead_of(roster) {
+            return Ok(seen.trail.clone());
+        }
+
+        let rest = seen.trail.release(&self.client.restore_notices().await?);
+        rest.filter(|rest| rest.pin().is_none_or(|anchor| roster.contains(&anchor))).ok_or_else(|| {
+            let subject = roster.subject();
+            let message = format!(
+                "{subject}: the room's membership history (roster) on the node lacks a change that this device has \
+                 seen before, such as a member's removal, so nothing was sent. Either a node lies (it is faulty or \
+                 compromised), or the cluster has lost data and no signed notice says so. Ask an admin of the cluster. \
+                 If they confirm a restore, they can sign its notice with `unibusctl cert sign-restore`, or you can \
+                 run: unibusctl room accept-restore {subject}"
+            );
+            Error::new(ErrorCode::Corrupt, message)
+        })
+    }
+}
+
+impl State {
+    /// Returns whether a room's roster has an anchor that was not compared with the store yet.
+    pub(in crate::e2e) fn has_new_anchor(&self, room: RoomId) -> bool {
+        self.rosters.get(&room).and_then(Roster::anchor) != self.anchors.get(&room).copied()
+    }
+
+    pub(in crate::e2e) fn drop_roster(&mut self, room: RoomId) -> Option<Roster> {
+        self.checked.remove(&room);
+        self.anchors.remove(&room);
+        self.rosters.remove(&room)
+    }
+}
+
+/// The hashes that the store has of a room's roster.
+#[derive(PartialEq, Eq)]
+struct Seen {
+    creation: Option<[u8; 32]>,
+    anchor: Option<[u8; 32]>,
+    lineage: Option<Lineage>,
+    /// The anchors over time.
+    trail: Trail<[u8; 32]>,
+    /// The memberships that have ended.
+    ended: BTreeSet<u64>,
+}
+
+impl Seen {
+    fn load<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Self, Error> {
+        let hash = |place: String| records.get::<Option<[u8; 32]>>(&place).map(Option::flatten);
+        let anchor = hash(anchor_place(room))?;
+        Ok(Self {
+            creation: hash(creation_place(room))?,
+            anchor,
+            lineage: lineage(records, room)?,
+            trail: records.get::<Trail<_>>(&trail_place(room))?.unwrap_or_default().of(anchor),
+            ended: records.get(&ended_place(room))?.unwrap_or_default(),
+        })
+    }
+
+    /// The hashes after a roster was accepted, given the `trail` of the anchors that still hold. Tells the roster which
+    /// memberships have ended.
+    fn after(&self, roster: &mut Roster, trail: Trail<[u8; 32]>, now_ms: u64) -> Self {
+        let trail = roster.anchor().into_iter().fold(trail, |trail, anchor| trail.learn(anchor, now_ms));
+        Self {
+            creation: roster.creation(),
+            anchor: roster.anchor(),
+            lineage: Some(roster.lineage()),
+            trail: trail.confirm(roster.history()),
+            ended: roster.note_ended(&self.ended),
+        }
+    }
+
+    /// Saves these hashes unless another program has changed them since they were `expected`. Returns those that the
+    /// store had.
+    fn replace<P: Platform>(&self, records: &mut Records<'_, P>, room: RoomId, expected: &Self) -> Result<Self, Error> {
+        let saved = Self::load(records, room)?;
+        if saved == *expected {
+            records.put(&creation_place(room), &self.creation);
+            records.put(&anchor_place(room), &self.anchor);
+            records.put(&lineage_place(room), &self.lineage);
+            records.put(&trail_place(room), &self.trail);
+            if self.ended != saved.ended {
+                records.put(&ended_place(room), &self.ended);
+            }
+        }
+        Ok(saved)
+    }
+
+    fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
+        if self.creation.is_none() || self.creation == roster.creation() {
+            return Ok(());
+        }
+        let message = format!(
+            "roster of room {room}: in the membership history that the node returned, the room's creation event \
+             differs from the one that this device saw before. This means that a node lies (it is faulty or \
+             compromised), so nothing was sent. Tell the cluster's admins, and use another node"
+        );
+        Err(Error::new(ErrorCode::Corrupt, message))
+    }
+
+    fn is_ahead_of(&self, roster: &Roster) -> bool {
+        self.anchor.is_some_and(|anchor| !roster.contains(&anchor))
+    }
+}
+
+/// Saves the hashes of a room that this device has created, unless another of its programs has read the room already.
+pub(in crate::e2e) fn save_created<P: Platform>(
+    records: &mut Records<'_, P>,
+    room: RoomId,
+    roster: &mut Roster,
+    now_ms: u64,
+) -> Result<(), Error> {
+    let seen = Seen::load(records, room)?;
+    if seen.creation.is_some() {
+        return seen.check_creation(room, roster);
+    }
+    seen.after(roster, seen.trail.clone(), now_ms).replace(records, room, &seen).map(drop)
+}
+
+/// Adds the memberships that have ended in a roster to those in the store.
+pub(in crate::e2e) fn save_ended<P: Platform>(
+    records: &mut Records<'_, P>,
+    room: RoomId,
+    roster: &mut Roster,
+) -> Result<(), Error> {
+    let ended = roster.note_ended(&Seen::load(records, room)?.ended);
+    records.put(&ended_place(room), &ended);
+    Ok(())
+}
+
+/// Removes the hashes of a room that was removed. Its ended memberships stay, because a restore may bring the room back.
+pub(in crate::e2e) fn forget<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
+    records.remove(&creation_place(room));
+    records.remove(&anchor_place(room));
+    records.remove(&lineage_place(room));
+    records.remove(&trail_place(room));
+}
+
+/// The newest anchor that this device has seen in a room's roster.
+pub(in crate::e2e) fn anchor<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<[u8; 32]>, Error> {
+    records.get::<Option<[u8; 32]>>(&anchor_place(room)).map(Option::flatten)
+}
+
+/// Returns whether the store has a change that a roster lacks, or the removal of one of its readers.
+pub(in crate::e2e) fn is_outdated<P: Platform>(
+    records: &Records<'_, P>,
+    room: RoomId,
+    roster: &Roster,
+) -> Result<bool, Error> {
+    let seen = Seen::load(records, room)?;
+    Ok(seen.is_ahead_of(roster) || roster.has_reader_among(&seen.ended))
+}
+
+/// The pin of a room as the store has it, if that is complete.
+pub(in crate::e2e) fn pin_of<P: Platform>(
+    records: &Records<'_, P>,
+    subject: &str,
+    room: RoomId,
+) -> Result<Option<PinnedRoom>, Error> {
+    let Seen { creation: Some(creation), anchor: Some(anchor), lineage, .. } = Seen::load(records, room)? else {
+        return Ok(None);
+    };
+    Ok(Some(PinnedRoom::new(subject, room, (creation, anchor), lineage.unwrap_or_default())))
+}
+
+/// The lineage of a room, as this device saw it last.
+pub(in crate::e2e) fn lineage<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<Lineage>, Error> {
+    records.get::<Option<Lineage>>(&lineage_place(room)).map(Option::flatten)
+}
+
+fn lineage_place(room: RoomId) -> String {
+    format!("lineage/{room}")
+}
+
+/// The record of the first event of a room's roster.
+fn creation_place(room: RoomId) -> String {
+    format!("creation/{room}")
+}
+
+/// The record of the newest anchor that this device has seen in a room's roster.
+fn anchor_place(room: RoomId) -> String {
+    format!("anchor/{room}")
+}
+
+/// The record of the earlier anchors.
+fn trail_place(room: RoomId) -> String {
+    format!("anchors/{room}")
+}
+
+/// The record of the memberships whose end this device has seen.
+fn ended_place(room: RoomId) -> String {
+    format!("ended/{room}")
+}

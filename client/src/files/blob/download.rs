@@ -1,0 +1,154 @@
+//! Downloads the sealed parts of a blob, with as many calls in flight as the path needs.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use unibus_proto::v1::{Delivery, PartRun, delivery};
+
+use super::{FILE_PART_BYTES, altered};
+use crate::rpc::rooms::RoomKey;
+use crate::transport::flight::FlightLimit;
+use crate::transport::platform::Platform;
+use crate::transport::trace;
+use crate::{Client, Error};
+
+/// Calls among which the parts in flight are divided, so that the path stays full while one is replaced.
+const CALLS: usize = 8;
+/// Maximum number of parts in flight on a short path, where more would only cost memory.
+const SHORT_PATH_PARTS_MAX: usize = 8;
+/// Pause before a node that lags is asked again.
+const BEHIND: Duration = Duration::from_millis(20);
+
+pub(super) struct Download<P: Platform> {
+    client: Client<P>,
+    room: RoomKey,
+    /// Runs of parts that were not requested yet.
+    runs: VecDeque<PartRun>,
+    calls: VecDeque<Call>,
+    limit: FlightLimit,
+}
+
+/// A call in a task of its own, which goes on while the reader is busy. Dropping it ends the task.
+struct Call {
+    run: PartRun,
+    /// Parts in flight when it began, its own included.
+    parts_in_flight: usize,
+    /// The parts, and the time that they took.
+    answer: oneshot::Receiver<Result<(Vec<Bytes>, Duration), Error>>,
+}
+
+impl<P: Platform> Download<P> {
+    pub fn new(client: Client<P>, room: RoomKey, runs: Vec<PartRun>) -> Self {
+        Self { client, room, runs: runs.into(), calls: VecDeque::new(), limit: FlightLimit::default() }
+    }
+
+    /// The next parts; none after the last. Cancel safe. After an error, the same parts are requested again.
+    pub async fn next(&mut self) -> Result<Vec<Bytes>, Error> {
+        self.request_more();
+        let Some(call) = self.calls.front_mut() else { return Ok(Vec::new()) };
+        match (&mut call.answer).await.unwrap_or_else(|_| Err(Error::lost("blob: the runtime is shutting down"))) {
+            Ok((parts, latency)) => {
+                self.limit.note_answer(call.parts_in_flight * FILE_PART_BYTES, latency);
+                self.calls.pop_front();
+                self.request_more();
+                Ok(parts)
+            }
+            Err(error) => {
+                while let Some(call) = self.calls.pop_back() {
+                    self.runs.push_front(call.run);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    fn request_more(&mut self) {
+        let allowed = self.limit.bytes() / FILE_PART_BYTES;
+        let allowed = if self.limit.is_long_path() { allowed } else { allowed.min(SHORT_PATH_PARTS_MAX) };
+        let mut parts_in_flight: usize = self.calls.iter().map(|call| call.run.count as usize).sum();
+        while parts_in_flight < allowed
+            && let Some(rest) = self.runs.pop_front()
+        {
+            let count = rest.count.min(allowed.div_ceil(CALLS).min(allowed - parts_in_flight) as u32);
+            if count < rest.count {
+                let first_sequence = rest.first_sequence.saturating_add(count.into());
+                self.runs.push_front(PartRun { first_sequence, count: rest.count - count });
+            }
+            parts_in_flight += count as usize;
+            self.begin_call(PartRun { count, ..rest }, parts_in_flight);
+        }
+    }
+
+    fn begin_call(&mut self, run: PartRun, parts_in_flight: usize) {
+        let (mut done, answer) = oneshot::channel();
+        let fetching = trace::in_same_trace(fetch(self.client.clone(), self.room.clone(), run));
+        self.client.core.platform.spawn(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = done.closed() => {}
+                fetched = fetching => drop(done.send(fetched)),
+            }
+        }));
+        self.calls.push_back(Call { run, parts_in_flight, answer });
+    }
+}
+
+/// All parts of a run, and the time that they took.
+async fn fetch<P: Platform>(
+    client: Client<P>,
+    room: RoomKey,
+    mut run: PartRun,
+) -> Result<(Vec<Bytes>, Duration), Error> {
+    let platform = &client.core.platform;
+    let begun = platform.now();
+    let mut parts = Vec::new();
+    while run.count > 0 {
+        let range = client.fetch(room.clone(), run.first_sequence, run.count).await?;
+        // A node that lags behind the one that named the blob has none of its parts yet.
+        let is_behind = range.deliveries.is_empty() && range.head < run.first_sequence;
+        if is_behind && platform.now() - begun <= client.core.config.patience {
+            platform.sleep(BEHIND).await;
+            continue;
+        }
+        let received = take_parts(&mut run, range.deliveries);
+        if received.is_empty() {
+            return Err(altered("a part is missing"));
+        }
+        parts.extend(received);
+    }
+    Ok((parts, platform.now() - begun))
+}
+
+/// The next parts of a run, as far as a node has sent them, and no others.
+fn take_parts(run: &mut PartRun, deliveries: Vec<Delivery>) -> Vec<Bytes> {
+    let mut parts = Vec::new();
+    for Delivery { sequence, entry, .. } in deliveries.into_iter().take(run.count as usize) {
+        let Some(delivery::Entry::Part(part)) = entry.filter(|_| sequence == run.first_sequence) else { break };
+        (run.first_sequence, run.count) = (run.first_sequence.saturating_add(1), run.count - 1);
+        parts.push(part.body);
+    }
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use unibus_proto::v1::StoredMessage;
+
+    use super::*;
+
+    #[test]
+    fn a_node_that_sends_more_or_other_parts_than_asked_for_is_not_followed() {
+        let part = |sequence| {
+            let content = StoredMessage { body: Bytes::from(format!("{sequence}")), ..StoredMessage::default() };
+            Delivery { sequence, time_ms: 1, entry: Some(delivery::Entry::Part(content)) }
+        };
+        let mut run = PartRun { first_sequence: 5, count: 2 };
+        assert_eq!(take_parts(&mut run, (5..9).map(part).collect()), ["5", "6"]);
+        assert_eq!(run, PartRun { first_sequence: 7, count: 0 });
+        let mut run = PartRun { first_sequence: u64::MAX, count: 3 };
+        assert_eq!(take_parts(&mut run, vec![part(u64::MAX), part(5)]), [u64::MAX.to_string()]);
+        assert!(take_parts(&mut run, vec![part(5)]).is_empty());
+    }
+}

@@ -1,0 +1,289 @@
+//! Blobs: files of any size in a room. Each is sealed part by part with a key of its own, which only readers of the
+//! message that names the blob get.
+
+mod capacity;
+mod download;
+mod spool;
+
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+use chacha20poly1305::aead::{Aead, KeyInit};
+use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
+use futures::future::try_join;
+use prost::Message as _;
+use ring::digest;
+use unibus_proto::code::Outcome;
+use unibus_proto::limits::FILE_PART_BYTES;
+use unibus_proto::v1::{Blob, Header, PartRun, RoomPolicy};
+
+use crate::publish::publisher::Receipt;
+use crate::rpc::rooms::RoomKey;
+use crate::transport::platform::{Platform, random};
+use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
+use download::Download;
+use spool::Spool;
+
+/// Maximum number of parts that wait for their receipts: 8 MiB. The publisher decides how many of them are in flight.
+const UNSETTLED_MAX: usize = 32;
+/// The header that marks messages that name a blob.
+pub(crate) const TYPE: (&str, &str) = ("unibus-type", "blob");
+
+/// Seals and opens the parts of a blob. The nonce of a part has its number, and whether it is the last.
+struct Parts {
+    cipher: XChaCha20Poly1305,
+    prefix: [u8; 19],
+    next: u32,
+    sum: digest::Context,
+}
+
+impl Parts {
+    fn new(key: [u8; 32], prefix: [u8; 19]) -> Self {
+        let cipher = XChaCha20Poly1305::new(&Key::from(key));
+        Self { cipher, prefix, next: 0, sum: digest::Context::new(&digest::SHA256) }
+    }
+
+    fn nonce(&mut self, is_last: bool) -> Result<XNonce, Error> {
+        let mut nonce = [0; 24];
+        nonce[..19].copy_from_slice(&self.prefix);
+        nonce[19..23].copy_from_slice(&self.next.to_be_bytes());
+        nonce[23] = is_last.into();
+        let next = self.next.checked_add(1);
+        self.next = next.ok_or_else(|| Error::new(ErrorCode::Invalid, "blob: the file exceeds the 1 PiB limit"))?;
+        Ok(XNonce::from(nonce))
+    }
+
+    fn seal(&mut self, part: &[u8], is_last: bool) -> Result<Bytes, Error> {
+        let nonce = self.nonce(is_last)?;
+        let sealed: Bytes = self.cipher.encrypt(&nonce, part).expect("a part is short").into();
+        self.sum.update(&sealed);
+        Ok(sealed)
+    }
+
+    fn open(&mut self, sealed: &[u8], is_last: bool) -> Result<Bytes, Error> {
+        let (number, nonce) = (self.next, self.nonce(is_last)?);
+        self.sum.update(sealed);
+        let opened = self.cipher.decrypt(&nonce, sealed);
+        opened.map(Bytes::from).map_err(|_| altered(&format!("part {number} was altered or replaced")))
+    }
+}
+
+fn altered(what: &str) -> Error {
+    Error::new(ErrorCode::Corrupt, format!("blob: {what}; discard the data that was already read"))
+}
+
+/// Writes a blob into a room. It fails with `QUOTA_EXCEEDED` if the room's retention or quota cannot keep the
+/// blob, and with `DISK_FULL` if too little of the quota is left.
+pub struct BlobWriter {
+    publisher: Publisher,
+    cipher: Parts,
+    blob: Blob,
+    /// Bytes that are not sent yet. After the first write at least one stays here, as the last part is sealed
+    /// differently.
+    held: BytesMut,
+    waiting: VecDeque<Receipt>,
+    policy: RoomPolicy,
+    /// The room's quota in bytes.
+    limit: Option<u64>,
+    /// The parts so far, while the blob may still turn out too large for the room.
+    spool: Option<Spool>,
+}
+
+impl<P: Platform> Client<P> {
+    /// Begins a blob; `name` is the name of the file.
+    pub async fn write_blob(&self, room: impl Into<RoomKey>, name: &str) -> Result<BlobWriter, Error> {
+        let (key, prefix) = (random::<P, 32>(&self.core.platform), random::<P, 19>(&self.core.platform));
+        let blob = Blob {
+            name: name.into(),
+            key: Bytes::copy_from_slice(&key),
+            nonce_prefix: Bytes::copy_from_slice(&prefix),
+            ..Blob::default()
+        };
+        let (publisher, quotas) = try_join(self.publisher(room).open(), self.quotas()).await?;
+        let held = BytesMut::with_capacity(2 * FILE_PART_BYTES);
+        let waiting = VecDeque::new();
+        let policy = publisher.room().policy.unwrap_or_default();
+        let limit = quotas.limit(&publisher.room().subject, Some(policy));
+        let is_ample = capacity::fits(policy, name, spool::BYTES_MAX)
+            && capacity::check_quota(publisher.room(), limit, name, spool::BYTES_MAX).is_ok();
+        let spool = (!is_ample).then(Spool::default);
+        Ok(BlobWriter { publisher, cipher: Parts::new(key, prefix), blob, held, waiting, policy, limit, spool })
+    }
+
+    /// Begins to read a blob of a room, as a message of that room describes it.
+    pub fn read_blob(&self, room: impl Into<RoomKey>, blob: Blob) -> Result<BlobReader<P>, Error> {
+        let fields = (<[u8; 32]>::try_from(&blob.key[..]), <[u8; 19]>::try_from(&blob.nonce_prefix[..]));
+        let (Ok(key), Ok(prefix)) = fields else { return Err(altered("its key is malformed")) };
+        let parts: u64 = blob.parts.iter().map(|run| u64::from(run.count)).sum();
+        if blob.parts.iter().any(|run| run.count == 0) || parts != blob.size.div_ceil(FILE_PART_BYTES as u64).max(1) {
+            return Err(altered("its size does not match its number of parts"));
+        }
+        let download = Download::new(self.clone(), room.into(), blob.parts);
+        Ok(BlobReader {
+            download,
+            cipher: Parts::new(key, prefix),
+            left: parts,
+            fetched: VecDeque::new(),
+            hash: blob.hash,
+        })
+    }
+}
+
+impl BlobWriter {
+    /// See [`FileWriter::expect_size`](crate::FileWriter::expect_size).
+    pub(crate) fn expect_size(&mut self, size: u64) -> Result<(), Error> {
+        self.check_fits(size)?;
+        if self.blob.size == 0 {
+            self.spool = None;
+        }
+        Ok(())
+    }
+
+    fn check_fits(&self, size: u64) -> Result<(), Error> {
+        if capacity::fits(self.policy, &self.blob.name, size) {
+            return capacity::check_quota(self.publisher.room(), self.limit, &self.blob.name, size);
+        }
+        let (effect, outcome) = match self.waiting.is_empty() {
+            true => ("nothing was stored", Outcome::None),
+            false => ("its first parts may have pushed out older messages", Outcome::Unknown),
+        };
+        let message = format!(
+            "store the file {:?}: found at least {size} bytes, but the room's retention cannot keep all its parts and its \
+             message within {}; {effect}; raise the limit with `unibusctl room update`",
+            self.blob.name,
+            capacity::in_words(self.policy)
+        );
+        Err(Error { outcome, ..Error::new(ErrorCode::QuotaExceeded, message) })
+    }
+
+    /// Adds bytes. Waits while too many are on their way.
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.blob.size += bytes.len() as u64;
+        self.check_fits(self.blob.size)?;
+        self.held.extend_from_slice(bytes);
+        while self.held.len() > FILE_PART_BYTES {
+            let part = self.held.split_to(FILE_PART_BYTES);
+            self.store(&part, false).await?;
+        }
+        Ok(())
+    }
+
+    async fn store(&mut self, part: &[u8], is_last: bool) -> Result<(), Error> {
+        let sealed = self.cipher.seal(part, is_last)?;
+        if let Some(spool) = self.spool.as_mut().filter(|_| !is_last) {
+            match spool.push(&sealed) {
+                Ok(()) => return Ok(()),
+                Err(error) => tracing::warn!(%error, "no temporary file, so a file is sent before its size is known"),
+            }
+        }
+
+        if let Some(mut spool) = self.spool.take() {
+            let unread = |why| Error::new(ErrorCode::Internal, format!("blob: read its temporary file: {why}"));
+            while let Some(earlier) = spool.pop().map_err(unread)? {
+                self.send(earlier).await?;
+            }
+        }
+        self.send(sealed).await
+    }
+
+    async fn send(&mut self, sealed: Bytes) -> Result<(), Error> {
+        self.waiting.push_back(self.publisher.enqueue_part(sealed).await?);
+        while self.waiting.len() > UNSETTLED_MAX {
+            self.settle().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the oldest part is stored.
+    async fn settle(&mut self) -> Result<(), Error> {
+        let Some(receipt) = self.waiting.pop_front() else { return Ok(()) };
+        let first_sequence = receipt.await?.sequence.0;
+        match self.blob.parts.last_mut() {
+            Some(run) if run.first_sequence.saturating_add(u64::from(run.count)) == first_sequence => run.count += 1,
+            _ => self.blob.parts.push(PartRun { first_sequence, count: 1 }),
+        }
+        Ok(())
+    }
+
+    /// Returns once the whole blob is stored. Readers find it only through a [message](Message::of_blob) that names
+    /// it. Unlike a [`FileWriter`](crate::FileWriter), this writer does not notice that a restore has lost parts.
+    pub async fn finish(mut self) -> Result<Blob, Error> {
+        self.check_fits(self.blob.size)?;
+        let last = self.held.split();
+        self.store(&last, true).await?;
+        while !self.waiting.is_empty() {
+            self.settle().await?;
+        }
+        self.publisher.close().await?;
+        Ok(Blob { hash: Bytes::copy_from_slice(self.cipher.sum.finish().as_ref()), ..self.blob })
+    }
+}
+
+impl Message {
+    /// The message that names a blob. It holds the blob's key.
+    pub fn of_blob(blob: &Blob) -> Self {
+        Self::new(blob.encode_to_vec()).header(TYPE.0, TYPE.1)
+    }
+}
+
+impl Received {
+    /// The blob that the message names.
+    pub fn blob(&self) -> Option<Blob> {
+        let is_named = |header: &Header| (&*header.name, &*header.value) == TYPE;
+        // A message that cannot be decrypted is shown without its body, which would decode as a file without parts.
+        let has_body = !self.body.is_empty();
+        (has_body && self.headers.iter().any(is_named)).then(|| Blob::decode(self.body.clone()).ok())?
+    }
+}
+
+/// Reads a blob.
+pub struct BlobReader<P: Platform> {
+    download: Download<P>,
+    cipher: Parts,
+    /// Parts that were not returned yet.
+    left: u64,
+    fetched: VecDeque<Bytes>,
+    hash: Bytes,
+}
+
+impl<P: Platform> BlobReader<P> {
+    /// The next bytes; `None` after the last. Do not use the bytes before `None` has come: an error may still follow
+    /// the last of them.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        if self.left == 0 {
+            let sum = self.cipher.sum.clone().finish();
+            return if sum.as_ref() == &self.hash[..] {
+                Ok(None)
+            } else {
+                Err(altered("its content does not match its hash, so a member has replaced it"))
+            };
+        }
+        if self.fetched.is_empty() {
+            self.fetched = self.download.next().await?.into();
+        }
+        let sealed = self.fetched.pop_front().ok_or_else(|| altered("a part is missing"))?;
+        self.left -= 1;
+        self.cipher.open(&sealed, self.left == 0).map(Some)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_open_in_their_order_only_and_the_last_is_the_last() {
+        let parts_of = || Parts::new([1; 32], [2; 19]);
+        let mut writer = parts_of();
+        let parts = [writer.seal(b"one", false), writer.seal(b"two", true)].map(|part| part.expect("sealed"));
+        let mut reader = parts_of();
+        assert_eq!(reader.open(&parts[0], false).expect("the first"), "one");
+        assert_eq!(reader.open(&parts[1], true).expect("the last"), "two");
+        assert_eq!(reader.sum.finish().as_ref(), writer.sum.finish().as_ref());
+        assert!(parts_of().open(&parts[1], true).is_err(), "another place");
+        assert!(parts_of().open(&parts[0], true).is_err(), "cut off after the first");
+        let mut altered = parts[0].to_vec();
+        altered[1] ^= 1;
+        assert!(parts_of().open(&altered, false).is_err());
+    }
+}

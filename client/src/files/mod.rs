@@ -1,0 +1,570 @@
+//! Files of any size. A file is stored in encrypted parts, followed by a message that names the parts and holds their
+//! key. No file is in memory as a whole.
+
+pub(crate) mod blob;
+
+use bytes::Bytes;
+use futures::future::{join, try_join};
+use futures::{Stream, stream};
+use ring::digest;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use unibus_machine::BATCH_IDS_LEVEL;
+use unibus_proto::code::Outcome;
+use unibus_proto::position::Sequence;
+use unibus_proto::v1::{Blob, Header, Room};
+
+use crate::bus::{Unibus, invalid, room_id};
+use crate::e2e::digest::ContentHash;
+use crate::publish::compare::hash_of_file;
+use crate::read::reader::Entry;
+use crate::{
+    BlobReader, BlobWriter, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Received,
+    RoomPublisher, TokioPlatform,
+};
+
+/// Bytes that are read from a source at a time: one part of a file.
+const READ_BYTES: usize = 256 << 10;
+
+/// A file that is stored in a room.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredFile {
+    /// The sequence of the message that names the file. Together with the room it identifies the file.
+    pub sequence: Sequence,
+    /// The size of the given content in bytes, also if it was dropped as a duplicate.
+    pub size: u64,
+    /// Set if the room knew the file's [id](Unibus::begin_file_with_id), so that `sequence` is that of the first file.
+    pub duplicate: Option<Comparison>,
+}
+
+/// Uploads a file piece by piece. Readers find the file only after [`finish`](Self::finish). An upload during which the
+/// cluster is restored fails with `OUT_OF_ORDER`.
+pub struct FileWriter<'a, P: Platform = TokioPlatform> {
+    upload: Upload<P>,
+    publisher: &'a RoomPublisher<P>,
+    parts: BlobWriter,
+    headers: Vec<Header>,
+    /// True once the first write or the end of the upload has checked the headers.
+    has_begun: bool,
+    id: Option<FileId>,
+}
+
+/// The id of an upload, and what is needed to compare the file with an earlier one.
+struct FileId {
+    id: MessageId,
+    /// The sequence of the earlier file, if the room knew the id when the upload began.
+    first: Option<Sequence>,
+    content: digest::Context,
+    size: u64,
+}
+
+/// The beginning of an upload. Parts that the cluster has acknowledged are safe only while its history stays the same.
+#[derive(Clone)]
+struct Upload<P: Platform> {
+    client: Client<P>,
+    name: String,
+    last_restore_ms: Option<u64>,
+}
+
+impl<P: Platform> Upload<P> {
+    /// Fails if the cluster was restored since the upload began.
+    async fn check_unrestored(&self) -> Result<(), Error> {
+        if self.client.last_restore_ms().await? == self.last_restore_ms {
+            return Ok(());
+        }
+        let message = format!(
+            "store the file {:?}: the cluster was restored during the upload, which loses the parts that its backup \
+             lacks; store the file again from its beginning",
+            self.name
+        );
+        Err(Error::new(ErrorCode::OutOfOrder, message))
+    }
+
+    /// Names the restore if that is why the nodes have refused a part.
+    async fn explain<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        if result.as_ref().is_err_and(|error| matches!(error.code, ErrorCode::OutOfOrder | ErrorCode::UnknownProducer))
+        {
+            self.check_unrestored().await?;
+        }
+        result
+    }
+}
+
+/// Downloads a file piece by piece.
+///
+/// ```no_run
+/// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+/// let file = bus.get_file("team.chat", 42).await?;
+/// println!("{} has {} bytes", file.name(), file.size());
+/// # Ok(())
+/// # }
+/// ```
+pub struct FileReader<P: Platform = TokioPlatform> {
+    name: String,
+    size: u64,
+    parts: Box<BlobReader<P>>,
+}
+
+impl<P: Platform> Unibus<P> {
+    /// Stores all bytes of `content` as a file in a room. If `content` cannot be read, the error is `INVALID`.
+    ///
+    /// The call cannot rewind `content`. Once it has taken bytes, its error says so and has the [`retry`](Error::retry)
+    /// `Never`: repeat the call only with a source that is at its start again.
+    ///
+    /// Not cancel safe: after a cancelled call the file is either complete or invisible to readers. The parts of an
+    /// incomplete file stay in the room until retention deletes them.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let content = tokio::fs::File::open("report.pdf").await?;
+    /// let file = bus.put_file("team.chat", "report.pdf", content).await?;
+    /// println!("stored as team.chat/{}", file.sequence);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn put_file(&self, room: &str, name: &str, content: impl AsyncRead + Unpin) -> Result<StoredFile, Error> {
+        self.upload(room, name, None, content).await
+    }
+
+    /// Like [`put_file`](Self::put_file), for a file with an [id](Self::begin_file_with_id).
+    ///
+    /// Cancel safe: a cancelled call may have stored the file, and repeating it stores no second one.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let content = tokio::fs::File::open("report.pdf").await?;
+    /// bus.put_file_with_id("team.chat", "report.pdf", "report-may", content).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn put_file_with_id(
+        &self,
+        room: &str,
+        name: &str,
+        id: impl Into<MessageId>,
+        content: impl AsyncRead + Unpin,
+    ) -> Result<StoredFile, Error> {
+        self.upload(room, name, Some(id.into()), content).await
+    }
+
+    async fn upload(
+        &self,
+        room: &str,
+        name: &str,
+        id: Option<MessageId>,
+        mut content: impl AsyncRead + Unpin,
+    ) -> Result<StoredFile, Error> {
+        let publisher = self.publisher(room).await?;
+        let mut writer = match id {
+            Some(id) => self.begin_file_with_id(&publisher, name, id).await?,
+            None => self.begin_file(&publisher, name).await?,
+        };
+        let unread = |why| invalid(&format!("put {name} into {room}: read the content"), why);
+        let mut buffer = vec![0; READ_BYTES];
+        let mut is_consumed = false;
+        let upload = async {
+            loop {
+                let read = content.read(&mut buffer).await.map_err(unread)?;
+                if read == 0 {
+                    return writer.finish().await;
+                }
+                is_consumed = true;
+                writer.write(&buffer[..read]).await?;
+            }
+        };
+        let stored = upload.await;
+        let file = stored.map_err(|error| if is_consumed { error.after_consuming_source() } else { error })?;
+
+        // The file is stored even if this fails, and the nodes then forget the producer later.
+        drop(publisher.release().await);
+        Ok(file)
+    }
+
+    /// Begins a file in the room of `publisher`, for a program that produces the content piece by piece.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = bus.publisher("team.chat").await?;
+    /// let mut writer = bus.begin_file(&publisher, "totals.csv").await?;
+    /// writer.write(b"month,total\n").await?;
+    /// let file = writer.finish().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn begin_file<'a>(
+        &self,
+        publisher: &'a RoomPublisher<P>,
+        name: &str,
+    ) -> Result<FileWriter<'a, P>, Error> {
+        let parts = Box::pin(self.client.write_blob(room_id(publisher.room())?, name));
+        let (parts, last_restore_ms) = try_join(parts, Box::pin(self.client.last_restore_ms())).await?;
+        let upload = Upload { client: self.client.clone(), name: name.into(), last_restore_ms };
+        Ok(FileWriter { upload, publisher, parts, headers: Vec::new(), has_begun: false, id: None })
+    }
+
+    /// Like [`begin_file`](Self::begin_file), but if the room remembers the id, the writer sends nothing. It only hashes
+    /// the content, and [`finish`](FileWriter::finish) returns the first file as a [duplicate](StoredFile::duplicate).
+    /// In a plaintext room, another name, other headers or other content fail with `ID_REUSED`.
+    ///
+    /// A cluster below feature level 13 takes only the [id of a key](RoomPublisher::id_of_key). The parts are then sent
+    /// again, and a duplicate in a plaintext room has the sequence 0.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = bus.publisher("team.chat").await?;
+    /// let mut writer = bus.begin_file_with_id(&publisher, "totals.csv", "totals-may").await?.header("month", "May");
+    /// println!("stored before: {}", writer.is_duplicate());
+    /// writer.write(b"month,total\n").await?;
+    /// let file = writer.finish().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn begin_file_with_id<'a>(
+        &self,
+        publisher: &'a RoomPublisher<P>,
+        name: &str,
+        id: impl Into<MessageId>,
+    ) -> Result<FileWriter<'a, P>, Error> {
+        let id = id.into();
+        id.check()?;
+        if id.producer().is_none() && publisher.publisher.level() < BATCH_IDS_LEVEL {
+            self.client.require_id_level(publisher.publisher.room_id(), BATCH_IDS_LEVEL, "ids of files").await?;
+        }
+        let (writer, first) = try_join(self.begin_file(publisher, name), Box::pin(publisher.sequence_of(&id))).await?;
+        let id = FileId { id, first, content: digest::Context::new(&digest::SHA256), size: 0 };
+        Ok(FileWriter { id: Some(id), ..writer })
+    }
+
+    /// Begins to download the file that the message at `sequence` names. The error is `INVALID` if there is no file
+    /// at that sequence, and has a [refusal](Error::refusal) if the message cannot be decrypted.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut file = bus.get_file("team.chat", 42).await?;
+    /// while let Some(piece) = file.next().await? {
+    ///     println!("{} bytes of {}", piece.len(), file.name());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn get_file(&self, room: &str, sequence: u64) -> Result<FileReader<P>, Error> {
+        let file = match self.read_one(room, sequence).await? {
+            Entry::Message(opened) => self.file_of(&opened.into_message()?)?,
+            Entry::Roster(_) | Entry::Absent => None,
+        };
+        let why = "found no file at this sequence, expected the sequence that storing the file returned";
+        file.ok_or_else(|| invalid(&format!("get the file {room}/{sequence}"), why))
+    }
+
+    /// Returns the content of a message: the file that it names, as that of a large webhook does, or else its body. The
+    /// error is `QUOTA_EXCEEDED` for a file of more than `bytes_max`.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus, job: unibus_client::Job) -> Result<(), unibus_client::Error> {
+    /// let payload = bus.content(&job.message, 25 << 20).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn content(&self, message: &Received, bytes_max: u64) -> Result<Bytes, Error> {
+        let Some(mut file) = self.file_of(message)? else { return Ok(message.body.clone()) };
+        let mut content = Vec::new();
+        // Only the sender vouches for the stated size.
+        while file.size().max(content.len() as u64) <= bytes_max {
+            let Some(piece) = file.next().await? else { return Ok(content.into()) };
+            content.extend_from_slice(&piece);
+        }
+        let Received { subject, sequence, .. } = message;
+        let why = format!(
+            "load the file {subject}/{sequence}: it exceeds the limit of {bytes_max} bytes; download it in pieces"
+        );
+        Err(Error::new(ErrorCode::QuotaExceeded, why))
+    }
+
+    /// Returns a reader for the file that a received message names, or `None` for an ordinary message. The call sends
+    /// nothing and does not wait, so there is nothing to cancel.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut messages = bus.subscribe("team.chat").await?;
+    /// while let Some(message) = messages.next().await {
+    ///     if let Some(file) = bus.file_of(&message?)? {
+    ///         println!("{} has {} bytes", file.name(), file.size());
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn file_of(&self, message: &Received) -> Result<Option<FileReader<P>>, Error> {
+        let Some(blob) = message.blob() else { return Ok(None) };
+        let name = blob.name.clone();
+        let size = blob.size;
+        let parts = Box::new(self.client.read_blob(message.room_id, blob)?);
+        Ok(Some(FileReader { name, size, parts }))
+    }
+}
+
+impl<P: Platform> FileWriter<'_, P> {
+    /// Adds a header to the message that names the file. Add it before the first write, which checks the headers
+    /// before any part is stored.
+    ///
+    /// See the example of [`Unibus::begin_file_with_id`].
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.headers.push(Header { name: name.into(), value: value.into() });
+        self
+    }
+
+    /// Returns whether the room knew the file's id when the upload began, so that nothing is sent.
+    ///
+    /// See the example of [`Unibus::begin_file_with_id`].
+    pub fn is_duplicate(&self) -> bool {
+        self.id.as_ref().is_some_and(|id| id.first.is_some())
+    }
+
+    /// Announces the file's size in bytes before the first write. The error is `QUOTA_EXCEEDED` if the room's retention
+    /// cannot keep the file.
+    ///
+    /// Without this call, a file for a room that keeps up to 4 GiB is sent only once it is complete, so that a refused
+    /// file pushes out no messages. Meanwhile, all beyond 8 MiB waits in an encrypted temporary file.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut writer: unibus_client::FileWriter<'_>) -> Result<(), Box<dyn std::error::Error>> {
+    /// writer.expect_size(std::fs::metadata("report.pdf")?.len())?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn expect_size(&mut self, size: u64) -> Result<(), Error> {
+        if self.is_duplicate() { Ok(()) } else { self.parts.expect_size(size) }
+    }
+
+    /// Appends bytes to the file, and waits while too many are in flight.
+    ///
+    /// Not cancel safe: drop the writer after a cancelled call.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut writer: unibus_client::FileWriter<'_>) -> Result<(), Box<dyn std::error::Error>> {
+    /// writer.write(b"month,total\n").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.begin().await?;
+        if let Some(id) = &mut self.id {
+            id.content.update(bytes);
+            id.size += bytes.len() as u64;
+        }
+        if self.is_duplicate() {
+            return Ok(());
+        }
+        let written = self.parts.write(bytes).await;
+        self.upload.explain(written).await
+    }
+
+    /// Refuses bad headers before the first part can push out older messages.
+    async fn begin(&mut self) -> Result<(), Error> {
+        if !self.has_begun {
+            let message = file_message(&Blob::default(), self.headers.clone());
+            message.check()?;
+            Box::pin(self.upload.client.check_reply(self.publisher.publisher.room_id(), &message)).await?;
+            self.has_begun = true;
+        }
+        Ok(())
+    }
+
+    /// Waits until all parts are stored, and publishes the message that names the file. The error is `QUOTA_EXCEEDED`
+    /// if the room's retention cannot keep all parts together with that message.
+    ///
+    /// Not cancel safe: the file of a cancelled call may or may not be published.
+    ///
+    /// ```no_run
+    /// # async fn tour(writer: unibus_client::FileWriter<'_>) -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("stored at sequence {}", writer.finish().await?.sequence);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn finish(mut self) -> Result<StoredFile, Error> {
+        let Some(FileId { id, first, content, size }) = self.id.take() else { return self.publish(None).await };
+        let publisher = self.publisher;
+        let upload = self.upload.clone();
+        let hash = hash_of_file(&upload.name, &self.headers, content);
+        let sequence = match first {
+            Some(first) => upload.check_unrestored().await.map(|()| first)?,
+            None => match self.publish(Some((id.clone(), &hash))).await {
+                Ok(StoredFile { sequence, duplicate: Some(_), .. }) => sequence,
+                // Without digests, a plaintext room takes even a copy of the same file for other content.
+                Err(error) if error.code == ErrorCode::IdReused => {
+                    let first = publisher.sequence_of(&id).await;
+                    first.map_err(|error| Error { outcome: Outcome::Unknown, ..error })?.unwrap_or(Sequence(0))
+                }
+                stored => return stored,
+            },
+        };
+
+        // The file is a duplicate even if the comparison fails.
+        let comparison = Box::pin(publisher.compare_file(id, &hash, sequence)).await.unwrap_or(Comparison::Unknown);
+        if comparison == Comparison::Different && publisher.seals.sealer().is_none() {
+            let message = format!(
+                "store the file {:?}: its id was already used for the different content at sequence {sequence}; give each \
+                 file an id of its own",
+                upload.name
+            );
+            // Parts that were sent may have pushed out older messages.
+            let outcome = if first.is_some() { Outcome::None } else { Outcome::Unknown };
+            return Err(Error { outcome, ..Error::new(ErrorCode::IdReused, message) });
+        }
+        Ok(StoredFile { sequence, size, duplicate: Some(comparison) })
+    }
+
+    /// Waits until all parts are stored, and publishes the file's message. A duplicate is not compared yet.
+    async fn publish(self, id: Option<(MessageId, &ContentHash)>) -> Result<StoredFile, Error> {
+        let publisher = self.publisher;
+        let upload = self.upload.clone();
+        let has_id = id.is_some();
+        let (message, blob, room) = self.stored().await?;
+        let sent = match id {
+            Some((id, hash)) => Box::pin(publisher.send_file(id, hash, message)).await,
+            None => publisher.send(message).await,
+        };
+        let ack = upload.explain(sent).await.map_err(|error| Error {
+            message: format!("{}; the file's parts were stored, and may have pushed out older messages", error.message),
+            outcome: Outcome::Unknown,
+            ..error
+        })?;
+
+        // The message may have waited out a restore.
+        upload.check_unrestored().await.map_err(|error| Error { outcome: Outcome::Unknown, ..error })?;
+
+        // Only the nodes know how many bytes the entries take, and others may have published meanwhile.
+        if room.policy.is_some_and(|policy| policy.retention.is_some()) {
+            let floor = upload.client.room(room_id(&room)?).await.map_or(0, |room| room.floor);
+            check_kept(&blob, floor)?;
+        }
+        let duplicate = (has_id && ack.duplicate).then_some(Comparison::Unknown);
+        Ok(StoredFile { sequence: ack.sequence, size: blob.size, duplicate })
+    }
+
+    /// Waits until all parts are stored, and returns the message that names the file instead of publishing it. The
+    /// caller may add headers, and must publish the message in the same room. Its body holds the file's key.
+    ///
+    /// Cancel safe: the file of a cancelled call stays invisible to readers.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher, writer: unibus_client::FileWriter<'_>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// publisher.send(writer.into_message().await?.header("month", "May")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn into_message(self) -> Result<Message, Error> {
+        if self.id.is_some() {
+            let why = "the file has an id, which its message cannot carry; call `finish` instead of `into_message`";
+            return Err(invalid(&format!("store the file {:?}", self.upload.name), why));
+        }
+        Ok(self.stored().await?.0)
+    }
+
+    /// Waits until all parts are stored. Fails after a restore, and if the room's retention has deleted the first part
+    /// meanwhile or is certain to delete it when the file's message is stored.
+    async fn stored(mut self) -> Result<(Message, Blob, Room), Error> {
+        self.begin().await?;
+        let finished = self.parts.finish().await;
+        let blob = self.upload.explain(finished).await?;
+        let lookup = Box::pin(self.upload.client.room(room_id(self.publisher.room())?));
+        let (room, unrestored) = join(lookup, Box::pin(self.upload.check_unrestored())).await;
+        unrestored?;
+
+        // A user who may only publish cannot look the room up.
+        let room = room.unwrap_or_default();
+        check_kept(&blob, floor_after_message(&room, &blob))?;
+        Ok((file_message(&blob, self.headers), blob, room))
+    }
+}
+
+/// The message that names a file, with its sender's headers.
+fn file_message(blob: &Blob, headers: Vec<Header>) -> Message {
+    let mut message = Message::of_blob(blob);
+    message.headers.extend(headers);
+    message
+}
+
+/// Returns a lower bound of the room's floor once the message of a file is stored behind its parts.
+fn floor_after_message(room: &Room, blob: &Blob) -> u64 {
+    let limits = room.policy.and_then(|policy| policy.retention).unwrap_or_default();
+    let sequence = room.head.saturating_add(1);
+    if limits.max_bytes > 0 && blob.size >= limits.max_bytes {
+        return sequence;
+    }
+    match limits.max_messages {
+        0 => room.floor,
+        count => room.floor.max(sequence.saturating_add(1).saturating_sub(count)),
+    }
+}
+
+/// Fails if a file has a part below a room's floor.
+fn check_kept(blob: &Blob, floor: u64) -> Result<(), Error> {
+    if blob.parts.first().is_none_or(|first| first.first_sequence >= floor) {
+        return Ok(());
+    }
+    let message = format!(
+        "store the file {:?}: the room's retention cannot keep all its parts and its message, so nobody can fetch it; \
+         raise the limit with `unibusctl room update`",
+        blob.name
+    );
+    // The parts are stored, and may have pushed out older messages.
+    Err(Error { outcome: Outcome::Unknown, ..Error::new(ErrorCode::QuotaExceeded, message) })
+}
+
+impl<P: Platform> FileReader<P> {
+    /// The name that the sender gave the file. It may contain `/` or `..`, so check it before using it as a path.
+    ///
+    /// See the example of [`FileReader`].
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The size of the file in bytes.
+    ///
+    /// See the example of [`FileReader`].
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Returns the next piece, or `None` after the last one. The file's hash is verified at the end, so discard all
+    /// pieces after an error.
+    ///
+    /// Not cancel safe. Use [`into_stream`](Self::into_stream) in a `select!` loop.
+    ///
+    /// ```no_run
+    /// # async fn tour(mut file: unibus_client::FileReader) -> Result<(), Box<dyn std::error::Error>> {
+    /// while let Some(piece) = file.next().await? {
+    ///     println!("{} bytes", piece.len());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        self.parts.next().await
+    }
+
+    /// Returns the pieces as a stream, which ends after its first error.
+    ///
+    /// Waiting for the next piece of the stream is cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(file: unibus_client::FileReader) -> Result<(), Box<dyn std::error::Error>> {
+    /// use futures::TryStreamExt;
+    ///
+    /// let pieces: Vec<_> = file.into_stream().try_collect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn into_stream(self) -> impl Stream<Item = Result<Bytes, Error>> + Send + Unpin + 'static {
+        Box::pin(stream::try_unfold(self, |mut file| async move { Ok(file.next().await?.map(|piece| (piece, file))) }))
+    }
+}

@@ -1,0 +1,192 @@
+//! Compares a duplicate with what was first published under its id. The nodes decide if both have a digest under the
+//! same key. Otherwise this device reads the first one.
+
+use std::ops::Range;
+use std::{iter, slice};
+
+use ring::digest;
+use unibus_machine::BATCH_IDS_LEVEL;
+use unibus_proto::limits::BATCH_MESSAGES_MAX;
+use unibus_proto::position::Sequence;
+use unibus_proto::v1::{FoundId, Header};
+
+use crate::e2e::Sealer;
+use crate::e2e::digest::{ContentHash, hash_of};
+use crate::{Ack, Comparison, Error, ErrorCode, Message, MessageId, Platform, Received, RoomPublisher};
+
+impl<P: Platform> RoomPublisher<P> {
+    /// Finds out whether duplicates have the content that was first published under their ids. Give each as its id, its
+    /// message or the messages of its batch, and the answer to the first of them.
+    ///
+    /// This takes a round trip for 256 duplicates. It also reads the stored messages if another device has published
+    /// them, or if the room is forward secret. A plaintext room refuses other content, so the call asks nothing there.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let ack = publisher.send_with_id("order-17", "paid").await?;
+    /// if ack.duplicate {
+    ///     let compared = publisher.compare(&[("order-17".into(), vec!["paid".into()], ack)]).await?;
+    ///     assert_ne!(compared[0], unibus_client::Comparison::Different);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn compare(&self, duplicates: &[(MessageId, Vec<Message>, Ack)]) -> Result<Vec<Comparison>, Error> {
+        if self.seals.sealer().is_none() {
+            return Ok(vec![Comparison::Same; duplicates.len()]);
+        }
+        let digester = self.seals.digester(&self.publisher).await;
+        let mut stored = StoredMessages::new(self, duplicates.iter().map(|(_, messages, _)| messages.len()).sum());
+        let mut comparisons = Vec::with_capacity(duplicates.len());
+
+        for chunk in duplicates.chunks(BATCH_MESSAGES_MAX) {
+            let mut ids = Vec::with_capacity(chunk.len());
+            for (id, messages, _) in chunk {
+                let id = if messages.len() > 1 { id.in_batch(0, messages.len()) } else { id.clone() };
+                ids.push(digester.attach(id, &hash_of(messages)));
+            }
+            let mut found = self.find_ids(ids).await?.into_iter();
+            for (_, messages, first) in chunk {
+                let found = found.next().unwrap_or_default();
+                comparisons.push(match Comparison::of(found.content()) {
+                    Comparison::Unknown => stored.compare(sequences(&found, first, messages.len()), messages).await?,
+                    decided => decided,
+                });
+            }
+        }
+        Ok(comparisons)
+    }
+
+    /// Returns answers that drop a batch if an interrupted one under its id began with other messages. Without a digest
+    /// under the same key, the nodes would append the end of this batch to the beginning of that one.
+    pub(super) async fn drop_other_batch(
+        &self,
+        id: &MessageId,
+        messages: &[Message],
+    ) -> Result<Option<Vec<Ack>>, Error> {
+        if self.seals.sealer().is_none() || messages.is_empty() {
+            return Ok(None);
+        }
+        let found = self.find_ids(vec![id.in_batch(0, messages.len())]).await?.pop().unwrap_or_default();
+        let stored = listed(&found, messages.len());
+        let is_undecided = Comparison::of(found.content()) == Comparison::Unknown && stored.len() < messages.len();
+        let Some(&last) = stored.last().filter(|_| is_undecided) else { return Ok(None) };
+        if StoredMessages::new(self, stored.len()).compare(stored.clone(), messages).await? != Comparison::Different {
+            return Ok(None);
+        }
+
+        let time_ms = self.client.node_time_ms().await?;
+        let duplicate =
+            |sequence| Ack { sequence: Sequence(sequence), duplicate: true, time_ms, voters: 0, sent_to: None };
+        Ok(Some(stored.into_iter().chain(iter::repeat(last)).take(messages.len()).map(duplicate).collect()))
+    }
+
+    /// Looks ids up. The answer is empty if the cluster is too old for that.
+    async fn find_ids(&self, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
+        if !self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
+            return Ok(Vec::new());
+        }
+        self.client.find_ids(self.room(), ids).await
+    }
+
+    /// The sequence of the first message under an id.
+    pub(crate) async fn sequence_of(&self, id: &MessageId) -> Result<Option<Sequence>, Error> {
+        let found = self.find_ids(vec![id.clone()]).await?.pop().unwrap_or_default();
+        Ok(found.runs.first().map(|run| Sequence(run.first_sequence)))
+    }
+
+    /// Compares a file, given by its [hash](hash_of_file), with the message at `first`, which has the same id.
+    pub(crate) async fn compare_file(
+        &self,
+        id: MessageId,
+        hash: &ContentHash,
+        first: Sequence,
+    ) -> Result<Comparison, Error> {
+        let id = self.seals.digester(&self.publisher).await.attach(id, hash);
+        let decided = Comparison::of(self.find_ids(vec![id]).await?.pop().unwrap_or_default().content());
+        if decided != Comparison::Unknown {
+            return Ok(decided);
+        }
+
+        let Some(message) = StoredMessages::new(self, 1).read(first.0).await? else { return Ok(Comparison::Unknown) };
+        let Some(blob) = message.blob() else { return Ok(Comparison::Different) };
+        let name = blob.name.clone();
+        let mut parts = self.client.read_blob(message.room_id, blob)?;
+        let mut content = digest::Context::new(&digest::SHA256);
+        while let Some(part) = parts.next().await? {
+            content.update(&part);
+        }
+        // The first header marks the message as a file.
+        let is_same = hash_of_file(&name, &message.headers[1..], content) == *hash;
+        Ok(if is_same { Comparison::Same } else { Comparison::Different })
+    }
+}
+
+/// Hashes a file's name, the headers that its sender has added, and the SHA-256 of its content.
+pub(crate) fn hash_of_file(name: &str, headers: &[Header], content: digest::Context) -> ContentHash {
+    let content = Message { headers: headers.to_vec(), body: content.finish().as_ref().to_vec().into() };
+    hash_of(&[name.to_owned().into(), content])
+}
+
+/// The sequences of the first `count` messages under an id, as far as they are known.
+fn sequences(found: &FoundId, first: &Ack, count: usize) -> Vec<u64> {
+    if found.runs.is_empty() { vec![first.sequence.0] } else { listed(found, count) }
+}
+
+fn listed(found: &FoundId, count: usize) -> Vec<u64> {
+    let runs = found.runs.iter().map(|run| run.first_sequence..run.first_sequence.saturating_add(run.count.into()));
+    runs.flatten().take(count).collect()
+}
+
+/// Reads messages of a publisher's room by sequence, and reads ahead because most follow each other.
+pub(super) struct StoredMessages<'a, P: Platform> {
+    publisher: &'a RoomPublisher<P>,
+    sealer: Option<Sealer<P>>,
+    page_size: u32,
+    /// The sequences that `page` covers.
+    covered: Range<u64>,
+    page: Vec<Received>,
+}
+
+impl<'a, P: Platform> StoredMessages<'a, P> {
+    pub fn new(publisher: &'a RoomPublisher<P>, expected: usize) -> Self {
+        let sealer = publisher.seals.sealer().map(Sealer::fork);
+        let page_size = expected.clamp(1, BATCH_MESSAGES_MAX) as u32;
+        Self { publisher, sealer, page_size, covered: 0..0, page: Vec::new() }
+    }
+
+    /// Compares messages with the stored ones at these sequences.
+    pub async fn compare(&mut self, sequences: Vec<u64>, messages: &[Message]) -> Result<Comparison, Error> {
+        let mut equal = 0;
+        for (sequence, message) in sequences.into_iter().zip(messages) {
+            let Some(Received { headers, body, .. }) = self.read(sequence).await? else { continue };
+            if hash_of(&[Message { headers, body }]) != hash_of(slice::from_ref(message)) {
+                return Ok(Comparison::Different);
+            }
+            equal += 1;
+        }
+        Ok(if equal == messages.len() { Comparison::Same } else { Comparison::Unknown })
+    }
+
+    /// The decrypted message at a sequence; `None` if it is deleted or unreadable.
+    async fn read(&mut self, sequence: u64) -> Result<Option<Received>, Error> {
+        if !self.covered.contains(&sequence) {
+            let fetched = self.publisher.client.messages_from(self.publisher.room(), sequence, self.page_size).await;
+            let (page, end) = match fetched {
+                Err(Error { code: ErrorCode::OutOfRange, range, .. }) => {
+                    (Vec::new(), range.map_or(0, |(floor, _)| floor))
+                }
+                fetched => fetched?,
+            };
+            self.page = page;
+            self.covered = sequence..end;
+        }
+        let Some(message) = self.page.iter().find(|message| message.sequence.0 == sequence).cloned() else {
+            return Ok(None);
+        };
+        let Some(sealer) = &self.sealer else { return Ok(Some(message)) };
+        Ok(Box::pin(sealer.open(message)).await?.into_message().ok())
+    }
+}

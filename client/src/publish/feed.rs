@@ -1,0 +1,81 @@
+//! The entrance of a publisher's task, with the window that limits the messages in flight.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_WINDOW};
+use unibus_proto::v1::OutgoingMessage;
+
+use super::inbox::{Command, Outbox, Push};
+use super::publisher::{Receipt, closed};
+use crate::Error;
+use crate::message::id::Outgoing;
+
+/// Bytes of unresolved messages of a publisher: two full requests, so that the next is ready while one is in flight.
+const WINDOW_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
+
+/// Hands checked messages to a publisher's task, which ends after the last clone is dropped.
+#[derive(Clone, Debug)]
+pub(crate) struct Feed {
+    /// The time to live of the messages.
+    pub ttl: Option<Duration>,
+    commands: Arc<Outbox>,
+    count: Arc<Semaphore>,
+    bytes: Arc<Semaphore>,
+}
+
+impl Feed {
+    pub(super) fn new(commands: Outbox, ttl: Option<Duration>) -> Self {
+        Self {
+            ttl,
+            commands: Arc::new(commands),
+            count: Arc::new(Semaphore::new(PRODUCER_WINDOW as usize)),
+            bytes: Arc::new(Semaphore::new(WINDOW_BYTES_MAX)),
+        }
+    }
+
+    /// Sends a message, and waits only while the window is full.
+    pub async fn enqueue(&self, message: Outgoing, traceparent: Option<Arc<str>>) -> Result<Receipt, Error> {
+        let size = message.size();
+        self.push(message.into_wire(), size, traceparent).await
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but returns `None` instead of waiting.
+    pub fn try_enqueue(&self, message: &Outgoing, traceparent: Option<Arc<str>>) -> Result<Option<Receipt>, Error> {
+        let size = message.size();
+        let count = self.count.clone().try_acquire_owned().ok();
+        let permits = count.zip(self.bytes.clone().try_acquire_many_owned(size as u32).ok());
+        permits.map(|permits| self.admit(message.clone().into_wire(), size, traceparent, permits)).transpose()
+    }
+
+    pub(super) async fn push(
+        &self,
+        message: OutgoingMessage,
+        size: usize,
+        traceparent: Option<Arc<str>>,
+    ) -> Result<Receipt, Error> {
+        let count = self.count.clone().acquire_owned().await.map_err(|_| closed())?;
+        let bytes = self.bytes.clone().acquire_many_owned(size as u32).await.map_err(|_| closed())?;
+        self.admit(message, size, traceparent, (count, bytes))
+    }
+
+    fn admit(
+        &self,
+        message: OutgoingMessage,
+        size: usize,
+        traceparent: Option<Arc<str>>,
+        permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+    ) -> Result<Receipt, Error> {
+        let (done, answer) = oneshot::channel();
+        self.commands.send(Command::Push(Push { message, size, traceparent, done, permits }))?;
+        Ok(Receipt { answer })
+    }
+
+    /// Waits until every message enqueued so far has its answer; fails if the publisher has failed.
+    pub(super) async fn flush(&self) -> Result<(), Error> {
+        let (done, flushed) = oneshot::channel();
+        self.commands.send(Command::Flush(done))?;
+        flushed.await.map_err(|_| closed())?
+    }
+}

@@ -1,0 +1,277 @@
+//! Publishing under ids: a room stores a message or a batch once, however often it is sent.
+
+use std::slice;
+use std::time::Duration;
+
+use futures::future::join_all;
+use unibus_machine::{BATCH_IDS_LEVEL, IDS_LEVEL, line_id};
+use unibus_proto::code::Outcome;
+use unibus_proto::id::ProducerId;
+use unibus_proto::limits::{MESSAGE_ID_BYTES_MAX, PRODUCER_LIFETIME};
+use unibus_proto::signed::sha256;
+
+use super::queue::Series;
+use crate::e2e::AckFuture;
+use crate::e2e::digest::{ContentHash, hash_of};
+use crate::message::id::Outgoing;
+use crate::{Ack, Error, ErrorCode, Message, MessageId, Platform, PublisherBuilder, RoomPublisher};
+
+/// Attempts to publish while other programs with the same key come between.
+const ATTEMPTS_MAX: usize = 8;
+
+impl<P: Platform> RoomPublisher<P> {
+    /// Like [`send`](Self::send), but a message whose [id](MessageId) the room remembers is not stored again. Its answer
+    /// is then a `duplicate` with the sequence of the first message. In a plaintext room, other content under the same id
+    /// fails with `ID_REUSED`. In an encrypted room it is a duplicate too, which [`compare`](Self::compare) reveals.
+    ///
+    /// Cancel safe: a cancelled call may have published the message, and repeating it stores nothing twice.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let first = publisher.send_with_id("order-17", "paid").await?;
+    /// let again = publisher.send_with_id("order-17", "paid").await?;
+    /// assert!(again.duplicate && again.sequence == first.sequence);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn send_with_id(&self, id: impl Into<MessageId>, message: impl Into<Message>) -> Result<Ack, Error> {
+        let _running = self.begin_call(1).await;
+        self.send_one(id.into(), message.into()).await
+    }
+
+    async fn send_one(&self, id: MessageId, message: Message) -> Result<Ack, Error> {
+        self.submit_each(&Series::default(), vec![(id, message)]).await?.swap_remove(0).await
+    }
+
+    /// Sends messages that each have an id of their own.
+    async fn submit_each(&self, series: &Series, messages: Vec<(MessageId, Message)>) -> Result<Vec<AckFuture>, Error> {
+        self.publisher.require_ids(&self.client).await?;
+        let knows_digests = self.publisher.level() >= BATCH_IDS_LEVEL;
+        let digester = self.seals.digester(&self.publisher).await;
+        let outgoing = |(id, message): (MessageId, Message)| {
+            let id = match (knows_digests, self.seals.sealer()) {
+                (false, _) => id.alias(""),
+                (true, Some(_)) => digester.attach(id, &hash_of(slice::from_ref(&message))),
+                // The nodes compare plaintext themselves.
+                (true, None) => id,
+            };
+            Outgoing::from((id, message))
+        };
+        let messages = messages.into_iter().map(outgoing).collect();
+        self.seals.submit_in(series, &self.publisher, messages).await
+    }
+
+    /// Like [`send_with_id`](Self::send_with_id), for any number of messages under one id. The room stores each of them
+    /// once and in order, also if several programs send the batch at the same time. Other messages may come between.
+    ///
+    /// A failed call may have stored the first messages, and repeating it stores the rest. A duplicate in the middle of a
+    /// batch has the sequence 0 if other messages came between 64 times before it.
+    ///
+    /// Cancel safe: a cancelled call may have published messages, and repeating it stores none twice.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// publisher.send_batch("order-17", vec!["placed".into(), "paid".into()]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn send_batch(&self, id: impl Into<MessageId>, mut messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
+        let _running = self.begin_call(messages.len()).await;
+        let id = id.into();
+        let size = messages.len();
+        if size == 1 {
+            return Ok(vec![self.send_one(id, messages.remove(0)).await?]);
+        }
+        id.check()?;
+        messages.iter().try_for_each(Message::check)?;
+        self.publisher.require_ids(&self.client).await?;
+
+        let ids: Vec<MessageId> = if self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
+            let id = self.seals.digester(&self.publisher).await.attach(id, &hash_of(&messages));
+            if let Some(dropped) = Box::pin(self.drop_other_batch(&id, &messages)).await? {
+                return Ok(dropped);
+            }
+            (0..size).map(|index| id.in_batch(index, size)).collect()
+        } else if let Some(producer) = id.producer().filter(|_| self.seals.sealer().is_none())
+            && self.client.answered(self.room(), producer).await? > 0
+        {
+            // The first attempt was made with `send_once`.
+            return self.send_plain_as(producer, PRODUCER_LIFETIME, messages).await;
+        } else {
+            (0..size).map(|index| id.of_line(index)).collect()
+        };
+        let messages = ids.into_iter().zip(messages).map(Outgoing::from).collect();
+        let answers = self.seals.submit_in(&Series::default(), &self.publisher, messages).await;
+        all_stored(answers.map_err(|error| Error { outcome: Outcome::Unknown, ..error })?).await
+    }
+
+    /// Publishes the message that names a file. Its body has a random key, so the nodes compare `content` instead.
+    pub(crate) async fn send_file(&self, id: MessageId, content: &ContentHash, message: Message) -> Result<Ack, Error> {
+        let _running = self.begin_call(1).await;
+        let id = match id.producer() {
+            _ if self.publisher.level() >= BATCH_IDS_LEVEL => {
+                self.seals.digester(&self.publisher).await.attach(id, content)
+            }
+            Some(producer) if self.publisher.level() < IDS_LEVEL => {
+                return self.send_as(producer, PRODUCER_LIFETIME, message).await;
+            }
+            _ => id.alias(""),
+        };
+        self.seals.send_with_id(&self.client, &self.publisher, id, message).await
+    }
+
+    /// Returns the id for a key of any length. It also recognises what this device has published under that key with
+    /// [`send_once`](Self::send_once).
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// publisher.send_batch(publisher.id_of_key("order-17"), vec!["placed".into(), "paid".into()]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn id_of_key(&self, key: &str) -> MessageId {
+        let fits = (1..=MESSAGE_ID_BYTES_MAX).contains(&key.len());
+        let text = if fits { key.to_owned() } else { hex::encode(sha256(key.as_bytes())) };
+        MessageId::new(text).after(self.client.producer_named(key))
+    }
+
+    /// Like [`submit`](Self::submit), for messages with [ids](Self::send_with_id).
+    ///
+    /// Not cancel safe: some of the first messages of a cancelled call may be published.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let orders = vec![("order-17".into(), "paid".into()), ("order-18".into(), "paid".into())];
+    /// futures::future::try_join_all(publisher.submit_with_ids(orders).await?).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn submit_with_ids(&self, messages: Vec<(MessageId, Message)>) -> Result<Vec<AckFuture>, Error> {
+        let _running = self.begin_call(messages.len()).await;
+        let answers = self.submit_each(&self.publisher.unsealed.series, messages).await?;
+        Ok(self.pending.track(self.publisher.producer_id(), answers))
+    }
+
+    /// Returns whether all nodes know message ids, which they do once the upgrade from an older version is complete.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// if publisher.knows_ids().await? {
+    ///     publisher.send_with_id("order-17", "paid").await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn knows_ids(&self) -> Result<bool, Error> {
+        self.publisher.has_level(&self.client, IDS_LEVEL).await
+    }
+
+    /// Publishes messages that may have been published under this key before, by any program of this device; then it
+    /// returns the earlier answers. Other messages under the same key are refused, except in encrypted rooms. Prefer
+    /// [`send_batch`](Self::send_batch) unless the cluster may not [know ids](Self::knows_ids).
+    ///
+    /// The key of a single message is its [id](Self::send_with_id). The key of several messages names a producer, as
+    /// does any key in a cluster that knows no ids yet. Nodes remember a producer for the time `kept`, from a minute to a
+    /// day, and at most 10,000 of a user in a room.
+    ///
+    /// Other messages of this publisher may be sent at the same time.
+    ///
+    /// Cancel safe: a cancelled call may have published messages, and repeating it with the same key stores none twice.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let kept = std::time::Duration::from_secs(3_600);
+    /// publisher.send_once("order-17", kept, vec!["paid".into()]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn send_once(&self, key: &str, kept: Duration, messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
+        let _running = self.begin_call(messages.len()).await;
+        if let [message] = &messages[..]
+            && (1..=MESSAGE_ID_BYTES_MAX).contains(&key.len())
+            && self.knows_ids().await?
+        {
+            return Ok(vec![self.send_one(self.id_of_key(key), message.clone()).await?]);
+        }
+        if self.seals.sealer().is_none() {
+            return self.send_plain_as(self.client.producer_named(key), kept, messages).await;
+        }
+
+        // A producer cannot repeat several sealed messages, because they differ each time.
+        let is_single = messages.len() == 1;
+        let uses_ids = !is_single && self.knows_ids().await?;
+        let mut acks = Vec::with_capacity(messages.len());
+        for (index, message) in (0..).zip(messages) {
+            let name = if is_single { key.to_owned() } else { line_id(key, index) };
+            let sent = match uses_ids {
+                true => self.send_one(self.id_of_key(&name), message).await,
+                false => self.send_as(self.client.producer_named(&name), kept, message).await,
+            };
+            acks.push(
+                sent.map_err(|error| if index > 0 { Error { outcome: Outcome::Unknown, ..error } } else { error })?,
+            );
+        }
+        Ok(acks)
+    }
+
+    /// Publishes plaintext as the first messages of a producer.
+    async fn send_plain_as(
+        &self,
+        producer: ProducerId,
+        kept: Duration,
+        messages: Vec<Message>,
+    ) -> Result<Vec<Ack>, Error> {
+        let publisher = self.keyed(producer, kept).open().await?;
+        let mut receipts = Vec::with_capacity(messages.len());
+        for message in messages {
+            receipts.push(publisher.enqueue(message).await?);
+        }
+        all_stored(receipts).await
+    }
+
+    /// Publishes the only message of a producer.
+    async fn send_as(&self, producer: ProducerId, kept: Duration, message: Message) -> Result<Ack, Error> {
+        if self.seals.sealer().is_none() {
+            return self.keyed(producer, kept).open().await?.send(message).await;
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            let publisher = self.keyed(producer, kept).go_on().opened_within(PRODUCER_LIFETIME).open().await?;
+            if let Some(seen) = publisher.last_before() {
+                let sequence = seen.sequence;
+                let time_ms = seen.time_ms;
+                return Ok(Ack { sequence, duplicate: true, time_ms, voters: 0, sent_to: None });
+            }
+            match self.seals.send(&publisher, message.clone()).await {
+                // Another program stored the same message meanwhile.
+                Err(error) if error.code == ErrorCode::IdReused => {}
+                answer => return answer,
+            }
+        }
+        Err(Error::new(
+            ErrorCode::Overloaded,
+            format!(
+                "publish: gave up after {ATTEMPTS_MAX} attempts, each of which conflicted with a concurrent request \
+                 that uses the same idempotency key; try again"
+            ),
+        ))
+    }
+
+    /// A publisher for the messages of a key.
+    fn keyed(&self, producer: ProducerId, kept: Duration) -> PublisherBuilder<P> {
+        let publisher = self.client.publisher(self.publisher.room_id()).producer_id(producer);
+        let publisher = if let Some(ttl) = self.publisher.ttl() { publisher.ttl(ttl) } else { publisher };
+        // A day is the default, and lets a producer be opened later than any other time.
+        if kept < PRODUCER_LIFETIME { publisher.kept(kept) } else { publisher }
+    }
+}
+
+/// Waits for the answers to a batch. The outcome of its first error is unknown if some of its messages may be stored.
+async fn all_stored(answers: Vec<impl Future<Output = Result<Ack, Error>>>) -> Result<Vec<Ack>, Error> {
+    let answers = join_all(answers).await;
+    let is_refused = |answer: &Result<Ack, Error>| answer.as_ref().is_err_and(|error| error.outcome == Outcome::None);
+    let is_none_stored = answers.iter().all(is_refused);
+    let acks: Result<Vec<Ack>, Error> = answers.into_iter().collect();
+    acks.map_err(|error| if is_none_stored { error } else { Error { outcome: Outcome::Unknown, ..error } })
+}

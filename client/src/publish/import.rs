@@ -1,0 +1,85 @@
+//! Copying a timeline into a room: messages and the parts of files, numbered by one producer.
+
+use bytes::Bytes;
+use futures::FutureExt;
+
+use crate::bus::{Unibus, subject};
+use crate::e2e::{AckFuture, Seals};
+use crate::{Error, Message, Platform, Publisher, TokioPlatform};
+
+/// Publishes the entries of another timeline, such as that of a backup, and continues where an earlier run stopped.
+/// Unlike a [`RoomPublisher`](crate::RoomPublisher), it also takes the stored parts of files. [`Unibus::close`] does
+/// not wait for an importer, so await its answers.
+pub struct Importer<P: Platform = TokioPlatform> {
+    publisher: Publisher,
+    seals: Seals<P>,
+}
+
+impl<P: Platform> Unibus<P> {
+    /// Opens an importer. Runs of this device with the same `name` continue each other for a day.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let messages: Vec<unibus_client::Message> = Vec::new();
+    /// let importer = bus.importer("team.archive", "import of 2026").await?;
+    /// let rest = messages.into_iter().skip(importer.published_before() as usize).collect();
+    /// futures::future::try_join_all(importer.enqueue(rest).await?).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn importer(&self, room: &str, name: &str) -> Result<Importer<P>, Error> {
+        let subject = subject(room)?;
+        let room = self.client.room_to_publish((&subject).into()).await?;
+        let seals = Seals::of_room(self.keys(), &subject, &room).await?;
+        let publisher = self.client.publisher(&subject).in_room(room).named(name).go_on().open().await?;
+        Ok(Importer { publisher, seals })
+    }
+}
+
+impl<P: Platform> Importer<P> {
+    /// Number of messages and parts that earlier runs have published. The caller must leave them out.
+    ///
+    /// ```no_run
+    /// # async fn tour(importer: unibus_client::Importer) -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("skip {} entries", importer.published_before());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn published_before(&self) -> u64 {
+        self.publisher.published_before()
+    }
+
+    /// Sends messages in order, encrypted if the room is, and returns their pending answers.
+    ///
+    /// Not cancel safe: some messages of a cancelled call may be stored.
+    ///
+    /// ```no_run
+    /// # async fn tour(importer: unibus_client::Importer) -> Result<(), Box<dyn std::error::Error>> {
+    /// for answer in importer.enqueue(vec!["one".into(), "two".into()]).await? {
+    ///     answer.await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
+        self.seals.enqueue(&self.publisher, messages).await
+    }
+
+    /// Sends a part of a file exactly as it was stored, and returns its pending answer.
+    ///
+    /// Cancel safe: the part of a cancelled call is not sent.
+    ///
+    /// ```no_run
+    /// # async fn tour(importer: unibus_client::Importer, part: bytes::Bytes)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let answer = importer.enqueue_part(part).await?;
+    /// answer.await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn enqueue_part(&self, part: Bytes) -> Result<AckFuture, Error> {
+        Ok(self.publisher.enqueue_part(part).await?.boxed())
+    }
+}

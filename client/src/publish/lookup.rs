@@ -1,0 +1,47 @@
+//! Looks up the room of a new publisher, and opens the stream to its leader during the read barrier of that lookup.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use unibus_proto::id::NodeId;
+use unibus_proto::v1;
+use unibus_proto::v1::room_service_client::RoomServiceClient;
+
+use crate::rpc::rooms::RoomKey;
+use crate::transport::core::{CallFuture, Core, Rpc};
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::transport::signin::Authorization;
+use crate::{Client, Error};
+
+impl<P: Platform> Client<P> {
+    /// Like [`room`](Self::room), for a caller that is about to publish there.
+    pub(crate) async fn room_to_publish(&self, room: RoomKey) -> Result<v1::Room, Error> {
+        let mut lookup = pin!(self.room(room.clone()));
+        // The lookup is polled first, so it has begun the sign-in that the other branch waits for.
+        tokio::select! {
+            biased;
+            found = &mut lookup => return found,
+            Some(token) = self.core.held_token(), if self.core.lanes().is_empty() => {
+                let opening = open_ahead(self.core.clone(), room, token);
+                self.core.platform.spawn(Box::pin(async { opening.await.unwrap_or_default() }));
+            }
+        }
+        lookup.await
+    }
+}
+
+/// Opens the stream to the likely leader of a room. The publisher repeats any step that fails here.
+async fn open_ahead<P: Platform>(core: Arc<Core<P>>, room: RoomKey, token: Authorization) -> Option<()> {
+    // An older node would answer only after a barrier of its own.
+    let node = core.node(&core.target(Target::Any)).await.ok().filter(|node| node.link.reports_progress())?;
+    let watch = node.link.watch();
+    let rpc = Rpc::new(&watch, token);
+    let request = rpc.request(v1::GetRoomRequest { room: Some(room.wire()), leader_only: true });
+    let hint: CallFuture<_> = Box::pin(async move { RoomServiceClient::new(rpc.channel).get_room(request).await });
+    let hint = watch.until_silent(&core.platform, core.config.answer_timeout, hint).await?.ok()?;
+
+    let leader = NodeId(hint.into_inner().room?.leader);
+    let node = core.node(&core.target(Target::Prefer(leader))).await.ok()?;
+    core.lane(&node).await.inspect_err(|(_, error)| core.note_failure(&node.address, error)).ok().map(drop)
+}

@@ -1,0 +1,408 @@
+//! Publishing: ordered, pipelined, never twice.
+//!
+//! A [`Publisher`] numbers the messages of one producer for one room. Up to
+//! [`PRODUCER_WINDOW`](unibus_proto::limits::PRODUCER_WINDOW) of them are in flight at a time, in batches, on the one
+//! publish stream to the node that leads the room's shard. When an answer is lost, a node dies or the leader changes,
+//! the same numbers are sent again in order from the first that has no answer; the room stores each number once.
+//! `window` decides what to send and how to treat an answer, `actor` does it, `lane` is the stream to a node.
+//!
+//! Rooms whose policy has `persist = false` are ephemeral: a message is sent once to the current subscribers
+//! (`ephemeral`), and fails if its answer is lost.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use unibus_machine::IDS_LEVEL;
+use unibus_proto::id::{GroupId, ProducerId, RoomId};
+use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
+use unibus_proto::position::Sequence;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1;
+
+use super::actor::{Actor, Producer};
+use super::earlier::{AHEAD, Earlier};
+use super::ephemeral::EphemeralActor;
+use super::feed::Feed;
+use super::inbox::inbox;
+use super::queue::Unsealed;
+use super::resume::ResumePoint;
+use super::signer::Signer;
+use crate::message::Message;
+use crate::message::id::Outgoing;
+use crate::read::look_back::Seen;
+use crate::rpc::rooms::RoomKey;
+use crate::transport::platform::{Platform, random};
+use crate::transport::trace;
+use crate::{Client, Error, ErrorCode};
+
+/// The answer to a message: it was stored, fsynced on a majority of the shard's voters, or sent if the room is
+/// ephemeral.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ack {
+    /// Its place on the room's timeline; 0 for a duplicate so old that its place is not kept.
+    pub sequence: Sequence,
+    /// It was stored by an earlier attempt, or by an earlier run of a named producer.
+    pub duplicate: bool,
+    /// Log time of the answer, milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// Number of voters in the room's shard; 0 for an ephemeral room.
+    pub voters: u32,
+    /// For an ephemeral room, which stores nothing and whose sequence is always 0: the number of nodes with
+    /// subscribers that it was sent to.
+    pub sent_to: Option<u32>,
+}
+
+/// The pending answer to an enqueued message. The answers of a publisher resolve in order.
+#[derive(Debug)]
+pub struct Receipt {
+    pub(super) answer: oneshot::Receiver<Result<Ack, Error>>,
+}
+
+impl Future for Receipt {
+    type Output = Result<Ack, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let gone = |_| Err(Error::lost("the publisher was dropped before the message was answered"));
+        Pin::new(&mut self.answer).poll(context).map(|answer| answer.unwrap_or_else(gone))
+    }
+}
+
+/// Opens a [`Publisher`].
+pub struct PublisherBuilder<P: Platform> {
+    client: Client<P>,
+    room: RoomKey,
+    /// The room, if it was just looked up.
+    found: Option<Box<v1::Room>>,
+    producer_id: Option<ProducerId>,
+    kept: Option<Duration>,
+    /// The earlier run to continue.
+    resumes: Option<ResumePoint>,
+    goes_on: bool,
+    /// The longest time since which a producer that goes on may be open; `None` if that is unknown.
+    opened_within: Option<Duration>,
+    patience: Duration,
+    ttl: Option<Duration>,
+}
+
+/// Feature level from which a node knows messages with a time to live.
+const TTL_LEVEL: u32 = 6;
+
+impl<P: Platform> Client<P> {
+    /// A publisher for a room, with a new producer id.
+    pub fn publisher(&self, room: impl Into<RoomKey>) -> PublisherBuilder<P> {
+        let patience = self.core.config.patience;
+        let (client, room) = (self.clone(), room.into());
+        PublisherBuilder {
+            client,
+            room,
+            found: None,
+            producer_id: None,
+            kept: None,
+            resumes: None,
+            goes_on: false,
+            opened_within: None,
+            patience,
+            ttl: None,
+        }
+    }
+
+    /// The producer of a [name](PublisherBuilder::named) on this device.
+    pub fn producer_named(&self, name: &str) -> ProducerId {
+        let hash = sha256(&[name.as_bytes(), &self.identity().device_id().0].concat());
+        ProducerId(*hash.first_chunk().expect("a hash is longer"))
+    }
+}
+
+impl<P: Platform> PublisherBuilder<P> {
+    /// Continues this producer. No other publisher may use it at the same time.
+    pub fn producer_id(mut self, id: ProducerId) -> Self {
+        self.producer_id = Some(id);
+        self
+    }
+
+    /// Uses the producer of this name on this device: a later run that sends the same messages from the first on gets
+    /// the answers of the earlier run, and nothing is stored twice.
+    pub fn named(self, name: &str) -> Self {
+        let id = self.client.producer_named(name);
+        self.producer_id(id)
+    }
+
+    /// Sets how long nodes remember the producer after its last message, between a minute and a day: a message that
+    /// is sent again within that time is not stored twice. The default is a day for a producer that the caller has
+    /// chosen, and long enough for the retries of this publisher for all others. A user has at most 10,000 remembered
+    /// producers in a room.
+    pub fn kept(mut self, kept: Duration) -> Self {
+        self.kept = Some(kept.clamp(PRODUCER_OPENING, PRODUCER_LIFETIME));
+        self
+    }
+
+    /// Continues after the last message that an earlier run of the producer has published.
+    /// [`Publisher::published_before`] is the number of those messages, which must not be sent again. For messages
+    /// whose bytes differ when they are sent again, as in encrypted rooms.
+    pub fn go_on(mut self) -> Self {
+        self.goes_on = true;
+        self
+    }
+
+    /// Continues after the last stored message of another run whose answers were lost. The caller has the same
+    /// messages, and leaves out the first [`Publisher::published_before`].
+    pub fn resume(mut self, point: ResumePoint) -> Self {
+        self.resumes = Some(point);
+        self.producer_id(point.producer).kept(PRODUCER_LIFETIME).go_on()
+    }
+
+    /// Limits the search for the messages of an earlier run to those of this time.
+    pub(crate) fn opened_within(mut self, time: Duration) -> Self {
+        self.opened_within = Some(time);
+        self
+    }
+
+    /// Uses a room that was just looked up, which saves a second lookup.
+    pub(crate) fn in_room(mut self, room: v1::Room) -> Self {
+        self.found = Some(Box::new(room));
+        self
+    }
+
+    /// Returns whether the caller has chosen the producer, which may have published before.
+    pub(crate) fn is_chosen(&self) -> bool {
+        self.producer_id.is_some()
+    }
+
+    /// Sets the time after which the publisher gives up if its oldest message has no answer. The default is that of
+    /// the client.
+    pub fn patience(mut self, patience: Duration) -> Self {
+        self.patience = patience;
+        self
+    }
+
+    /// Sets the time after which no reader or consumer gets a message of this publisher any more, by the cluster's clock.
+    /// Its space is freed once everything before it is gone as well.
+    ///
+    /// [`open`](Self::open) fails if the room is ephemeral, or if a node is too old for that.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Looks up the room and starts the publisher.
+    pub async fn open(self) -> Result<Publisher, Error> {
+        let room = match self.found {
+            Some(room) => *room,
+            None => self.client.room_to_publish(self.room).await?,
+        };
+        if self.ttl.is_some() {
+            let step = format!("publish to {}", room.subject);
+            if room.policy.is_some_and(|policy| !policy.persist) {
+                let message = format!(
+                    "{step}: a time to live is set, but the room is ephemeral and stores no messages that could \
+                     expire; omit the time to live"
+                );
+                return Err(Error::new(ErrorCode::Invalid, message));
+            }
+            self.client.check_level(&step, TTL_LEVEL, "delete messages after their time to live").await?;
+        }
+        let core = self.client.core.clone();
+        let invalid = |error| Error::new(ErrorCode::VersionSkew, format!("get room: {error}"));
+        let room_id = RoomId::from_bytes(&room.room_id).map_err(invalid)?;
+        let producer_id = self.producer_id.unwrap_or_else(|| ProducerId(random(&core.platform)));
+        if room.leader != 0 {
+            core.nodes().note_leader(GroupId(room.shard), room.leader);
+        }
+        let (commands, inbox) = inbox();
+        let (platform, is_chosen) = (core.platform.clone(), self.producer_id.is_some());
+        let (mut first, mut earlier) = (1, Earlier::default());
+        let mut point = ResumePoint { producer: producer_id, opened_ms: core.cluster_ms(), before: 0 };
+        let shared = Arc::new(Mutex::new(point));
+        let no_space = Arc::new(Mutex::new(None));
+        if room.policy.is_some_and(|policy| !policy.persist) {
+            if is_chosen {
+                return Err(not_resumable(&room));
+            }
+            let actor = EphemeralActor::new(core, room_id, producer_id, self.patience, inbox);
+            platform.spawn_io(Box::pin(actor.run()));
+        } else {
+            if self.goes_on {
+                point = self.resumes.unwrap_or(point);
+                first = core.first_number(&room, &point).await?;
+                if first > 1 && room.policy.is_some_and(|policy| policy.encrypt) {
+                    let since = |time: Duration| core.cluster_ms().saturating_sub(time.as_millis() as u64);
+                    let opened_ms = self.resumes.map(|point| point.opened_ms).or(self.opened_within.map(since));
+                    let since_ms = opened_ms.unwrap_or(0).saturating_sub(AHEAD.as_millis() as u64);
+                    earlier = self.client.earlier(&room, producer_id, first, since_ms).await?;
+                }
+            }
+            *shared.lock() = point;
+            // A message is sent again only within the time limit of the publisher.
+            let own = || 2 * self.patience.min(PRODUCER_LIFETIME / 4) + PRODUCER_OPENING;
+            let kept = self.kept.or_else(|| (!is_chosen).then(own));
+            let ttl_ms = self.ttl.map_or(0, |ttl| (ttl.as_millis() as u64).max(1));
+            let producer = Producer {
+                id: producer_id,
+                is_chosen,
+                kept,
+                ttl_ms,
+                first,
+                point: shared.clone(),
+                no_space: no_space.clone(),
+            };
+            let actor = Actor::new(core, room_id, GroupId(room.shard), producer, self.patience, inbox);
+            platform.spawn_io(Box::pin(actor.run()));
+        }
+        let is_signed = room.policy.is_some_and(|policy| policy.sign);
+        Ok(Publisher {
+            signer: is_signed.then(|| Box::new(Signer::new(&self.client, room_id))),
+            level: AtomicU32::new(room.feature_level),
+            room,
+            published_before: point.published(first) - earlier.refused,
+            last_before: earlier.last,
+            point: shared,
+            no_space,
+            feed: Feed::new(commands, self.ttl),
+            unsealed: Unsealed::default(),
+        })
+    }
+}
+
+/// Publishes to one room as one producer. Dropping it still sends the enqueued messages; [`Publisher::close`] waits
+/// for that.
+///
+/// A message without an answer within the time limit may or may not have been stored, and as the order is kept
+/// nothing after it can be sent: all unresolved messages fail, and the publisher with them. In an ephemeral room only
+/// messages fail that may or may not have been sent.
+#[derive(Debug)]
+pub struct Publisher {
+    pub(super) room: v1::Room,
+    /// The cluster's feature level when it was last looked up.
+    level: AtomicU32,
+    signer: Option<Box<Signer>>,
+    point: Arc<Mutex<ResumePoint>>,
+    no_space: Arc<Mutex<Option<Error>>>,
+    published_before: u64,
+    last_before: Option<Seen>,
+    pub(crate) feed: Feed,
+    pub(crate) unsealed: Unsealed,
+}
+
+impl Publisher {
+    /// The room, as it was when the publisher was opened.
+    pub fn room(&self) -> &v1::Room {
+        &self.room
+    }
+
+    /// The current producer. After a long silence a new one replaces it, unless the caller chose the id.
+    pub fn producer_id(&self) -> ProducerId {
+        self.resume_point().producer
+    }
+
+    /// The point from which another run with the same messages can continue.
+    pub fn resume_point(&self) -> ResumePoint {
+        *self.point.lock()
+    }
+
+    /// Number of messages that earlier runs have published, if this one [continues](PublisherBuilder::go_on) after
+    /// them.
+    pub fn published_before(&self) -> u64 {
+        self.published_before
+    }
+
+    /// The last message that an earlier run has stored in an encrypted room.
+    pub(crate) fn last_before(&self) -> Option<&Seen> {
+        self.last_before.as_ref()
+    }
+
+    /// The refusal of a full room or disk, if that holds the messages back.
+    pub(crate) fn no_space(&self) -> Option<Error> {
+        self.no_space.lock().clone()
+    }
+
+    /// The time to live of the messages.
+    pub(crate) fn ttl(&self) -> Option<Duration> {
+        self.feed.ttl
+    }
+
+    /// Publishes a message and waits until it is stored, or sent.
+    pub async fn send(&self, message: impl Into<Message>) -> Result<Ack, Error> {
+        self.enqueue(message).await?.await
+    }
+
+    /// Sends a message and returns the future of its answer. Waits only while the window is full. Messages are
+    /// stored, or sent, in the order of these calls.
+    pub async fn enqueue(&self, message: impl Into<Message>) -> Result<Receipt, Error> {
+        self.enqueue_outgoing(message.into().into()).await
+    }
+
+    pub(crate) async fn enqueue_outgoing(&self, mut outgoing: Outgoing) -> Result<Receipt, Error> {
+        if let Some(signer) = &self.signer {
+            signer.sign(&mut outgoing.message);
+        }
+        outgoing.check()?;
+        self.feed.enqueue(outgoing, trace::current()).await
+    }
+
+    pub(crate) fn room_id(&self) -> RoomId {
+        RoomId::from_bytes(&self.room.room_id).expect("it was checked when the publisher opened")
+    }
+
+    /// The cluster's feature level when it was last looked up.
+    pub(crate) fn level(&self) -> u32 {
+        self.level.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the cluster has a feature level by now. An older node would ignore the fields of that level.
+    pub(crate) async fn has_level<P: Platform>(&self, client: &Client<P>, level: u32) -> Result<bool, Error> {
+        if self.level() < level {
+            self.level.fetch_max(client.room(self.room_id()).await?.feature_level, Ordering::Relaxed);
+        }
+        Ok(self.level() >= level)
+    }
+
+    /// Fails unless the room can remember message ids. Waits for a cluster that is about to enable them.
+    pub(crate) async fn require_ids<P: Platform>(&self, client: &Client<P>) -> Result<(), Error> {
+        if self.room.policy.is_some_and(|policy| !policy.persist) {
+            let message = "message id: the room is ephemeral and remembers no ids; publish without one";
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        if self.level() < IDS_LEVEL {
+            let level = client.require_id_level(self.room_id(), IDS_LEVEL, "message ids").await?;
+            self.level.fetch_max(level, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Like [`enqueue`](Self::enqueue), for a part of a blob, which is sealed already. Readers find it only through a
+    /// message that names its place.
+    pub async fn enqueue_part(&self, body: Bytes) -> Result<Receipt, Error> {
+        let size = Message::new(body.clone()).size();
+        self.feed.push(v1::OutgoingMessage { body, part: true, ..Default::default() }, size, trace::current()).await
+    }
+
+    /// Waits until every message enqueued so far has its answer; fails if the publisher has failed.
+    pub async fn flush(&self) -> Result<(), Error> {
+        self.unsealed.flush().await?;
+        self.feed.flush().await
+    }
+
+    /// Waits like [`flush`](Self::flush), and ends the publisher.
+    pub async fn close(self) -> Result<(), Error> {
+        self.flush().await
+    }
+}
+
+fn not_resumable(room: &v1::Room) -> Error {
+    let message = format!(
+        "publish to {}: the room is ephemeral and keeps no record of what a producer has already sent, so an \
+         interrupted publish cannot be resumed; publish without a producer name or resume point",
+        room.subject
+    );
+    Error::new(ErrorCode::Invalid, message)
+}
+
+pub(super) fn closed() -> Error {
+    Error::new(ErrorCode::Invalid, "the publisher has ended; open a new one")
+}

@@ -1,0 +1,227 @@
+//! Publishing through the front door: encrypted and plaintext rooms take the same calls.
+
+use std::slice;
+use std::sync::Arc;
+
+use tokio::sync::RwLockReadGuard;
+use unibus_proto::v1;
+
+use super::compare::StoredMessages;
+use crate::close::Pending;
+use crate::e2e::{AckFuture, Seals};
+use crate::{
+    Ack, Client, Comparison, Error, ErrorCode, Message, Platform, Publisher, PublisherBuilder, ResumePoint, Seen,
+    TokioPlatform,
+};
+
+/// Publishes to one room.
+///
+/// ```no_run
+/// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+/// let publisher = bus.publisher("ops.log").await?;
+/// println!("{} has {} earlier messages", publisher.room().subject, publisher.published_before());
+/// let batch_size = if publisher.likes_many() { 256 } else { 1 };
+/// publisher.send("started").await?;
+/// println!("resume at {}", publisher.resume_point());
+/// # Ok(())
+/// # }
+/// ```
+pub struct RoomPublisher<P: Platform = TokioPlatform> {
+    pub(super) client: Client<P>,
+    pub(crate) publisher: Publisher,
+    pub(crate) seals: Seals<P>,
+    pub(super) pending: Arc<Pending>,
+}
+
+impl<P: Platform> RoomPublisher<P> {
+    pub(crate) async fn open(client: Client<P>, seals: Seals<P>, builder: PublisherBuilder<P>) -> Result<Self, Error> {
+        // A sealed message has other bytes each time, so nodes recognize the messages of an earlier run only by their
+        // number.
+        let goes_on = seals.likes_many() && builder.is_chosen();
+        let publisher = if goes_on { builder.go_on() } else { builder }.open().await?;
+        let pending = client.core.shared();
+        Ok(Self { client, publisher, seals, pending })
+    }
+
+    /// Counts the messages of a call, for which `close` waits until the guard is dropped.
+    pub(super) async fn begin_call(&self, messages: usize) -> RwLockReadGuard<'_, ()> {
+        self.client.core.vitals.published.add(messages);
+        self.pending.call().await
+    }
+
+    /// Like [`send`](Self::send), for a step of a request, which the counters leave out.
+    pub(crate) async fn send_uncounted(&self, message: Message) -> Result<Ack, Error> {
+        let _running = self.pending.call().await;
+        self.seals.send(&self.publisher, message).await
+    }
+
+    /// Publishes a message and waits until a majority of the nodes has fsynced it, or until it is sent if the room
+    /// stores nothing. After an error, open another publisher.
+    ///
+    /// Not cancel safe: the message of a cancelled call may or may not be published.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("stored at sequence {}", publisher.send("hello").await?.sequence);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn send(&self, message: impl Into<Message>) -> Result<Ack, Error> {
+        let _running = self.begin_call(1).await;
+        self.seals.send(&self.publisher, message.into()).await
+    }
+
+    /// Sends messages in order and returns their pending answers; waits while too many are in flight. Those of an
+    /// encrypted room are already stored when this returns.
+    ///
+    /// Not cancel safe: some of the first messages of a cancelled call may be published.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// for answer in publisher.enqueue(vec!["one".into(), "two".into()]).await? {
+    ///     answer.await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
+        let _running = self.begin_call(messages.len()).await;
+        let answers = self.seals.enqueue(&self.publisher, messages).await?;
+        Ok(self.pending.track(self.publisher.producer_id(), answers))
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. So
+    /// messages that are handed over one by one travel together. Await the answers before the program ends.
+    ///
+    /// Not cancel safe: some of the first messages of a cancelled call may be published.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut answers = publisher.submit(vec!["one".into()]).await?;
+    /// answers.extend(publisher.submit(vec!["two".into()]).await?);
+    /// futures::future::try_join_all(answers).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn submit(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
+        let _running = self.begin_call(messages.len()).await;
+        let answers = self.seals.submit(&self.publisher, messages).await?;
+        Ok(self.pending.track(self.publisher.producer_id(), answers))
+    }
+
+    /// Asks the nodes how many messages of this producer they have stored or refused, including those of earlier runs.
+    /// In a plaintext room, they compare at least the last 1,024 of them with messages that are sent again.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), unibus_client::Error> {
+    /// println!("earlier runs have sent {} messages", publisher.answered().await?);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn answered(&self) -> Result<u64, Error> {
+        self.client.answered(self.room(), self.publisher.producer_id()).await
+    }
+
+    /// Checks that a repeated run has the same input: `message` must be the one at position `count`, from 1 to
+    /// [`published_before`](Self::published_before). The nodes cannot compare the messages of an encrypted room, so this
+    /// reads the stored one, and fails with `ID_REUSED` if it differs. Returns false if there is nothing to compare with,
+    /// as when the stored one is deleted or unreadable.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher, lines: Vec<String>) -> Result<(), unibus_client::Error> {
+    /// let known = lines.len().min(publisher.published_before() as usize);
+    /// if let Some(last) = lines[..known].last() {
+    ///     publisher.check_earlier(known as u64, &last.clone().into()).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn check_earlier(&self, count: u64, message: &Message) -> Result<bool, Error> {
+        let (Some(_), Some(mut later)) = (self.seals.sealer(), self.published_before().checked_sub(count)) else {
+            return Ok(false);
+        };
+        let subject = crate::bus::subject(&self.room().subject)?;
+        let producer = self.publisher.producer_id();
+        let is_wanted = |seen: &Seen| {
+            let is_it = seen.producer == producer && later == 0;
+            later = later.saturating_sub(u64::from(seen.producer == producer));
+            is_it
+        };
+        let Some(seen) = self.client.look_back(&subject, is_wanted).await? else { return Ok(false) };
+        let comparison = StoredMessages::new(self, 1).compare(vec![seen.sequence.0], slice::from_ref(message)).await?;
+        if comparison != Comparison::Different {
+            return Ok(comparison == Comparison::Same);
+        }
+        let why = format!(
+            "message {count} differs from the one that an earlier run of this producer stored at sequence {}; nothing \
+             was stored; use a new producer name for different input",
+            seen.sequence
+        );
+        Err(Error::new(ErrorCode::IdReused, why))
+    }
+
+    /// Returns whether many messages in one call take little longer than one, as in encrypted rooms.
+    ///
+    /// See the example of [`RoomPublisher`].
+    pub fn likes_many(&self) -> bool {
+        self.seals.likes_many()
+    }
+
+    /// The room, as it was when the publisher was opened.
+    ///
+    /// See the example of [`RoomPublisher`].
+    pub fn room(&self) -> &v1::Room {
+        self.publisher.room()
+    }
+
+    /// The point from which another run with the same messages can continue.
+    ///
+    /// See the example of [`RoomPublisher`].
+    pub fn resume_point(&self) -> ResumePoint {
+        self.publisher.resume_point()
+    }
+
+    /// Number of messages that earlier runs have published, and that must not be sent again. Always 0 for a new
+    /// producer, and for a named one in a plaintext room, whose nodes recognize the messages, unless it is opened with
+    /// [`go_on`](PublisherBuilder::go_on).
+    ///
+    /// See the example of [`RoomPublisher`].
+    pub fn published_before(&self) -> u64 {
+        self.publisher.published_before()
+    }
+
+    /// Tells nodes that the run has ended and will not be resumed: see [`Client::release`].
+    ///
+    /// Cancel safe: after a cancelled call, nodes may remember the run for its whole time.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// publisher.send("the last message").await?;
+    /// publisher.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn release(&self) -> Result<(), Error> {
+        self.client.release(&self.publisher).await
+    }
+
+    /// Like [`release`](Self::release), for a program that is about to exit: it does not wait for the answer of a
+    /// distant node. If the request is lost, nodes remember the run for its whole time.
+    ///
+    /// Cancel safe: after a cancelled call, nodes may remember the run for its whole time.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// publisher.send("the last message").await?;
+    /// publisher.release_unconfirmed().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn release_unconfirmed(&self) -> Result<(), Error> {
+        self.client.release_unconfirmed(&self.publisher).await
+    }
+}

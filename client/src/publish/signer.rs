@@ -1,0 +1,58 @@
+//! Signs the messages of one publisher in a signed room.
+
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use ed25519_dalek::SigningKey;
+use unibus_proto::id::{ClusterId, RoomId};
+use unibus_proto::message_signature::{Content, HEADER};
+use unibus_proto::v1::{ActorProof, MessageSignature};
+
+use crate::Client;
+use crate::message::Message;
+use crate::transport::platform::{Platform, random};
+
+pub(super) struct Signer {
+    cluster: ClusterId,
+    room: RoomId,
+    key: SigningKey,
+    /// The fields that all signatures of the run share.
+    shared: MessageSignature,
+    signed: AtomicU64,
+    wall_ms: Box<dyn Fn() -> u64 + Send + Sync>,
+}
+
+impl fmt::Debug for Signer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Signer").field("room", &self.room).finish_non_exhaustive()
+    }
+}
+
+impl Signer {
+    /// Begins a run. The client must have signed in.
+    pub fn new<P: Platform>(client: &Client<P>, room: RoomId) -> Self {
+        let cluster = client.cluster_id();
+        let platform = client.core.platform.clone();
+        let ActorProof { user_key, bundle } = client.identity().actor_proof(cluster);
+        let run = u64::from_le_bytes(random(&platform));
+        Self {
+            cluster,
+            room,
+            key: client.identity().device_key.clone(),
+            shared: MessageSignature { run, user_key, bundle, ..MessageSignature::default() },
+            signed: AtomicU64::new(0),
+            wall_ms: Box::new(move || platform.wall_ms()),
+        }
+    }
+
+    /// Adds the signature as the last header, in place of one that a forwarded message has brought along.
+    pub fn sign(&self, message: &mut Message) {
+        message.headers.retain(|header| header.name != HEADER);
+        let counter = self.signed.fetch_add(1, Ordering::Relaxed) + 1;
+        let mut signature = MessageSignature { counter, signed_ms: (self.wall_ms)(), ..self.shared.clone() };
+        let content =
+            Content { cluster: self.cluster, room: self.room, headers: &message.headers, body: &message.body };
+        signature.sign(content, &self.key);
+        message.headers.push(signature.to_header());
+    }
+}

@@ -1,0 +1,167 @@
+//! Searches a room's messages from the newest one back. Bodies are not opened.
+
+use std::time::Duration;
+
+use unibus_proto::id::{DeviceId, ProducerId, RoomId};
+use unibus_proto::position::Sequence;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{Delivery, Room, delivery};
+
+use super::page::{PageQuery, PageStart};
+use crate::rpc::rooms::RoomKey;
+use crate::transport::platform::Platform;
+use crate::{Client, Error, ErrorCode, Item, Received, Start};
+
+/// Entries that are read together.
+const TOGETHER: u64 = 256;
+/// Pause before a node that lags is asked again.
+const BEHIND: Duration = Duration::from_millis(20);
+
+/// The properties of a message that nodes can see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Seen {
+    /// Its place on the room's timeline.
+    pub sequence: Sequence,
+    /// Log time, milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The producer that published it.
+    pub producer: ProducerId,
+    /// Its number among the producer's messages.
+    pub number: u64,
+}
+
+/// The kinds of entries that producers publish.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Message,
+    /// A part of a blob.
+    Part,
+    /// A message that was erased, or whose time to live is over.
+    Emptied,
+}
+
+impl Seen {
+    /// The properties and the kind of an entry that a producer has published.
+    fn of(delivery: &Delivery) -> Option<(Self, Kind)> {
+        let (message, kind) = match delivery.entry.as_ref()? {
+            delivery::Entry::Message(message) => (message, Kind::Message),
+            delivery::Entry::Part(part) if part.body.is_empty() => (part, Kind::Emptied),
+            delivery::Entry::Part(part) => (part, Kind::Part),
+            delivery::Entry::Roster(_) => return None,
+        };
+        let producer = ProducerId::from_bytes(&message.producer_id).ok()?;
+        let sequence = Sequence(delivery.sequence);
+        Some((Self { sequence, time_ms: delivery.time_ms, producer, number: message.number }, kind))
+    }
+}
+
+impl<P: Platform> Client<P> {
+    /// The message at a place, as the nodes store it; `None` if that entry is no message.
+    pub(crate) async fn message_at(&self, room: &Subject, sequence: Sequence) -> Result<Option<Received>, Error> {
+        let mut page = self.scan(&room.into(), PageQuery::new(PageStart::From(Start::Sequence(sequence)), 1)).await?;
+        Ok(match page.items.pop_front() {
+            Some(Item::Message(message)) if message.sequence == sequence => Some(message),
+            _ => None,
+        })
+    }
+
+    /// The messages among up to `count` entries, as the nodes store them, and the sequence after those entries. This
+    /// also works for a guest, who cannot subscribe but can fetch their own messages.
+    pub(crate) async fn messages_from(
+        &self,
+        room: &Room,
+        from: u64,
+        count: u32,
+    ) -> Result<(Vec<Received>, u64), Error> {
+        let malformed = |error| Error::new(ErrorCode::VersionSkew, format!("fetch a message: {error}"));
+        let room_id = RoomId::from_bytes(&room.room_id).map_err(malformed)?;
+        let deliveries = self.fetch(room_id, from, count).await?.deliveries;
+        let end = from + deliveries.len() as u64;
+        let mut messages = Vec::new();
+        for Delivery { sequence, time_ms, entry } in deliveries {
+            let Some(delivery::Entry::Message(message)) = entry else { continue };
+            messages.push(Received {
+                room_id,
+                subject: room.subject.as_str().into(),
+                sequence: Sequence(sequence),
+                ephemeral: false,
+                time_ms,
+                user: message.user.as_str().into(),
+                device: DeviceId::from_bytes(&message.device_id).map_err(malformed)?,
+                producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed)?,
+                number: message.number,
+                headers: message.headers,
+                body: message.body,
+            });
+        }
+        Ok((messages, end))
+    }
+
+    /// Searches the messages of a room from the newest one back until `is_wanted` accepts one, and returns it.
+    pub async fn look_back(
+        &self,
+        room: impl Into<RoomKey>,
+        mut is_wanted: impl FnMut(&Seen) -> bool,
+    ) -> Result<Option<Seen>, Error> {
+        self.search_back(room.into(), 1, |seen, kind| kind != Kind::Part && is_wanted(seen)).await
+    }
+
+    /// Like [`look_back`](Self::look_back), also through the parts of blobs.
+    pub(crate) async fn look_back_with_parts(
+        &self,
+        room: impl Into<RoomKey>,
+        is_wanted: impl FnMut(&Seen, Kind) -> bool,
+    ) -> Result<Option<Seen>, Error> {
+        self.search_back(room.into(), TOGETHER, is_wanted).await
+    }
+
+    /// Searches back as far as retention keeps entries, and reads `span` of them with its first call.
+    async fn search_back(
+        &self,
+        key: RoomKey,
+        mut span: u64,
+        mut is_wanted: impl FnMut(&Seen, Kind) -> bool,
+    ) -> Result<Option<Seen>, Error> {
+        let Room { mut floor, head, .. } = self.room(key.clone()).await?;
+        let mut to = head.saturating_add(1);
+        while to > floor {
+            let from = to.saturating_sub(span).max(floor);
+            let entries = match self.seen(&key, from, to).await {
+                // Retention may have moved on again by the next call, so that one keeps a distance from the floor.
+                Err(Error { code: ErrorCode::OutOfRange, range: Some((lowest, _)), .. }) if lowest > from => {
+                    floor = lowest;
+                    span = to.saturating_sub(floor).div_ceil(2);
+                    continue;
+                }
+                entries => entries?,
+            };
+            for (seen, kind) in entries.into_iter().rev() {
+                if is_wanted(&seen, kind) {
+                    return Ok(Some(seen));
+                }
+            }
+            to = from;
+            span = TOGETHER.min(2 * span);
+        }
+        Ok(None)
+    }
+
+    /// The messages and parts from one sequence up to, but not including, another.
+    async fn seen(&self, room: &RoomKey, from: u64, to: u64) -> Result<Vec<(Seen, Kind)>, Error> {
+        let platform = &self.core.platform;
+        let (mut found, mut next, begun) = (Vec::new(), from, platform.now());
+        while next < to {
+            let range = self.fetch(room.clone(), next, (to - next) as u32).await?;
+            match range.deliveries.last() {
+                Some(last) => next = last.sequence.saturating_add(1),
+                // A node that lags behind the one that stated the head has none of these entries yet.
+                None if range.head < next && platform.now() - begun < self.core.config.patience => {
+                    platform.sleep(BEHIND).await;
+                }
+                None => break,
+            }
+            found.extend(range.deliveries.iter().filter_map(Seen::of));
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,257 @@
+//! Pages of stored messages, as the nodes store them. A node finds each page and checks its start.
+
+mod older_nodes;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use unibus_proto::id::RoomId;
+use unibus_proto::position::Sequence;
+use unibus_proto::v1::{self, page_request};
+
+use super::subscription::{item_of, malformed};
+use crate::transport::nodes::Target;
+use crate::{Client, Error, ErrorCode, Item, MessageRef, Platform, Position, Received, RoomKey, Start};
+
+/// Bytes of bodies after which a page ends, so that a large count cannot exhaust memory.
+const PAGE_BYTES_MAX: usize = 4 << 20;
+
+/// The start and the direction of a page.
+///
+/// A position fails with `ROOM_CLOSED` if it is of another room, and with a [cut](Error::cut) if a restore has lost
+/// entries before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PageStart {
+    /// Forwards from this start. A sequence that retention has deleted fails with `OUT_OF_RANGE`.
+    From(Start),
+    /// Forwards from this position, inclusive. One that retention has deleted fails with `OUT_OF_RANGE`.
+    FromPosition(Position),
+    /// Forwards from this sequence, or from the earliest message if retention has deleted the sequence.
+    FromKept(Sequence),
+    /// Backwards from the newest message.
+    Last,
+    /// Backwards from this message, exclusive.
+    Before(MessageRef),
+}
+
+impl From<MessageRef> for PageStart {
+    fn from(first: MessageRef) -> Self {
+        match first {
+            MessageRef::Sequence(sequence) => Self::From(Start::Sequence(sequence)),
+            MessageRef::Position(position) => Self::FromPosition(position),
+        }
+    }
+}
+
+impl PageStart {
+    /// The start without its direction and its checks.
+    pub fn unchecked(self) -> Start {
+        match self {
+            Self::From(start) => start,
+            Self::FromPosition(Position { sequence, .. }) | Self::FromKept(sequence) => Start::Sequence(sequence),
+            Self::Last => Start::Latest,
+            Self::Before(message) => Start::Sequence(message.sequence()),
+        }
+    }
+
+    fn position(self) -> Option<Position> {
+        match self {
+            Self::FromPosition(position) | Self::Before(MessageRef::Position(position)) => Some(position),
+            _ => None,
+        }
+    }
+
+    fn is_backward(self) -> bool {
+        matches!(self, Self::Last | Self::Before(_))
+    }
+}
+
+/// The request for a page.
+#[derive(Clone, Copy)]
+pub(crate) struct PageQuery {
+    start: PageStart,
+    count: u64,
+    /// The caller needs only the extent of the page.
+    count_only: bool,
+}
+
+impl PageQuery {
+    pub fn new(start: PageStart, count: usize) -> Self {
+        Self { start, count: count as u64, count_only: false }
+    }
+
+    fn wire(self) -> v1::PageRequest {
+        let start = match self.start.position() {
+            Some(position) => page_request::Start::Position(position.wire()),
+            None => page_request::Start::From(self.start.unchecked().wire()),
+        };
+        v1::PageRequest {
+            start: Some(start),
+            backward: self.start.is_backward(),
+            skip_deleted: matches!(self.start, PageStart::FromKept(_)),
+            messages_max: self.count,
+            count_only: self.count_only,
+        }
+    }
+}
+
+/// The messages and roster events from `first` up to, but not including, `next`.
+pub(crate) struct StoredPage {
+    pub room: v1::Room,
+    pub first: Position,
+    pub next: Sequence,
+    pub items: VecDeque<Item>,
+    pub at_end: bool,
+    messages: u64,
+    bytes: usize,
+}
+
+impl StoredPage {
+    fn empty(room: v1::Room, at: Sequence) -> Result<Self, Error> {
+        let first = Position::new(RoomId::from_bytes(&room.room_id).map_err(malformed)?, room.history, at);
+        Ok(Self { room, first, next: at, items: VecDeque::new(), at_end: false, messages: 0, bytes: 0 })
+    }
+
+    /// Decodes the answer of a node, which must not pass off other entries as those requested.
+    fn decode(wanted: &RoomKey, query: PageQuery, response: v1::FetchRangeResponse) -> Result<Self, Error> {
+        let v1::PageExtent { room, first_sequence, next_sequence, messages, at_end } =
+            response.page.unwrap_or_default();
+        let mut page = Self::empty(room.unwrap_or_default(), Sequence(first_sequence))?;
+        let room_id = page.first.room_id;
+
+        let is_room = match wanted {
+            RoomKey::Id(id) => *id == room_id,
+            RoomKey::Subject(subject) => subject.as_str() == page.room.subject,
+        };
+        let is_at_start = match query.start.unchecked() {
+            Start::Sequence(start) if query.start.is_backward() => next_sequence == start.0,
+            Start::Sequence(start) => (start.0..=start.0.max(response.floor)).contains(&first_sequence),
+            _ => true,
+        };
+        let advances = first_sequence < next_sequence || at_end || query.count == 0;
+        let sequences = || response.deliveries.iter().map(|delivery| delivery.sequence);
+        let is_ordered = sequences().is_sorted_by(|earlier, later| earlier < later)
+            && sequences().all(|sequence| (first_sequence..next_sequence).contains(&sequence));
+        if !(is_room && is_at_start && advances && is_ordered && messages <= query.count) {
+            let message = format!(
+                "read a page: the node's answer, the sequences {first_sequence} to {next_sequence} of room {:?}, does not \
+                 match the request; use another node",
+                page.room.subject
+            );
+            return Err(Error::new(ErrorCode::Corrupt, message));
+        }
+
+        let subject: Arc<str> = page.room.subject.as_str().into();
+        let mut user = Arc::default();
+        for delivery in response.deliveries {
+            if let Some(item) = item_of(delivery, room_id, subject.clone(), false, &mut user)? {
+                page.push(item);
+            }
+        }
+        let messages = if query.count_only { messages } else { page.messages };
+        Ok(Self { next: Sequence(next_sequence), at_end, messages, ..page })
+    }
+
+    fn push(&mut self, item: Item) {
+        if let Item::Message(message) = &item {
+            self.messages += 1;
+            self.bytes += message.body.len();
+        }
+        self.items.push_back(item);
+    }
+
+    fn is_full(&self, query: PageQuery) -> bool {
+        self.messages >= query.count || self.bytes >= PAGE_BYTES_MAX
+    }
+
+    /// Adds the page that follows in the direction of the query.
+    fn join(&mut self, mut further: Self, query: PageQuery) {
+        if query.start.is_backward() {
+            self.first.sequence = further.first.sequence;
+            std::mem::swap(&mut self.items, &mut further.items);
+        } else {
+            self.next = further.next;
+        }
+        self.items.append(&mut further.items);
+        self.messages = self.messages.saturating_add(further.messages);
+        self.bytes += further.bytes;
+        self.at_end = further.at_end;
+        self.trim(query);
+    }
+
+    /// Ends a full page at the message that fills it.
+    fn trim(&mut self, query: PageQuery) {
+        let is_backward = query.start.is_backward();
+        while self.is_full(query) {
+            let Some(last) = (if is_backward { self.items.front() } else { self.items.back() }) else { return };
+            if let Item::Message(message) = last {
+                if self.messages <= query.count && self.bytes - message.body.len() < PAGE_BYTES_MAX {
+                    match is_backward {
+                        true => self.first.sequence = message.sequence,
+                        false => self.next = message.sequence.next(),
+                    }
+                    return;
+                }
+                self.messages -= 1;
+                self.bytes -= message.body.len();
+                self.at_end = false;
+            }
+            drop(if is_backward { self.items.pop_front() } else { self.items.pop_back() });
+        }
+    }
+}
+
+impl<P: Platform> Client<P> {
+    /// The sequence of the first of a room's last `count` messages; `None` if the room has fewer. Messages that were erased
+    /// or have expired do not count.
+    pub async fn first_of_last(&self, room: impl Into<RoomKey>, count: u64) -> Result<Option<Sequence>, Error> {
+        let query = PageQuery { start: PageStart::Last, count: count.max(1), count_only: true };
+        let room = room.into();
+        match self.page(&room, query).await {
+            // A guest reads no pages, but may search for its own messages.
+            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden) => {
+                let mut found = 1..;
+                Ok(self.look_back(room, |_| found.next() >= Some(count)).await?.map(|seen| seen.sequence))
+            }
+            page => page.map(|page| page.is_full(query).then_some(page.first.sequence)),
+        }
+    }
+
+    /// The message that is nearest to a start in its direction, as the nodes store it.
+    pub async fn nearest_message(&self, room: impl Into<RoomKey>, start: PageStart) -> Result<Option<Received>, Error> {
+        let page = self.page(&room.into(), PageQuery::new(start, 1)).await?;
+        Ok(page.items.into_iter().find_map(|item| if let Item::Message(message) = item { Some(message) } else { None }))
+    }
+
+    /// Reads a page. Unless its count is 0, it has a message or is at the end.
+    pub(crate) async fn page(&self, room: &RoomKey, query: PageQuery) -> Result<StoredPage, Error> {
+        let mut page = self.scan(room, query).await?;
+        while !page.at_end && !page.is_full(query) {
+            let start = match query.start.is_backward() {
+                true => PageStart::Before(page.first.into()),
+                false => PageStart::FromPosition(page.first.at(page.next)),
+            };
+            match self.scan(room, PageQuery { start, count: query.count - page.messages, ..query }).await {
+                Ok(further) if further.first.history == page.first.history => page.join(further, query),
+                Err(error) if error.code != ErrorCode::OutOfRange => return Err(error),
+                // Retention or a restore has come between the calls. The caller's next page reports any gap.
+                _ if page.messages > 0 && !query.count_only => break,
+                _ => page = self.scan(room, query).await?,
+            }
+        }
+        Ok(page)
+    }
+
+    /// Reads as much of a page as a node finds in one call.
+    pub(crate) async fn scan(&self, room: &RoomKey, query: PageQuery) -> Result<StoredPage, Error> {
+        // A node that knows no pages refuses this count, so its answer cannot be mistaken for one about the page.
+        let count_max = u32::MAX;
+        let request =
+            v1::FetchRangeRequest { room: Some(room.wire()), from_sequence: 0, count_max, page: Some(query.wire()) };
+        match self.core.fetch_range(&self.core.target(Target::Any), request).await {
+            Err(error) if error.code == ErrorCode::Invalid => Box::pin(self.scan_by_subscription(room, query)).await,
+            response => StoredPage::decode(room, query, response?),
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! Entries of a timeline as they were received, decoded only when they are taken.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use prost::encoding::decode_varint;
+use unibus_proto::delivery::{DeliveryBatch, entry_at};
+use unibus_proto::id::{DeviceId, ProducerId, RoomId};
+use unibus_proto::position::Sequence;
+use unibus_proto::v1::{Delivery, Header, RosterEvent, delivery};
+
+use crate::message::received::{Item, Received, RosterChange};
+use crate::{Error, ErrorCode};
+
+/// Consecutive entries of a room that were not taken yet.
+#[derive(Clone, Debug)]
+pub(super) struct Run {
+    pub room: RoomId,
+    pub subject: Arc<str>,
+    /// Whole entries, joined as in `unibus_proto::delivery`.
+    pub chunk: Bytes,
+    /// The rest of the chunk, from the next entry to the end of the last one.
+    pub place: Range<usize>,
+    /// Sequence of the next entry; unused in an ephemeral room.
+    pub next: u64,
+    /// The entries are messages of an ephemeral room.
+    pub ephemeral: bool,
+}
+
+/// The messages of a batch; other entries are skipped.
+pub(crate) fn messages(batch: DeliveryBatch) -> Result<Vec<Received>, Error> {
+    let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
+    let (subject, mut user, mut messages) = (batch.subject.clone(), Arc::default(), Vec::new());
+    for chunk in batch.into_chunks() {
+        let (subject, place) = (subject.clone(), 0..chunk.len());
+        let mut run = Run { room, subject, chunk, place, next: 0, ephemeral: false };
+        while !run.is_empty() {
+            if let Some(Item::Message(message)) = run.take(&mut user)? {
+                messages.push(message);
+            }
+        }
+    }
+    Ok(messages)
+}
+
+impl Run {
+    /// Returns whether no entry is left.
+    pub fn is_empty(&self) -> bool {
+        self.place.is_empty()
+    }
+
+    /// Takes the next entry; one that cannot be read stays. `user` is the publisher of the previous message, who is
+    /// often the same. `None` for a part of a blob, which is read with the blob.
+    pub fn take(&mut self, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
+        let entry = entry_at(&self.chunk, self.place.start).map_err(malformed)?;
+        let end = entry.end;
+        let item = match self.message(entry.clone(), user) {
+            Some(message) => Some(Item::Message(message)),
+            None => self.any(self.chunk.slice(entry), user)?,
+        };
+        self.place.start = end;
+        self.next = self.next.saturating_add(1);
+        Ok(item)
+    }
+
+    /// A message as nodes encode it, which is nearly every entry: no copy, no allocation.
+    fn message(&self, entry: Range<usize>, user: &mut Arc<str>) -> Option<Received> {
+        let mut fields = Fields::new(&self.chunk, entry);
+        let sequence = Sequence(fields.number(1)?);
+        let time_ms = fields.number(2)?;
+        let mut message = fields.nested(3)?;
+        set_user(user, &self.chunk[message.bytes(1)?])?;
+        Some(Received {
+            room_id: self.room,
+            subject: self.subject.clone(),
+            sequence,
+            ephemeral: self.ephemeral,
+            time_ms,
+            user: user.clone(),
+            device: DeviceId(self.chunk[message.bytes(2)?].try_into().ok()?),
+            producer: ProducerId(self.chunk[message.bytes(3)?].try_into().ok()?),
+            number: message.number(4)?,
+            headers: message.headers()?,
+            body: message.last_bytes(6).map(|body| self.chunk.slice(body))?,
+        })
+    }
+
+    fn any(&self, entry: Bytes, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
+        let delivery = Delivery::decode(entry).map_err(malformed)?;
+        item_of(delivery, self.room, self.subject.clone(), self.ephemeral, user)
+    }
+}
+
+/// The item of a decoded entry; `None` for a part of a blob. `user` is the publisher of the previous message.
+pub(crate) fn item_of(
+    delivery: Delivery,
+    room_id: RoomId,
+    subject: Arc<str>,
+    ephemeral: bool,
+    user: &mut Arc<str>,
+) -> Result<Option<Item>, Error> {
+    let sequence = Sequence(delivery.sequence);
+    let time_ms = delivery.time_ms;
+    match delivery.entry {
+        Some(delivery::Entry::Message(message)) => {
+            set_user(user, message.user.as_bytes());
+            Ok(Some(Item::Message(Received {
+                room_id,
+                subject,
+                sequence,
+                ephemeral,
+                time_ms,
+                user: user.clone(),
+                device: DeviceId::from_bytes(&message.device_id).map_err(malformed)?,
+                producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed)?,
+                number: message.number,
+                headers: message.headers,
+                body: message.body,
+            })))
+        }
+        Some(delivery::Entry::Part(_)) => Ok(None),
+        Some(delivery::Entry::Roster(entry)) => {
+            let event = entry.event.as_ref().and_then(|event| RosterEvent::decode(event.payload.clone()).ok());
+            Ok(Some(Item::Roster(RosterChange { room_id, subject, sequence, time_ms, entry, event })))
+        }
+        None => Err(malformed(format!(
+            "the room's entry with sequence number {sequence} is of an unknown kind, probably from a \
+             newer version of unibus; upgrade this client"
+        ))),
+    }
+}
+
+/// The error for data that this client does not understand.
+pub(crate) fn malformed(error: impl std::fmt::Display) -> Error {
+    Error::new(ErrorCode::VersionSkew, format!("subscription: {error}"))
+}
+
+fn set_user(user: &mut Arc<str>, name: &[u8]) -> Option<()> {
+    if user.as_bytes() != name {
+        *user = std::str::from_utf8(name).ok()?.into();
+    }
+    Some(())
+}
+
+/// Reads fields in ascending order; `None` at anything else, which is then left to prost.
+struct Fields<'a> {
+    chunk: &'a [u8],
+    at: usize,
+    end: usize,
+}
+
+const VARINT: u8 = 0;
+const LENGTH_DELIMITED: u8 = 2;
+
+impl<'a> Fields<'a> {
+    fn new(chunk: &'a [u8], place: Range<usize>) -> Self {
+        Self { chunk, at: place.start, end: place.end }
+    }
+
+    fn varint(&mut self) -> Option<u64> {
+        let mut rest = self.chunk.get(self.at..self.end)?;
+        let value = decode_varint(&mut rest).ok()?;
+        self.at = self.end - rest.len();
+        Some(value)
+    }
+
+    /// Returns whether this field comes next; if so, skips its key.
+    fn is_next(&mut self, field: u8, kind: u8) -> bool {
+        let is_next = self.at < self.end && self.chunk.get(self.at) == Some(&(field << 3 | kind));
+        self.at += usize::from(is_next);
+        is_next
+    }
+
+    fn number(&mut self, field: u8) -> Option<u64> {
+        if self.is_next(field, VARINT) { self.varint() } else { None }
+    }
+
+    fn bytes(&mut self, field: u8) -> Option<Range<usize>> {
+        if !self.is_next(field, LENGTH_DELIMITED) {
+            return None;
+        }
+        let length = usize::try_from(self.varint()?).ok()?;
+        let place = self.at..self.at.checked_add(length).filter(|end| *end <= self.end)?;
+        self.at = place.end;
+        Some(place)
+    }
+
+    /// The field that ends the message; empty if it is missing.
+    fn last_bytes(&mut self, field: u8) -> Option<Range<usize>> {
+        let place = if self.at == self.end { Some(self.at..self.at) } else { self.bytes(field) };
+        place.filter(|_| self.at == self.end)
+    }
+
+    /// A nested message that ends the one around it.
+    fn nested(&mut self, field: u8) -> Option<Fields<'a>> {
+        let place = self.bytes(field)?;
+        (self.at == self.end).then(|| Fields::new(self.chunk, place))
+    }
+
+    fn headers(&mut self) -> Option<Vec<Header>> {
+        let mut headers = Vec::new();
+        while let Some(place) = self.bytes(5) {
+            headers.push(Header::decode(&self.chunk[place]).ok()?);
+        }
+        Some(headers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use unibus_proto::v1::{DeliveryBatch, RosterEntry, StoredMessage};
+
+    use super::*;
+
+    fn stored(body: &[u8], headers: Vec<Header>) -> Delivery {
+        let message = StoredMessage {
+            user: "alice".into(),
+            device_id: vec![1; 16].into(),
+            producer_id: vec![2; 8].into(),
+            number: 300,
+            headers,
+            body: Bytes::copy_from_slice(body),
+        };
+        Delivery { sequence: 7, time_ms: 1_709_210_096_789, entry: Some(delivery::Entry::Message(message)) }
+    }
+
+    fn run(delivery: &Delivery) -> Run {
+        let chunk = DeliveryBatch::of(Bytes::new(), "", std::slice::from_ref(delivery)).into_chunks().remove(0);
+        Run {
+            room: RoomId([9; 16]),
+            subject: "ops.log".into(),
+            place: 0..chunk.len(),
+            chunk,
+            next: 7,
+            ephemeral: false,
+        }
+    }
+
+    /// The results of both decoders for an entry.
+    fn both(delivery: &Delivery) -> (Option<Item>, Result<Item, Error>) {
+        let run = run(delivery);
+        let entry = entry_at(&run.chunk, 0).unwrap();
+        let mut user = Arc::from("bob");
+        (
+            run.message(entry.clone(), &mut user).map(Item::Message),
+            run.any(run.chunk.slice(entry), &mut user).map(|item| item.expect("no part of a blob")),
+        )
+    }
+
+    #[test]
+    fn the_short_way_reads_what_prost_reads() {
+        let header = |name: &str| Header { name: name.into(), value: "value".into() };
+        for delivery in [
+            stored(b"body", vec![]),
+            stored(b"", vec![]),
+            stored(&[0x32; 70_000], vec![header("a"), header("b")]),
+            stored(b"", vec![header("")]),
+        ] {
+            let (short, long) = both(&delivery);
+            assert_eq!(short.expect("as nodes encode it"), long.unwrap());
+        }
+    }
+
+    #[test]
+    fn what_is_unusual_goes_the_long_way() {
+        let with = |change: fn(&mut StoredMessage)| {
+            let mut delivery = stored(b"body", vec![]);
+            let Some(delivery::Entry::Message(message)) = &mut delivery.entry else { panic!("a message") };
+            change(message);
+            delivery
+        };
+        let odd = [
+            with(|message| message.number = 0),
+            with(|message| message.device_id = vec![1; 15].into()),
+            Delivery { sequence: 0, ..stored(b"", vec![]) },
+            Delivery { entry: Some(delivery::Entry::Roster(RosterEntry::default())), ..stored(b"", vec![]) },
+            Delivery { entry: None, ..stored(b"", vec![]) },
+        ];
+        let answers = odd.map(|delivery| {
+            let (short, long) = both(&delivery);
+            assert_eq!(short, None, "{delivery:?}");
+            long.map_err(|error| error.code)
+        });
+        assert!(matches!(&answers[0], Ok(Item::Message(message)) if message.number == 0));
+        assert_eq!(answers[1], Err(ErrorCode::VersionSkew));
+        assert!(matches!(&answers[2], Ok(Item::Message(message)) if message.sequence == Sequence(0)));
+        assert!(matches!(&answers[3], Ok(Item::Roster(_))));
+        assert_eq!(answers[4], Err(ErrorCode::VersionSkew));
+    }
+
+    #[test]
+    fn a_run_is_taken_to_its_end() {
+        let deliveries = [stored(b"a", vec![]), Delivery { sequence: 8, ..stored(b"b", vec![]) }];
+        let chunk = DeliveryBatch::of(Bytes::new(), "", &deliveries).into_chunks().remove(0);
+        let mut run = Run { place: 0..chunk.len(), chunk, ..run(&deliveries[0]) };
+        let mut user = Arc::default();
+        let mut bodies = Vec::new();
+        while !run.is_empty() {
+            let Ok(Some(Item::Message(message))) = run.take(&mut user) else { panic!("a message") };
+            bodies.push((message.sequence.0, message.body, run.next));
+        }
+        assert_eq!(bodies, [(7, Bytes::from("a"), 8), (8, Bytes::from("b"), 9)]);
+    }
+}

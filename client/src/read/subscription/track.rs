@@ -1,0 +1,406 @@
+//! The read position in each room, and the check of new entries against it. Does no I/O.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use unibus_machine::mutants;
+use unibus_proto::delivery::{entry_at, sequence_of};
+use unibus_proto::id::RoomId;
+use unibus_proto::position::Sequence;
+use unibus_proto::request::Selector;
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1::{CaughtUp, DeliveryBatch, Position, Restore, RoomPosition, SubscribeRequest};
+
+use super::Start;
+use super::entry::{Run, malformed};
+use super::seen::Seen;
+use crate::message::received::Item;
+use crate::{Error, ErrorCode};
+
+/// Received items that were not taken yet, in order.
+pub(super) type Queue = VecDeque<Queued>;
+
+/// An element of the queue.
+pub(super) enum Queued {
+    /// Entries; at least one.
+    Run(Run),
+    /// The end of history.
+    CaughtUp,
+    /// The news that a restore has lost entries before this one.
+    Cut(Error),
+}
+
+/// The positions of a subscription.
+pub(super) struct Track {
+    start: Start,
+    next: BTreeMap<RoomId, u64>,
+    /// Rooms that have delivered nothing, and whose position holds only if retention has not passed it.
+    tentative: BTreeSet<RoomId>,
+    /// The cluster's history in which the positions were read; `None` until a node has responded.
+    pub history: Option<u64>,
+    /// The lowest sequence of each room that was read in each history other than 0. A later restore may lose that history.
+    restored_from: BTreeMap<(RoomId, u64), u64>,
+    /// The subjects of the rooms that delivered something.
+    subjects: BTreeMap<RoomId, Arc<str>>,
+    caught_up: bool,
+    /// The publisher of the last message that was taken.
+    user: Arc<str>,
+    seen: Seen,
+    pub selector: Option<Selector>,
+}
+
+impl Track {
+    pub fn new(start: Start, resume: &BTreeMap<RoomId, Sequence>) -> Self {
+        let next = resume.iter().map(|(&room, sequence)| (room, sequence.0)).collect();
+        Self {
+            start,
+            next,
+            tentative: BTreeSet::new(),
+            history: None,
+            restored_from: BTreeMap::new(),
+            subjects: BTreeMap::new(),
+            caught_up: false,
+            user: Arc::default(),
+            seen: Seen::default(),
+            selector: None,
+        }
+    }
+
+    /// Continues behind an entry that was read in `history`. The first node reports whether a restore has lost it.
+    pub fn continue_after(&mut self, room: RoomId, subject: &str, history: u64, sequence: Sequence) {
+        self.next.insert(room, sequence.0.saturating_add(1));
+        self.subjects.insert(room, subject.into());
+        self.history = Some(history);
+        // A position does not say where its reader began.
+        self.note_read(room, 1);
+    }
+
+    fn note_read(&mut self, room: RoomId, sequence: u64) {
+        if let Some(history) = self.history.filter(|history| *history != 0) {
+            let lowest = self.restored_from.entry((room, history)).or_insert(sequence);
+            *lowest = sequence.min(*lowest);
+        }
+    }
+
+    /// Gives a room a tentative start.
+    pub fn start_if_kept(&mut self, room: RoomId, sequence: Sequence) {
+        self.next.insert(room, sequence.0);
+        if !mutants::is("last-ignores-retention") {
+            self.tentative.insert(room);
+        }
+    }
+
+    pub fn has_tentative_starts(&self) -> bool {
+        !self.tentative.is_empty()
+    }
+
+    /// Replaces a tentative start below `floor` with the earliest entry, which holds however fast retention moves.
+    /// Returns whether the room had such a start.
+    pub fn drop_start_below(&mut self, room: RoomId, floor: u64) -> bool {
+        let is_dropped = self.next.get(&room).is_some_and(|&next| next < floor) && self.tentative.remove(&room);
+        if is_dropped {
+            self.next.remove(&room);
+            self.start = Start::Earliest;
+        }
+        is_dropped
+    }
+
+    /// Returns whether every room starts with its next entry.
+    pub fn starts_at_latest(&self) -> bool {
+        self.start == Start::Latest && self.next.is_empty()
+    }
+
+    /// The request for the next node.
+    pub fn request(&self, filter: &SubjectFilter, until_end: bool) -> SubscribeRequest {
+        let resume = self.next.iter();
+        let position =
+            |(room, &next_sequence): (&RoomId, &u64)| RoomPosition { room_id: room.to_bytes(), next_sequence };
+        SubscribeRequest {
+            filter: filter.as_str().into(),
+            // After the end of history, a room without a position is newer than the subscription.
+            start: Some(if self.caught_up { Start::Earliest } else { self.start }.wire()),
+            resume: resume.map(position).collect(),
+            until_end,
+            heartbeat_ms: 0,
+            history: self.history,
+            entries_max: 0,
+            selector: self.selector.map(Selector::to_wire),
+            restored_from: self
+                .restored_from
+                .iter()
+                .map(|(&(room, history), &sequence)| Position { room_id: room.to_bytes(), history, sequence })
+                .collect(),
+        }
+    }
+
+    /// Records a response of a node. One that knows of a restore says so before anything else.
+    pub fn note_response(&mut self) {
+        self.history.get_or_insert(0);
+    }
+
+    /// Moves positions back to where a restore has cut their rooms, and queues the news. Returns whether the subscription
+    /// began in another history.
+    pub fn accept_restore(&mut self, restore: Restore, queue: &mut Queue) -> Result<bool, Error> {
+        if self.history.replace(restore.history).is_none_or(|known| known == restore.history) {
+            return Ok(false);
+        }
+        for RoomPosition { room_id, next_sequence: cut } in restore.cuts {
+            let room = RoomId::from_bytes(&room_id).map_err(malformed)?;
+            let Some(next) = self.next.get_mut(&room).filter(|next| cut < **next) else { continue };
+            let last = std::mem::replace(next, cut) - 1;
+            let name = self.subjects.get(&room).map_or_else(|| room.to_string(), ToString::to_string);
+            let message = format!(
+                "room {name}: the cluster was restored, and has lost the entries from sequence {cut} on, of which this \
+                 subscription had reached {last}; new entries get those sequences again, so read on from sequence {cut}"
+            );
+            queue.push_back(Queued::Cut(Error::of_cut(cut, message)));
+        }
+        for room_id in restore.missing_room_ids {
+            let room = RoomId::from_bytes(&room_id).map_err(malformed)?;
+            self.restored_from.retain(|(of, _), _| *of != room);
+            let Some((_, subject)) = self.next.remove(&room).zip(self.subjects.get(&room)) else { continue };
+            let message = format!(
+                "room {subject}: the cluster was restored, and no longer has this room, or you may no longer read it; a \
+                 room that appears under this subject is read from its beginning"
+            );
+            queue.push_back(Queued::Cut(Error::of_cut(0, message)));
+        }
+        Ok(true)
+    }
+
+    /// Checks a room's subject, which never changes and which the filter must select: otherwise a node could pass off
+    /// entries of another room.
+    pub fn check_room(&mut self, filter: &SubjectFilter, batch: &DeliveryBatch) -> Result<(), Error> {
+        let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
+        let is_right = match self.subjects.get(&room) {
+            Some(known) => *known == batch.subject,
+            None => batch.subject.parse().is_ok_and(|subject| filter.matches(&subject)),
+        };
+        if !is_right {
+            let message = format!(
+                "room {room}: the node delivered messages under the subject {:?}, which does not match the \
+                 subscription's filter {filter} or differs from the subject that it reported for this room before; \
+                 use another node",
+                batch.subject
+            );
+            return Err(Error::new(ErrorCode::Corrupt, message));
+        }
+        self.subjects.entry(room).or_insert_with(|| batch.subject.clone());
+        Ok(())
+    }
+
+    /// Queues entries of a room: those read before are dropped, a gap is an error.
+    pub fn accept(&mut self, batch: DeliveryBatch, queue: &mut Queue) -> Result<(), Error> {
+        let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
+        self.tentative.remove(&room);
+        let subject = batch.subject.clone();
+        batch.into_chunks().into_iter().try_for_each(|chunk| self.accept_chunk(room, &subject, chunk, queue))
+    }
+
+    fn accept_chunk(&mut self, room: RoomId, subject: &Arc<str>, chunk: Bytes, queue: &mut Queue) -> Result<(), Error> {
+        let mut at = 0;
+        while at < chunk.len() {
+            let (first, end_of_first) = look(&chunk, at)?;
+            let expected = self.next.get(&room).copied().unwrap_or(first);
+            match first.cmp(&expected) {
+                Ordering::Less => at = end_of_first,
+                Ordering::Equal => {
+                    let (end, next) = consecutive(&chunk, end_of_first, first.saturating_add(1))?;
+                    self.next.insert(room, next);
+                    self.note_read(room, first);
+                    let (subject, chunk) = (subject.clone(), chunk.clone());
+                    let run = Run { room, subject, chunk, place: at..end, next: first, ephemeral: false };
+                    queue.push_back(Queued::Run(run));
+                    at = end;
+                }
+                Ordering::Greater => {
+                    let message = format!(
+                        "room {room} ({subject}): the node skipped entries in this subscription: it sent \
+                         sequence {first}, expected {expected}; subscribe again through another node"
+                    );
+                    return Err(Error::new(ErrorCode::Corrupt, message));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues messages of an ephemeral room, which have no sequence to check.
+    pub fn accept_ephemeral(&mut self, batch: DeliveryBatch, queue: &mut Queue) -> Result<(), Error> {
+        let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
+        let subject = batch.subject.clone();
+        for chunk in batch.into_chunks().into_iter().filter(|chunk| !chunk.is_empty()) {
+            let (subject, place) = (subject.clone(), 0..chunk.len());
+            queue.push_back(Queued::Run(Run { room, subject, chunk, place, next: 0, ephemeral: true }));
+        }
+        Ok(())
+    }
+
+    /// Prepares for another node.
+    pub fn change_node(&mut self) {
+        self.seen.change_node();
+        for next in self.next.values_mut() {
+            *next += u64::from(mutants::is("resume-one-late"));
+            *next -= u64::from(mutants::is("resume-one-early") && *next > 0);
+        }
+    }
+
+    /// Records the end of history. Stores the positions of rooms that delivered nothing, for a later connection;
+    /// those of other rooms are already known more exactly.
+    pub fn catch_up(&mut self, caught_up: CaughtUp, queue: &mut Queue) -> Result<(), Error> {
+        for position in caught_up.positions {
+            let room = RoomId::from_bytes(&position.room_id).map_err(malformed)?;
+            self.next.entry(room).or_insert(position.next_sequence);
+        }
+        if !self.caught_up {
+            self.caught_up = true;
+            self.tentative.clear();
+            queue.push_back(Queued::CaughtUp);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the end of history was reached.
+    pub fn is_caught_up(&self) -> bool {
+        self.caught_up
+    }
+
+    /// Returns whether each room was read up to its end, inclusive.
+    pub fn reached(&self, ends: &BTreeMap<RoomId, u64>) -> bool {
+        ends.iter().all(|(room, &end)| self.next.get(room).is_some_and(|&next| next > end))
+    }
+
+    /// Takes the next received item; one that cannot be read stays in place.
+    pub fn take(&mut self, queue: &mut Queue) -> Option<Result<Item, Error>> {
+        loop {
+            let item = match queue.front_mut()? {
+                Queued::Run(run) => {
+                    let item = run.take(&mut self.user);
+                    if run.is_empty() {
+                        queue.pop_front();
+                    }
+                    match item.transpose() {
+                        Some(item) => item,
+                        None => continue,
+                    }
+                }
+                Queued::CaughtUp => {
+                    queue.pop_front();
+                    Ok(Item::CaughtUp)
+                }
+                Queued::Cut(cut) => {
+                    let cut = cut.clone();
+                    queue.pop_front();
+                    Err(cut)
+                }
+            };
+            let is_repeated =
+                matches!(&item, Ok(Item::Message(message)) if message.ephemeral && self.seen.is_repeated(message));
+            if !is_repeated {
+                return Some(item);
+            }
+        }
+    }
+
+    /// The next sequence of each room, not counting queued entries.
+    pub fn positions(&self, queue: &Queue) -> BTreeMap<RoomId, Sequence> {
+        let mut positions: BTreeMap<_, _> = self.next.iter().map(|(&room, &next)| (room, Sequence(next))).collect();
+        for queued in queue.iter().rev() {
+            if let Queued::Run(run) = queued
+                && !run.ephemeral
+            {
+                positions.insert(run.room, Sequence(run.next));
+            }
+        }
+        positions
+    }
+}
+
+/// The sequence of the entry at `at` of a chunk, and the end of the entry.
+fn look(chunk: &[u8], at: usize) -> Result<(u64, usize), Error> {
+    let entry = entry_at(chunk, at).map_err(malformed)?;
+    let end = entry.end;
+    Ok((sequence_of(&chunk[entry]).map_err(malformed)?, end))
+}
+
+/// The end of the consecutive entries from `at` and `next` on, and the sequence that would follow.
+fn consecutive(chunk: &[u8], mut at: usize, mut next: u64) -> Result<(usize, u64), Error> {
+    while at < chunk.len() {
+        let (sequence, end) = look(chunk, at)?;
+        if sequence != next {
+            break;
+        }
+        at = end;
+        next = next.saturating_add(1);
+    }
+    Ok((at, next))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_moves_positions_only_back_and_says_so() {
+        let [behind, ahead, lost] = [1, 2, 3].map(|room| RoomId([room; 16]));
+        let mut track = Track::new(Start::Latest, &[behind, ahead, lost].map(|room| (room, Sequence(9))).into());
+        let mut queue = Queue::new();
+        track.note_response();
+        let cut = |room: RoomId, next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence };
+        let cuts = vec![cut(behind, 12), cut(ahead, 4)];
+
+        let restore = Restore { history: 100, cuts, missing_room_ids: vec![lost.to_bytes()] };
+        assert_eq!(track.accept_restore(restore, &mut queue), Ok(true));
+
+        assert_eq!(track.take(&mut queue).and_then(|item| item.err()?.cut()), Some(Sequence(4)));
+        assert_eq!(track.take(&mut queue), None);
+        assert_eq!(track.positions(&queue), [(behind, Sequence(9)), (ahead, Sequence(4))].into());
+        assert_eq!(track.request(&">".parse().expect("a filter"), false).history, Some(100));
+    }
+
+    #[test]
+    fn the_next_node_learns_what_was_read_since_a_restore() {
+        let room = RoomId([1; 16]);
+        let mut track = Track::new(Start::Latest, &BTreeMap::new());
+        for (history, sequence) in [(0, 3), (100, 4), (100, 5)] {
+            track.history = Some(history);
+            let delivery = unibus_proto::v1::Delivery { sequence, ..Default::default() };
+            assert_eq!(track.accept(DeliveryBatch::of(room.to_bytes(), "a", &[delivery]), &mut Queue::new()), Ok(()));
+        }
+
+        let request = track.request(&">".parse().expect("a filter"), false);
+        assert_eq!(request.restored_from, [Position { room_id: room.to_bytes(), history: 100, sequence: 4 }]);
+    }
+
+    #[test]
+    fn retention_moves_a_start_only_before_the_first_delivery() {
+        let [passed, kept, begun, resumed] = [1, 2, 3, 4].map(|room| RoomId([room; 16]));
+        let mut track = Track::new(Start::Latest, &[(resumed, Sequence(5))].into());
+        for (room, start) in [(passed, 5), (kept, 9), (begun, 5)] {
+            track.start_if_kept(room, Sequence(start));
+        }
+        let mut queue = Queue::new();
+        assert_eq!(track.accept(DeliveryBatch::new(begun.to_bytes(), "ops.a".into()), &mut queue), Ok(()));
+
+        let dropped = [passed, kept, begun, resumed].map(|room| track.drop_start_below(room, 9));
+
+        assert_eq!(dropped, [true, false, false, false]);
+        let request = track.request(&">".parse().expect("a filter"), false);
+        assert_eq!((request.start, request.resume.len()), (Some(Start::Earliest.wire()), 3));
+    }
+
+    #[test]
+    fn a_node_cannot_show_a_room_as_another_one() {
+        let mut track = Track::new(Start::Latest, &BTreeMap::new());
+        let filter = "ops.*".parse().expect("a filter");
+        let mut check = |room, subject: &str| {
+            let batch = DeliveryBatch::new(RoomId([room; 16]).to_bytes(), subject.into());
+            track.check_room(&filter, &batch).map_err(|error| error.code)
+        };
+        assert_eq!((check(1, "ops.a"), check(2, "ops.b"), check(1, "ops.a")), (Ok(()), Ok(()), Ok(())));
+        assert_eq!(check(1, "ops.b"), Err(ErrorCode::Corrupt), "it was another one before");
+        assert_eq!(check(3, "team.secrets"), Err(ErrorCode::Corrupt), "nobody asked for it");
+    }
+}

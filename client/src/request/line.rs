@@ -1,0 +1,400 @@
+//! Concurrent requests. All requests to a room share one *line*: a publisher, and a subscription whose task hands each
+//! answer to the request that waits for it. The protocol is described in [`super::protocol`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{BoxFuture, WeakShared};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use unibus_proto::code::Outcome;
+use unibus_proto::id::{DeviceId, RequestId, RequesterId, RoomId};
+use unibus_proto::request::{ASK, REQUEST, Selector};
+use unibus_proto::subject::Subject;
+
+use super::protocol::{Exchange, Heard, Invitations, carry_out, heard, unless_repeatable};
+use crate::bus::{Unibus, filter_of, room_id, subject};
+use crate::e2e::{Opener, Refusal};
+use crate::transport::link::Watch;
+use crate::transport::platform::{Platform, random, timeout};
+use crate::{Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription};
+
+/// Time without a request after which a line is closed. In a stored room, an open line receives all messages.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+/// Interval at which a line checks whether it is still needed, and whether its room has got a consumer.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Devices with unreadable requests that a listener remembers.
+const UNREADABLE_MAX: usize = 1_024;
+
+type Opening<P> = BoxFuture<'static, Result<Arc<Line<P>>, Error>>;
+
+/// The lines of a bus and its clones. A line is owned by its task and its requests, so it ends with the runtime at the
+/// latest.
+pub(crate) struct Lines<P: Platform> {
+    open: Mutex<BTreeMap<RoomId, Weak<Line<P>>>>,
+    /// Lookups in progress, which concurrent first requests to a subject share.
+    opening: Mutex<BTreeMap<Subject, WeakShared<Opening<P>>>>,
+}
+
+/// Both directions of a room, for any number of requests.
+struct Line<P: Platform> {
+    client: Client<P>,
+    id: RoomId,
+    subject: Subject,
+    publisher: RoomPublisher<P>,
+    requester: RequesterId,
+    invitations: Arc<Invitations>,
+    state: Mutex<LineState>,
+}
+
+#[derive(Default)]
+struct LineState {
+    /// The counter in the latest request id.
+    counter: u64,
+    waiting: BTreeMap<RequestId, mpsc::UnboundedSender<Heard>>,
+    /// The progress of the subscription's current stream.
+    watch: Option<Watch>,
+    last_used: Duration,
+    /// The line serves its waiting requests, but no new ones.
+    is_retired: bool,
+    /// The reason why the line's task has ended.
+    ended: Option<Error>,
+}
+
+/// One request on a line.
+struct Call<P: Platform> {
+    line: Arc<Line<P>>,
+    /// The current id of the request, and the messages for that id.
+    attempt: Option<(RequestId, mpsc::UnboundedReceiver<Heard>)>,
+}
+
+/// Receives the messages of a room that belong to requests.
+pub(super) struct Listener<P: Platform> {
+    room: RoomId,
+    subscription: Subscription<P>,
+    opener: Opener<P>,
+    /// Told about requests that cannot be read.
+    pub on_unreadable: Option<Observer>,
+    /// A requester's invitations, which end when the roster changes.
+    invitations: Option<Arc<Invitations>>,
+    /// The devices whose last request could not be read. A requester repeats itself, and is reported only once.
+    unreadable: BTreeSet<DeviceId>,
+}
+
+type Observer = Box<dyn FnMut(&Received, Error) + Send>;
+
+impl<P: Platform> Unibus<P> {
+    /// Sends a request to one free replier of a room, and waits up to `patience` for the answer. Any number of
+    /// requests may run at the same time. The first request to a room opens a publisher and a subscription, which
+    /// takes extra time. Later requests reuse both, until the room has had no request for a minute.
+    ///
+    /// The error is `OVERLOADED` if no replier was free, in which case nothing happened, and `OUTCOME_UNKNOWN` if a
+    /// replier took the request but did not answer in time. It is `INVALID` if the room has consumers, and
+    /// `DISK_FULL` if the room stays full.
+    ///
+    /// Cancel safe for other requests. A replier may still carry out the cancelled request.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let reply = bus.request("rpc.upper", "hello", std::time::Duration::from_secs(5)).await?;
+    /// assert_eq!(reply.into_answer()?.body, "HELLO");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn request(&self, room: &str, question: impl Into<Message>, patience: Duration) -> Result<Reply, Error> {
+        self.request_in_parts(room, question, patience, |_| {}).await
+    }
+
+    /// Like [`request`](Self::request), and passes the answer to `show` while it grows, if the replier sends it in
+    /// parts. All parts together are the answer. A replier that fails may have shown some parts already.
+    ///
+    /// Cancel safe for other requests. A replier may still carry out the cancelled request.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let show = |part: &[u8]| print!("{}", String::from_utf8_lossy(part));
+    /// bus.request_in_parts("rpc.build", "main", std::time::Duration::from_secs(600), show).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn request_in_parts(
+        &self,
+        room: &str,
+        question: impl Into<Message>,
+        patience: Duration,
+        mut show: impl FnMut(&[u8]),
+    ) -> Result<Reply, Error> {
+        let subject = subject(room)?;
+        let question = question.into();
+        question.check()?;
+        let core = &self.client.core;
+        core.vitals.requests.add(1);
+
+        let mut reused = self.lines.find(&subject);
+        let mut first_ends = None;
+        loop {
+            let is_reused = reused.is_some();
+            let line = match reused.take() {
+                Some(line) => line,
+                None => self.open_line(&subject).await?,
+            };
+            let ends = *first_ends.get_or_insert_with(|| core.platform.now().saturating_add(patience));
+            let mut call = Call { line, attempt: None };
+            let reply = Box::pin(carry_out(&mut call, question.clone(), ends, patience, &mut show)).await;
+
+            // The room may have been replaced since the line was opened.
+            let may_repeat = is_reused && reply.as_ref().is_err_and(|error| error.outcome == Outcome::None);
+            if !(may_repeat && call.line.state.lock().is_retired && core.platform.now() < ends) {
+                return reply;
+            }
+        }
+    }
+
+    /// Opens a line, or waits for the one that another request is opening.
+    async fn open_line(&self, subject: &Subject) -> Result<Arc<Line<P>>, Error> {
+        let opened = {
+            let mut opening = self.lines.opening.lock();
+            opening.retain(|_, lookup| lookup.upgrade().is_some_and(|lookup| lookup.peek().is_none()));
+            let running = opening.get(subject).and_then(WeakShared::upgrade);
+            let opened = running.unwrap_or_else(|| Line::open(self.clone(), subject.clone()).boxed().shared());
+            opening.extend(opened.downgrade().map(|lookup| (subject.clone(), lookup)));
+            opened
+        };
+        opened.await
+    }
+}
+
+impl<P: Platform> Default for Lines<P> {
+    fn default() -> Self {
+        Self { open: Mutex::default(), opening: Mutex::default() }
+    }
+}
+
+impl<P: Platform> Lines<P> {
+    /// Returns the open line to the room that had this subject when the line was opened.
+    fn find(&self, subject: &Subject) -> Option<Arc<Line<P>>> {
+        let open = self.open.lock();
+        let mut lines = open.values().filter_map(Weak::upgrade);
+        lines.find(|line| line.subject == *subject && !line.state.lock().is_retired)
+    }
+
+    fn insert(&self, line: &Arc<Line<P>>) {
+        let mut open = self.open.lock();
+        open.retain(|_, line| line.strong_count() > 0);
+        open.insert(line.id, Arc::downgrade(line));
+    }
+
+    /// Makes the next requests search. A subscription may report a change of members only after they have begun.
+    pub(crate) fn drop_invitations(&self) {
+        self.open.lock().values().filter_map(Weak::upgrade).for_each(|line| line.invitations.clear());
+    }
+
+    /// Lets every line end once its waiting requests are answered.
+    pub(crate) fn retire_all(&self) {
+        for line in self.open.lock().values().filter_map(Weak::upgrade) {
+            line.state.lock().is_retired = true;
+        }
+    }
+}
+
+impl<P: Platform> Line<P> {
+    async fn open(bus: Unibus<P>, subject: Subject) -> Result<Arc<Self>, Error> {
+        let publisher = bus.publisher(subject.as_str()).await?;
+        let id = room_id(publisher.room())?;
+        let client = bus.client.clone();
+        let last_used = client.core.platform.now();
+        let state = LineState { last_used, ..LineState::default() };
+        let requester = RequesterId(random(&client.core.platform));
+        let invitations = Arc::default();
+        let line = Arc::new(Self { client, id, subject, publisher, requester, invitations, state: Mutex::new(state) });
+        line.check_no_jobs().await?;
+
+        let mut listener = Listener::open(&bus, &line.subject, id, Selector::Requester(requester)).await?;
+        listener.invitations = Some(line.invitations.clone());
+        bus.lines.insert(&line);
+        bus.client.core.platform.spawn(line.clone().run(listener).boxed());
+        Ok(line)
+    }
+
+    fn is_stored(&self) -> bool {
+        self.publisher.room().policy.is_some_and(|policy| policy.persist)
+    }
+
+    async fn check_no_jobs(&self) -> Result<(), Error> {
+        if self.is_stored() { self.client.check_no_consumers(&self.subject).await } else { Ok(()) }
+    }
+
+    async fn run(self: Arc<Self>, listener: Listener<P>) {
+        let error = tokio::select! {
+            biased;
+            error = self.dispatch(listener) => error,
+            () = self.until_unused() => Error::new(ErrorCode::Draining, "the subscription for answers was closed"),
+        };
+        let mut state = self.state.lock();
+        state.is_retired = true;
+        state.ended = Some(error);
+        state.waiting.clear();
+    }
+
+    /// Hands each message of a replier to its request, until the subscription fails.
+    async fn dispatch(&self, mut listener: Listener<P>) -> Error {
+        loop {
+            let (kind, id, message) = match listener.next().await {
+                Ok(heard) => heard,
+                Err(error) => return error,
+            };
+            let mut state = self.state.lock();
+            state.watch = listener.subscription.watch();
+            if let Some(request) = state.waiting.get(&id).filter(|_| kind != ASK && kind != REQUEST) {
+                request.send((kind, id, message)).ok();
+            }
+        }
+    }
+
+    async fn until_unused(&self) {
+        let platform = &self.client.core.platform;
+        loop {
+            platform.sleep(UPKEEP_INTERVAL).await;
+            {
+                let mut state = self.state.lock();
+                if state.waiting.is_empty() && (state.is_retired || platform.now() > state.last_used + IDLE_MAX) {
+                    state.is_retired = true;
+                    return;
+                }
+            }
+            // The next request opens a new line, and so gets the refusal.
+            if self.check_no_jobs().await.is_err_and(|error| !error.is_transient()) {
+                self.state.lock().is_retired = true;
+            }
+        }
+    }
+}
+
+impl<P: Platform> Drop for Call<P> {
+    fn drop(&mut self) {
+        let mut state = self.line.state.lock();
+        if let Some((id, _)) = &self.attempt {
+            state.waiting.remove(id);
+        }
+        state.last_used = self.line.client.core.platform.now();
+    }
+}
+
+impl<P: Platform> Exchange for Call<P> {
+    type Platform = P;
+
+    fn platform(&self) -> &P {
+        &self.line.client.core.platform
+    }
+
+    fn invitations(&self) -> &Invitations {
+        &self.line.invitations
+    }
+
+    fn begin(&mut self) -> RequestId {
+        let (sender, inbox) = mpsc::unbounded_channel();
+        let mut state = self.line.state.lock();
+        state.counter += 1;
+        let id = self.line.requester.request(state.counter.to_be_bytes());
+        if let Some((previous, _)) = self.attempt.replace((id, inbox)) {
+            state.waiting.remove(&previous);
+        }
+        if state.ended.is_none() {
+            state.waiting.insert(id, sender);
+        }
+        id
+    }
+
+    async fn say(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
+        let sent = self.line.publisher.send_uncounted(message.header(kind, id.to_string())).await;
+        let has_failed = sent.is_err();
+        let said = unless_repeatable(sent);
+        // Only the publisher of an ephemeral room outlives a lost answer.
+        if said.is_err() || has_failed && self.line.is_stored() {
+            self.line.state.lock().is_retired = true;
+        }
+        said
+    }
+
+    async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error> {
+        let platform = &self.line.client.core.platform;
+        let (_, inbox) = self.attempt.as_mut().expect("a request begins before it listens");
+        match timeout(platform, until.saturating_sub(platform.now()), inbox.recv()).await {
+            Some(None) => {
+                let ended = self.line.state.lock().ended.clone();
+                Err(ended.unwrap_or_else(subscription_ended))
+            }
+            heard => Ok(heard.flatten()),
+        }
+    }
+
+    fn is_downloading(&self) -> bool {
+        self.line.state.lock().watch.as_ref().is_some_and(Watch::is_downloading)
+    }
+
+    fn no_space(&self) -> Option<Error> {
+        self.line.publisher.publisher.no_space()
+    }
+}
+
+impl<P: Platform> Listener<P> {
+    /// Subscribes to the room from now on.
+    pub async fn open(bus: &Unibus<P>, subject: &Subject, room: RoomId, selector: Selector) -> Result<Self, Error> {
+        let opener = Opener::new(bus.keys());
+        let filter = filter_of(subject);
+        let subscription = bus.client.subscribe_as(&filter, selector).await?;
+        Ok(Self { room, subscription, opener, on_unreadable: None, invitations: None, unreadable: BTreeSet::new() })
+    }
+
+    /// Returns the next readable message that belongs to a request. Not cancel safe.
+    pub async fn next(&mut self) -> Result<Heard, Error> {
+        loop {
+            let item = match self.subscription.next().await.ok_or_else(subscription_ended)? {
+                Err(error) if error.is_cut_of_kept_room() => continue,
+                Ok(item) if self.subscription.excludes(&item) => continue,
+                item => item?,
+            };
+            if let (Item::Roster(_), Some(invitations)) = (&item, &self.invitations) {
+                invitations.clear();
+            }
+            match self.opener.open(item).await {
+                Ok((Item::Message(message), None)) if message.room_id == self.room => {
+                    self.unreadable.remove(&message.device);
+                    if let Some(heard) = heard(message) {
+                        return Ok(heard);
+                    }
+                }
+                Ok((Item::Message(message), Some(refusal))) => self.note_unreadable(message, refusal).await?,
+                Err(error) if !error.is_transient() => return Err(error),
+                // The protocol repeats a message that is lost here.
+                _ => {}
+            }
+        }
+    }
+
+    /// Reports a request that cannot be read, and fails if this program can never read any.
+    async fn note_unreadable(&mut self, message: Received, refusal: Refusal) -> Result<(), Error> {
+        let is_request = [ASK, REQUEST].into_iter().any(|kind| message.header(kind).is_some());
+        if self.unreadable.len() == UNREADABLE_MAX {
+            self.unreadable.clear();
+        }
+        if !is_request || !self.unreadable.insert(message.device) {
+            return Ok(());
+        }
+        if refusal == Refusal::KeyPending {
+            self.opener.require_store(&message).await?;
+        }
+        let message = Received { body: Bytes::new(), ..message };
+        if let Some(observer) = &mut self.on_unreadable {
+            observer(&message, Error::unreadable(&message, refusal));
+        }
+        Ok(())
+    }
+}
+
+fn subscription_ended() -> Error {
+    Error::new(ErrorCode::Invalid, "the subscription has ended; open a new one")
+}

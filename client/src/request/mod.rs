@@ -1,0 +1,8 @@
+//! Requests and services. `protocol.rs` describes the messages between the two sides, `line.rs` sends requests, and
+//! `serve.rs` with `dispatcher.rs` answers them.
+
+pub(crate) mod dispatcher;
+pub(crate) mod forgotten;
+pub(crate) mod line;
+pub(crate) mod protocol;
+pub(crate) mod serve;

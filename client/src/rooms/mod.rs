@@ -1,0 +1,355 @@
+//! Finding, creating and removing rooms, and changing their members.
+
+pub(crate) mod succession;
+
+use unibus_proto::files::Root;
+use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::position::Sequence;
+use unibus_proto::signed::sha256;
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRetention, RoomRole};
+
+use crate::bus::{Unibus, invalid, room_id, subject};
+use crate::e2e::GivenHistory;
+use crate::{CreatedRoom, Error, ErrorCode, Platform, RoomSettings};
+
+/// The result of adding a member to a room.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+#[must_use = "sharing the room's history may have failed"]
+pub struct AddedMember {
+    /// The sequence from which the user is a member.
+    pub sequence: Sequence,
+    /// The keys of earlier messages that the member was given, or `None` if the room does not share its history.
+    /// After an error the user is a member all the same, and [`Unibus::share_history`] tries again.
+    pub history: Result<Option<GivenHistory>, Error>,
+}
+
+impl<P: Platform> Unibus<P> {
+    /// Looks up a room. It never creates one: the error is `ROOM_NOT_FOUND` if the room does not exist or the caller
+    /// may not read it.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("the newest sequence is {}", bus.room("team.chat").await?.head);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn room(&self, room: &str) -> Result<Room, Error> {
+        self.client.room(subject(room)?).await
+    }
+
+    /// Looks up a room by its id, which never stands for a later room with the same subject.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus, message: unibus_client::Received)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("the newest sequence is {}", bus.room_by_id(message.room_id).await?.head);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn room_by_id(&self, room: RoomId) -> Result<Room, Error> {
+        self.client.room(room).await
+    }
+
+    /// Lists up to `page_size` of the rooms that the caller may read, ordered by subject, and returns the token of the
+    /// next page. An empty token requests the first page, and is returned with the last page.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let (rooms, next_token) = bus.list_rooms_page(None, 100, "").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn list_rooms_page(
+        &self,
+        filter: Option<&SubjectFilter>,
+        page_size: u32,
+        page_token: &str,
+    ) -> Result<(Vec<Room>, String), Error> {
+        self.client.list_rooms_page(filter, page_size, page_token).await
+    }
+
+    /// Returns the room with this subject, and creates it first if it does not exist. The error is `ALREADY_EXISTS` if
+    /// the existing room has a different policy, or if the caller may not read it. It is `FORBIDDEN` if the trust file
+    /// would refuse the new room, or if a service or agent with a root finds a room whose creator is not entitled.
+    ///
+    /// Cancel safe: a cancelled call may have created the room, and the next call finds it.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// use unibus_client::proto::v1::RoomPolicy;
+    ///
+    /// let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
+    /// bus.ensure_room("team.chat", policy).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn ensure_room(&self, room: &str, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
+        Box::pin(self.ensure_room_with(room, RoomSettings::new(policy))).await
+    }
+
+    /// Like [`ensure_room`](Self::ensure_room), with further settings. An existing room must have those that are set, and
+    /// counts as private unless the spare admin is a member.
+    ///
+    /// Cancel safe: the next call completes a cancelled one.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// use unibus_client::RoomSettings;
+    /// use unibus_client::proto::v1::RoomPolicy;
+    ///
+    /// let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
+    /// bus.ensure_room_with("hr.reviews", RoomSettings::new(policy).private(true)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn ensure_room_with(&self, room: &str, settings: RoomSettings) -> Result<CreatedRoom, Error> {
+        let policy = settings.policy;
+        let subject = subject(room)?;
+        let found = match self.client.room(&subject).await {
+            Err(error) if error.code == ErrorCode::RoomNotFound => {
+                self.keys().check_new_room(&subject, policy)?;
+                match self.client.create_room_with(&subject, settings).await {
+                    // Another program has created the room meanwhile, or the caller is not a member.
+                    Err(taken) if taken.code == ErrorCode::AlreadyExists => {
+                        let found = self.client.room(&subject).await;
+                        found.map_err(|error| if error.code == ErrorCode::RoomNotFound { taken } else { error })?
+                    }
+                    created => return created,
+                }
+            }
+            found => found?,
+        };
+
+        self.keys.check_creator(&subject, room_id(&found)?, found.policy.unwrap_or_default()).await?;
+        let existing = comparable(found.policy.unwrap_or_default());
+        let wanted = comparable(policy);
+        if existing != wanted {
+            let message = format!(
+                "ensure room {room}: the room exists with a different policy: found {}, expected {}; change the \
+                 room's policy, or use another subject",
+                in_words(existing),
+                in_words(wanted)
+            );
+            return Err(Error::new(ErrorCode::AlreadyExists, message));
+        }
+        check_choices(room, &found, &settings)?;
+
+        if settings.private {
+            Box::pin(self.check_private(room)).await?;
+        } else if found.roster_height == 0 {
+            Box::pin(self.client.complete_room(&subject)).await?;
+        }
+        Ok(CreatedRoom { room: found, created: false })
+    }
+
+    async fn check_private(&self, room: &str) -> Result<(), Error> {
+        let Some(root) = self.client.root().filter(|root| *root != Root::of(self.identity())) else { return Ok(()) };
+        let members = self.members(room).await?;
+        let Some(spare) = members.iter().find(|member| member.key_fingerprint == root.0[..]) else { return Ok(()) };
+        let message = format!(
+            "ensure room {room}: found the spare admin {0} among its members, expected a private room; an admin of the room \
+             can run: unibusctl room member remove {room} {0}",
+            spare.user
+        );
+        Err(Error::new(ErrorCode::AlreadyExists, message))
+    }
+
+    /// Adds the [spare admin](crate::Client::spare_admin) to an existing room, and gives it the keys of all earlier
+    /// messages that this device can read. Returns `None` if there is no spare admin, if it is or was a member, or if the
+    /// room is private, forward-secret or for an agent's answers.
+    ///
+    /// Not cancel safe: a cancelled call may have added the member without those keys, which
+    /// [`share_all_history`](crate::e2e::Sealer::share_all_history) then gives.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// for room in bus.client().rooms_without_spare_admin().await? {
+    ///     if let Some(added) = bus.add_spare_admin(room.as_str()).await? {
+    ///         added.history?;
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn add_spare_admin(&self, room: &str) -> Result<Option<AddedMember>, Error> {
+        let subject = subject(room)?;
+        let Some(spare) = self.client.spare_admin().await? else { return Ok(None) };
+        let found = self.client.room(&subject).await?;
+        let chain = Box::pin(self.client.verify_chain(&found, Some(&subject))).await?;
+        if !Box::pin(self.client.wants_spare_admin(&chain)).await? {
+            return Ok(None);
+        }
+        let added = self.client.append_spare_admin(chain.room.into(), &subject, &spare, |_| true).await?;
+        let Some(added) = added else { return Ok(None) };
+        let history = Box::pin(self.keys().share_history(&subject, &spare)).await;
+        // The spare admin can restore only the keys that it has, so it gets them whether or not the room shares its history.
+        let history = Box::pin(self.keys().pass_keyrings(&subject, None, &spare)).await.and(history);
+        Ok(Some(AddedMember { sequence: Sequence(added.sequence), history }))
+    }
+
+    /// Removes a room with all its messages. Its readers and publishers end with `ROOM_CLOSED`.
+    ///
+    /// Not cancel safe: a cancelled call may have removed the room.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// bus.remove_room("team.chat").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn remove_room(&self, room: &str) -> Result<(), Error> {
+        self.client.remove_room(subject(room)?).await
+    }
+
+    /// Lists the members of a room, ordered by handle. In an encrypted or signed room, the list is verified.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// for member in bus.members("team.chat").await? {
+    ///     println!("{} is {:?}", member.user, member.role());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn members(&self, room: &str) -> Result<Vec<RoomMember>, Error> {
+        Ok(self.keys().room_with_members(&subject(room)?).await?.1)
+    }
+
+    /// Adds a member to a room, and gives the member the keys of earlier messages if the room shares its history. A
+    /// user whom this device already knows is added with the known key, so that a node cannot substitute another one.
+    ///
+    /// Not cancel safe: a cancelled call may have added the member without sharing the history.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// use unibus_client::proto::v1::RoomRole;
+    ///
+    /// bus.add_member("team.chat", "bob", RoomRole::Member).await?.history?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn add_member(&self, room: &str, user: &str, role: RoomRole) -> Result<AddedMember, Error> {
+        let subject = subject(room)?;
+        let user = handle(user)?;
+        let sealer = self.keys();
+        let added = match sealer.fingerprint_of(&user).await? {
+            Some(fingerprint) => self.client.add_known_member(&subject, &user, role, fingerprint).await?,
+            None => self.client.add_member(&subject, &user, role).await?,
+        };
+        let history = Box::pin(sealer.share_history(&subject, &user)).await;
+        Ok(AddedMember { sequence: Sequence(added.sequence), history })
+    }
+
+    /// Like [`add_member`](Self::add_member), but a user who already is a member with this role is no error, and is
+    /// given the history too. The error is `ALREADY_EXISTS` if the member has another role or another user key.
+    ///
+    /// Cancel safe: repeating a cancelled call completes it.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// use unibus_client::proto::v1::RoomRole;
+    ///
+    /// bus.ensure_member("team.chat", "bob", RoomRole::Member).await?.history?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn ensure_member(&self, room: &str, user: &str, role: RoomRole) -> Result<AddedMember, Error> {
+        let exists = match Box::pin(self.add_member(room, user, role)).await {
+            Err(error) if error.code == ErrorCode::AlreadyExists => error,
+            added => return added,
+        };
+
+        let fingerprint = sha256(&self.client.device_list(&handle(user)?).await?.user_key);
+        let is_wanted = |member: &RoomMember| {
+            member.user == user && member.role() == role && member.key_fingerprint == fingerprint[..]
+        };
+        let member = self.members(room).await?.into_iter().find(is_wanted).ok_or(exists)?;
+        let history = Box::pin(self.share_history(room, user)).await;
+        Ok(AddedMember { sequence: Sequence(member.since_sequence), history })
+    }
+
+    /// Gives a member the keys of earlier messages, as far as this device has them. Returns `None` if the room does
+    /// not share its history.
+    ///
+    /// Cancel safe: a cancelled call may have shared some keys, and repeating it does no harm.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(given) = bus.share_history("team.chat", "bob").await? {
+    ///     println!("shared {} keys", given.keys);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn share_history(&self, room: &str, user: &str) -> Result<Option<GivenHistory>, Error> {
+        self.keys().share_history(&subject(room)?, &handle(user)?).await
+    }
+
+    /// Removes a member, and returns the sequence from which that user can neither read nor publish.
+    ///
+    /// Not cancel safe: a cancelled call may have removed the member.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// bus.remove_member("team.chat", "bob").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn remove_member(&self, room: &str, user: &str) -> Result<Sequence, Error> {
+        self.lines.drop_invitations();
+        let removed = self.client.remove_member(subject(room)?, &handle(user)?).await?;
+        Ok(Sequence(removed.sequence))
+    }
+}
+
+fn handle(text: &str) -> Result<Handle, Error> {
+    text.parse().map_err(|why| invalid(&format!("user {text:?}"), why))
+}
+
+/// Refuses a room that differs in one of the choices beside its policy.
+fn check_choices(room: &str, found: &Room, settings: &RoomSettings) -> Result<(), Error> {
+    let choices = [
+        ("until_acked", found.until_acked, settings.until_acked),
+        ("keyrings", found.keyrings, settings.keyrings),
+        ("guests", found.guests, settings.guests),
+    ];
+    let differing = choices.into_iter().find(|(_, found, wanted)| *wanted == Some(!*found));
+    let Some((name, found, _)) = differing else { return Ok(()) };
+    let message = format!(
+        "ensure room {room}: found {name} = {found}, expected {}; change the room, or use another subject",
+        !found
+    );
+    Err(Error::new(ErrorCode::AlreadyExists, message))
+}
+
+/// Returns a policy in which a retention without limits is the same as none.
+fn comparable(policy: RoomPolicy) -> RoomPolicy {
+    RoomPolicy { retention: policy.retention.filter(|limits| *limits != RoomRetention::default()), ..policy }
+}
+
+/// Describes a policy, as in `(encrypted, stored)`.
+fn in_words(policy: RoomPolicy) -> String {
+    let mut words = vec![
+        if policy.encrypt { "encrypted" } else { "plaintext" }.to_owned(),
+        if policy.persist { "stored" } else { "ephemeral" }.to_owned(),
+    ];
+    words.extend(policy.sign.then(|| "signed".to_owned()));
+    words.extend(policy.share_history.then(|| "sharing its history".to_owned()));
+    if let Some(RoomRetention { max_age_ms, max_bytes, max_messages }) = policy.retention {
+        let limits = [(max_age_ms, "ms"), (max_bytes, "bytes"), (max_messages, "messages")];
+        words.extend(
+            limits.iter().filter(|(limit, _)| *limit > 0).map(|(limit, unit)| format!("keeping {limit} {unit}")),
+        );
+    }
+    format!("({})", words.join(", "))
+}

@@ -1,0 +1,102 @@
+//! The client handle.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use unibus_proto::files::Identity;
+use unibus_proto::id::ClusterId;
+use unibus_proto::v1;
+use unibus_proto::v1::auth_service_client::AuthServiceClient;
+
+use super::signing::{Chain, Pins};
+use crate::transport::core::{Core, unary};
+use crate::transport::nodes::Target;
+use crate::transport::platform::{Platform, TokioPlatform};
+use crate::{ClientConfig, ClientEvent, Error};
+
+/// A signed-in client of a cluster. Cheap to clone; all clones share connections and token.
+///
+/// A failed call is repeated at other nodes with the same ids, until [`ClientConfig::patience`] ends.
+pub struct Client<P: Platform = TokioPlatform> {
+    pub(crate) core: Arc<Core<P>>,
+    /// The user whose consumers this handle's calls name; `None`: its own user.
+    pub(crate) consumers_of: Option<Arc<unibus_proto::id::Handle>>,
+    /// Moving a consumer deletes no jobs, even if the user may purge.
+    pub(crate) keeps_skipped: bool,
+    /// The pins that guard and record what this handle signs, if it belongs to a sealer.
+    pub(crate) pins: Option<Arc<dyn Pins>>,
+    /// The roster that was changed last, so that a series of changes does not read it again for each.
+    pub(crate) last_chain: Arc<Mutex<Option<Chain>>>,
+}
+
+impl<P: Platform> Clone for Client<P> {
+    fn clone(&self) -> Self {
+        Self {
+            core: self.core.clone(),
+            consumers_of: self.consumers_of.clone(),
+            keeps_skipped: self.keeps_skipped,
+            pins: self.pins.clone(),
+            last_chain: self.last_chain.clone(),
+        }
+    }
+}
+
+impl<P: Platform> std::fmt::Debug for Client<P> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client")
+            .field("identity", &self.core.identity)
+            .field("cluster", &self.core.cluster_id())
+            .finish_non_exhaustive()
+    }
+}
+
+unary!(read who, AuthServiceClient, who_am_i, v1::WhoAmIRequest, v1::WhoAmIResponse);
+
+impl<P: Platform> Client<P> {
+    /// Signs in at one of the nodes and learns the addresses of the others.
+    pub async fn connect(platform: P, config: ClientConfig, identity: Identity) -> Result<Self, Error> {
+        let client = Self::unconnected(platform, config, identity);
+        client.core.refresh_topology().await?;
+        Ok(client)
+    }
+
+    /// A client that signs in with its first call, so that [`Client::events`] can be watched from the start.
+    pub fn unconnected(platform: P, config: ClientConfig, identity: Identity) -> Self {
+        Self {
+            core: Core::new(platform, config, identity),
+            consumers_of: None,
+            keeps_skipped: false,
+            pins: None,
+            last_chain: Arc::default(),
+        }
+    }
+
+    /// A client for another user, through the same nodes. It signs in with its first call. An identity without a root
+    /// gets that of this client.
+    pub fn as_user(&self, identity: Identity) -> Self {
+        let root = identity.root().or(self.root());
+        let identity = identity.with_root(root);
+        Self::unconnected(self.core.platform.clone(), self.core.config.clone(), identity)
+    }
+
+    /// The identity that the client signs in with.
+    pub fn identity(&self) -> &Identity {
+        &self.core.identity
+    }
+
+    /// The cluster's id, known from the first sign-in on.
+    pub fn cluster_id(&self) -> ClusterId {
+        self.core.cluster_id()
+    }
+
+    /// The events of the SDK from now on. A watcher that does not keep up misses some.
+    pub fn events(&self) -> mpsc::Receiver<ClientEvent> {
+        self.core.events.watch()
+    }
+
+    /// The user, device and role that the cluster sees in the caller.
+    pub async fn who_am_i(&self) -> Result<v1::WhoAmIResponse, Error> {
+        self.core.who(&self.core.target(Target::Any), v1::WhoAmIRequest {}).await
+    }
+}

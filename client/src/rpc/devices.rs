@@ -1,0 +1,168 @@
+//! The users' devices: hash-chained lists that the users sign.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use ed25519_dalek::SigningKey;
+use parking_lot::MutexGuard;
+use unibus_proto::files::Identity;
+use unibus_proto::id::{DeviceId, Handle};
+use unibus_proto::v1::device_service_client::DeviceServiceClient;
+use unibus_proto::v1::{self, DeviceBundle, DeviceEnd, DeviceList, EndedDevice, Signed};
+
+use super::signing::lie;
+use crate::transport::core::unary;
+use crate::transport::nodes::Target;
+use crate::transport::platform::Platform;
+use crate::{Client, Error, ErrorCode};
+
+/// Time for which the version of the caller's list is assumed to be current.
+const LIST_VERSION_HOLDS: Duration = Duration::from_secs(10);
+/// Attempts to sign a change of the caller's list when other changes come first.
+const CHANGES_MAX: u32 = 10;
+
+unary!(
+    devices_publish,
+    DeviceServiceClient,
+    publish_device_list,
+    v1::PublishDeviceListRequest,
+    v1::PublishDeviceListResponse
+);
+unary!(read devices_get, DeviceServiceClient, get_device_list, v1::GetDeviceListRequest, v1::GetDeviceListResponse);
+
+impl<P: Platform> Client<P> {
+    /// A user's key, newest device list and the bundles of their live devices. Nothing is verified.
+    pub async fn device_list(&self, user: &Handle) -> Result<v1::GetDeviceListResponse, Error> {
+        let request = v1::GetDeviceListRequest { user: user.as_str().into() };
+        self.core.devices_get(&self.core.target(Target::Any), request).await
+    }
+
+    /// Publishes the next version of the caller's device list.
+    pub async fn publish_device_list(
+        &self,
+        list: Signed,
+        bundles: Vec<Signed>,
+    ) -> Result<v1::PublishDeviceListResponse, Error> {
+        *self.list_version() = None;
+        let request = v1::PublishDeviceListRequest { request_id: self.request_id(), device_list: Some(list), bundles };
+        self.core.devices_publish(&self.core.target(Target::Any), request).await
+    }
+
+    /// The version of the caller's own list, which each roster event names. The signing device is live in it, and it
+    /// was the newest a few seconds ago.
+    pub(crate) async fn own_list_version(&self) -> Result<u64, Error> {
+        let now = self.core.platform.now();
+        let known = self.list_version().filter(|(read, _)| now.saturating_sub(*read) < LIST_VERSION_HOLDS);
+        if let Some((_, version)) = known {
+            return Ok(version);
+        }
+        let version = self.read_list_version().await?;
+        *self.list_version() = Some((now, version));
+        Ok(version)
+    }
+
+    fn list_version(&self) -> MutexGuard<'_, Option<(Duration, u64)>> {
+        self.core.list_version.lock()
+    }
+
+    async fn read_list_version(&self) -> Result<u64, Error> {
+        Ok(self.own_devices().await?.1.version)
+    }
+
+    /// Adds a device to the caller's list. Needs the user key; `device` comes from [`Identity::add_device`].
+    pub async fn add_device(&self, device: &Identity) -> Result<v1::PublishDeviceListResponse, Error> {
+        let bundle = device.bundle(self.cluster_id());
+        let hash = Bytes::copy_from_slice(&bundle.payload_hash());
+        let add = |list: &mut DeviceList| match list.bundle_hashes.binary_search(&hash) {
+            Ok(_) => false,
+            Err(at) => {
+                list.bundle_hashes.insert(at, hash.clone());
+                true
+            }
+        };
+        self.change_devices(vec![bundle], |list, _| add(list)).await
+    }
+
+    /// Ends a device of the caller for good. Needs the user key. A retired device may be revoked later, but not the
+    /// reverse.
+    pub async fn end_device(
+        &self,
+        device: DeviceId,
+        reason: DeviceEnd,
+    ) -> Result<v1::PublishDeviceListResponse, Error> {
+        let ended = EndedDevice { device_id: device.to_bytes(), reason: reason.into() };
+        let end = |list: &mut DeviceList, bundles: &[Signed]| {
+            let of_it = bundles.iter().filter(|bundle| {
+                bundle.decode_unverified::<DeviceBundle>().is_ok_and(|bundle| bundle.device_id == ended.device_id)
+            });
+            let hashes: Vec<Bytes> = of_it.map(|bundle| Bytes::copy_from_slice(&bundle.payload_hash())).collect();
+            list.bundle_hashes.retain(|hash| !hashes.contains(hash));
+            match list.ended.iter_mut().find(|it| it.device_id == ended.device_id) {
+                Some(before) if before.reason >= ended.reason => false,
+                Some(before) => {
+                    before.reason = ended.reason;
+                    true
+                }
+                None => {
+                    list.ended.push(ended.clone());
+                    true
+                }
+            }
+        };
+        self.change_devices(Vec::new(), end).await
+    }
+
+    /// The user's key, if this device has it.
+    pub(crate) fn user_signer(&self) -> Result<&SigningKey, Error> {
+        let identity = self.identity();
+        identity.user_signer().ok_or_else(|| {
+            let message = format!(
+                "device {} does not have the user key of {}, which is needed to add or revoke devices and to sign \
+                 key backups; use the user's original identity file, which holds that key",
+                identity.device_id(),
+                identity.handle
+            );
+            Error::new(ErrorCode::Forbidden, message)
+        })
+    }
+
+    /// Signs and publishes the successor of the newest list, and repeats that if another change came first. `change`
+    /// also gets the bundles of the live devices, and returns whether there is anything to change.
+    async fn change_devices(
+        &self,
+        fresh: Vec<Signed>,
+        change: impl Fn(&mut DeviceList, &[Signed]) -> bool,
+    ) -> Result<v1::PublishDeviceListResponse, Error> {
+        let signer = self.user_signer()?;
+        let mut tries = 1;
+        loop {
+            let (newest, mut list, bundles) = self.own_devices().await?;
+            // An ended device would stay listed as live if its bundle were missing.
+            if !list.bundle_hashes.iter().all(|hash| bundles.iter().any(|bundle| *hash == bundle.payload_hash()[..])) {
+                return Err(lie(format!("the node has left out a device that the list of {} names", list.user)));
+            }
+            if !change(&mut list, &bundles) {
+                return Ok(v1::PublishDeviceListResponse { version: list.version, missing: Vec::new() });
+            }
+            list.version += 1;
+            list.previous_hash = Bytes::copy_from_slice(&newest.payload_hash());
+            match self.publish_device_list(Signed::sign(self.cluster_id(), &list, &[signer]), fresh.clone()).await {
+                Err(error) if error.code == ErrorCode::SequenceMismatch && tries < CHANGES_MAX => tries += 1,
+                published => return published,
+            }
+        }
+    }
+
+    /// The caller's newest list, as signed and as read, and the bundles of the live devices.
+    pub(crate) async fn own_devices(&self) -> Result<(Signed, DeviceList, Vec<Signed>), Error> {
+        let handle = &self.identity().handle;
+        let missing =
+            || Error::new(ErrorCode::DeviceNotFound, format!("user {handle} has no device list; sign in first"));
+        let answer = self.device_list(handle).await?;
+        let signed = answer.device_list.ok_or_else(missing)?;
+        let list = signed
+            .verify(self.cluster_id(), &[self.identity().user_key.as_bytes()])
+            .map_err(|error| Error::new(ErrorCode::Invalid, format!("own device list: {error}")))?;
+        Ok((signed, list, answer.bundles))
+    }
+}

@@ -1,0 +1,636 @@
+//! Consumers: a durable position in a room, shared by any number of a user's processes. Each message is delivered to
+//! one of them, and again, to any, until it is acknowledged.
+
+mod fetch;
+mod filter;
+mod held;
+mod open_fetch;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use unibus_proto::id::{ConsumerName, Handle};
+use unibus_proto::limits::ACK_WAIT_MS_MIN;
+use unibus_proto::position::Sequence;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1;
+use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;
+use unibus_proto::v1::work_service_client::WorkServiceClient;
+use unibus_proto::v1::{Settlement, settlement::Outcome};
+
+pub use self::filter::ConsumerUpdate;
+use self::held::Held;
+pub(crate) use self::open_fetch::OpenFetch;
+use crate::message::received::Received;
+use crate::read::subscription::{Start, messages};
+use crate::transport::core::{Core, unary};
+use crate::transport::nodes::Target;
+use crate::transport::platform::{Platform, random};
+use crate::{Client, Error, ErrorCode, RoomKey, TokioPlatform};
+
+unary!(put_consumer, ConsumerServiceClient, put_consumer, v1::PutConsumerRequest, v1::PutConsumerResponse);
+unary!(read list_consumers, ConsumerServiceClient, list_consumers, v1::ListConsumersRequest, v1::ListConsumersResponse);
+unary!(read list_dead, ConsumerServiceClient, list_dead, v1::ListDeadRequest, v1::ListDeadResponse);
+unary!(remove_consumer, ConsumerServiceClient, remove_consumer, v1::RemoveConsumerRequest, v1::RemoveConsumerResponse);
+unary!(read explain_delivery, WorkServiceClient, explain_delivery, v1::ExplainDeliveryRequest, v1::ExplainDeliveryResponse);
+unary!(ack, ConsumerServiceClient, ack, v1::AckRequest, v1::AckResponse);
+
+/// A message that a consumer has delivered.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Fetched {
+    /// The message.
+    pub message: Received,
+    /// Number of deliveries, this one included.
+    pub deliveries: u32,
+}
+
+/// The feature level from which on a node supports partial changes of a consumer, and moving it.
+const PARTIAL_LEVEL: u32 = 5;
+/// The feature level from which on a node supports consumers with a key.
+const KEY_LEVEL: u32 = 6;
+/// The feature level of consumers over filters, and of shared ones.
+const WORK_QUEUES_LEVEL: u32 = 9;
+/// The feature level of rates.
+const RATES_LEVEL: u32 = 13;
+
+/// A consumer of the caller's user. Clones, and other processes, share it.
+///
+/// The result of a message that this handle fetched before a restore of the cluster changes nothing, because its sequence
+/// may name another message.
+pub struct Consumer<P: Platform = TokioPlatform> {
+    core: Arc<Core<P>>,
+    room: RoomKey,
+    /// Its name in requests.
+    name: Arc<str>,
+    /// The ack wait that the last answer stated, and the shortest possible one until then.
+    ack_wait_ms: Arc<AtomicU64>,
+    /// The `missed` of the last answer.
+    missed: Arc<AtomicU64>,
+    held: Arc<Mutex<Held>>,
+}
+
+impl<P: Platform> Clone for Consumer<P> {
+    fn clone(&self) -> Self {
+        Self {
+            core: self.core.clone(),
+            room: self.room.clone(),
+            name: self.name.clone(),
+            ack_wait_ms: self.ack_wait_ms.clone(),
+            missed: self.missed.clone(),
+            held: self.held.clone(),
+        }
+    }
+}
+
+impl<P: Platform> Client<P> {
+    /// The same client, whose calls about consumers name those of another user. Admins of a room may do everything with
+    /// them except create them. Users with whom one is [shared](ConsumerUpdate::share_with) may work with it and with its
+    /// dead letters. Nodes below feature level 9 refuse such calls as `INVALID`.
+    pub fn with_consumers_of(&self, user: Handle) -> Self {
+        Self { consumers_of: (user != self.identity().handle).then(|| user.into()), ..self.clone() }
+    }
+
+    /// The same client, for a program that acts for callers with fewer rights. A work queue keeps the jobs that its
+    /// [`change_consumer`](Self::change_consumer) skips, even if the user may purge the room.
+    pub fn keeping_skipped_jobs(&self) -> Self {
+        Self { keeps_skipped: true, ..self.clone() }
+    }
+
+    /// The user whose consumers this client names, unless that is its own.
+    pub fn consumers_of(&self) -> Option<&Handle> {
+        self.consumers_of.as_deref()
+    }
+
+    fn consumer_name(&self, name: &ConsumerName) -> String {
+        self.consumers_of().map_or_else(|| name.to_string(), |user| format!("{user}/{name}"))
+    }
+
+    /// Creates a consumer, or replaces all settings of an existing one. Returns its state, and whether it is new.
+    /// [`change_consumer`](Self::change_consumer) keeps the settings that are not given.
+    pub async fn put_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        settings: v1::ConsumerSettings,
+        start: Start,
+    ) -> Result<(v1::Consumer, bool), Error> {
+        let room = Some(room.into().wire());
+        let name = self.consumer_name(name);
+        let (settings, start) = (Some(settings), Some(start.wire()));
+        let request = v1::PutConsumerRequest { room, name, settings, start, ..v1::PutConsumerRequest::default() };
+        let answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
+        Ok((answer.consumer.ok_or_else(no_consumer)?, answer.created))
+    }
+
+    /// Creates a consumer that begins at `start`, or at the latest message. Of an existing one it changes the
+    /// settings that are not 0 and, if `moves` is set, the position. Messages before the new position that were
+    /// delivered and not acknowledged are kept.
+    ///
+    /// `VERSION_SKEW`: a node is too old to change a consumer in part; nothing was changed.
+    pub async fn change_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        named: v1::ConsumerSettings,
+        start: Option<Start>,
+        moves: bool,
+    ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
+        self.change_ordered_consumer(room, name, "", named, start, moves).await
+    }
+
+    /// Does the same for a consumer that keeps messages in order: those with the same value of the header `key` are
+    /// delivered one after another, each when the one before is acknowledged or dead. Messages without it are in no
+    /// order. Headers are clear, also in encrypted rooms. The key of an existing consumer never changes.
+    ///
+    /// `VERSION_SKEW`: a node is too old to keep an order; nothing was changed.
+    pub async fn change_ordered_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        key: &str,
+        named: v1::ConsumerSettings,
+        start: Option<Start>,
+        moves: bool,
+    ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
+        let room = room.into();
+        if !key.is_empty() {
+            self.check_level(&format!("consumer {name}"), KEY_LEVEL, "keep messages in order by a key").await?;
+        } else if self.consumers(room.clone()).await?.into_iter().any(|known| known.name == name.as_str()) {
+            self.check_partial_level(name).await?;
+        }
+        let request = v1::PutConsumerRequest {
+            room: Some(room.wire()),
+            name: self.consumer_name(name),
+            settings: Some(named),
+            start: start.map(Start::wire),
+            keeps_unset: true,
+            moves,
+            key_header: key.into(),
+            keeps_skipped: self.keeps_skipped,
+            ..v1::PutConsumerRequest::default()
+        };
+        let mut answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
+        Ok((answer.consumer.take().ok_or_else(no_consumer)?, answer))
+    }
+
+    /// Moves a consumer as if it had just been created there: messages from `to` on are delivered again, and earlier
+    /// ones no longer have to be acknowledged. Dead ones stay. Returns the earlier position as well.
+    pub async fn reset_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        to: Start,
+    ) -> Result<(v1::Consumer, u64), Error> {
+        let start = Some(to.wire());
+        let change = v1::PutConsumerRequest { start, moves: true, clears: true, ..v1::PutConsumerRequest::default() };
+        let (consumer, answer) = self.change_existing(room.into(), name, change).await?;
+        Ok((consumer, answer.moved_from.unwrap_or_default()))
+    }
+
+    /// Stops the deliveries of a consumer, or lets them go on. Workers keep what they have, and wait for more.
+    pub async fn pause_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        paused: bool,
+    ) -> Result<v1::Consumer, Error> {
+        let change = v1::PutConsumerRequest { paused: Some(paused), ..v1::PutConsumerRequest::default() };
+        Ok(self.change_existing(room.into(), name, change).await?.0)
+    }
+
+    async fn change_existing(
+        &self,
+        room: RoomKey,
+        name: &ConsumerName,
+        change: v1::PutConsumerRequest,
+    ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
+        self.check_partial_level(name).await?;
+        let room = Some(room.wire());
+        let name = self.consumer_name(name);
+        let request = v1::PutConsumerRequest { room, name, keeps_unset: true, must_exist: true, ..change };
+        let mut answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
+        Ok((answer.consumer.take().ok_or_else(no_consumer)?, answer))
+    }
+
+    /// The dead messages of a consumer, with the reasons for which they failed.
+    pub async fn dead_messages(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+    ) -> Result<Vec<v1::DeadMessage>, Error> {
+        let room = room.into();
+        let mut from = Sequence(0);
+        let mut all = Vec::new();
+        loop {
+            let page = self.dead_messages_page(room.clone(), name, from).await?;
+            all.extend(page.messages);
+            if page.next_sequence <= from.0 {
+                return Ok(all);
+            }
+            from = Sequence(page.next_sequence);
+        }
+    }
+
+    /// At most 1,024 of the [dead messages](Self::dead_messages), from a sequence on. The answer's `next_sequence` begins
+    /// the next page, and is 0 with the last one.
+    pub async fn dead_messages_page(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        from: Sequence,
+    ) -> Result<v1::ListDeadResponse, Error> {
+        let room = Some(room.into().wire());
+        let request = v1::ListDeadRequest { room, name: self.consumer_name(name), from_sequence: from.0 };
+        self.core.list_dead(&self.core.target(Target::Any), request).await
+    }
+
+    /// Gives up all messages of a consumer before a sequence, dead letters too, and leaves later ones as they are. Returns
+    /// its state afterwards. Safe to repeat. A work queue keeps the messages, unless the caller may purge it.
+    pub async fn skip_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        before: Sequence,
+    ) -> Result<v1::Consumer, Error> {
+        let room = room.into();
+        let unchanged = v1::PutConsumerRequest::default;
+        let (mut state, _) = self.change_existing(room.clone(), name, unchanged()).await?;
+        if state.next_sequence < before.0 {
+            let start = Some(Start::Sequence(before).wire());
+            self.change_existing(room.clone(), name, v1::PutConsumerRequest { start, moves: true, ..unchanged() })
+                .await?;
+        }
+        let first = state.dead_sequences.first().map_or(state.acked_to, |dead| state.acked_to.min(*dead));
+        for first_sequence in (first..before.0).step_by(u32::MAX as usize) {
+            let count = u32::try_from(before.0 - first_sequence).unwrap_or(u32::MAX);
+            let done = Settlement { first_sequence, count, outcome: Outcome::Ack.into(), ..Settlement::default() };
+            let request = v1::AckRequest {
+                room: Some(room.wire()),
+                name: self.consumer_name(name),
+                settlements: vec![done],
+                skips: true,
+                ..v1::AckRequest::default()
+            };
+            self.core.ack(&self.core.target(Target::Any), request).await?;
+        }
+        (state, _) = self.change_existing(room, name, unchanged()).await?;
+        Ok(state)
+    }
+
+    /// The state of one message in a consumer, which says why it is not delivered.
+    pub async fn explain_delivery(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        sequence: Sequence,
+    ) -> Result<v1::ExplainDeliveryResponse, Error> {
+        let room = Some(room.into().wire());
+        let request = v1::ExplainDeliveryRequest { room, name: self.consumer_name(name), sequence: sequence.0 };
+        self.core.explain_delivery(&self.core.target(Target::Any), request).await
+    }
+
+    /// Lets other users work with an existing consumer, in place of those who could before. Needs feature level 9.
+    pub async fn share_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        users: &[Handle],
+    ) -> Result<v1::Consumer, Error> {
+        let sharing = Some(v1::Sharing { users: users.iter().map(Handle::to_string).collect() });
+        self.check_level(&format!("consumer {name}"), WORK_QUEUES_LEVEL, "share a consumer").await?;
+        let change = v1::PutConsumerRequest { sharing, ..v1::PutConsumerRequest::default() };
+        Ok(self.change_existing(room.into(), name, change).await?.0)
+    }
+
+    /// Limits the deliveries of an existing consumer, for all its workers together. A count of 0 removes the limit.
+    ///
+    /// `VERSION_SKEW`: the cluster is below feature level 13, and nothing was changed.
+    pub async fn set_consumer_rate(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+        rate: v1::Rate,
+    ) -> Result<v1::Consumer, Error> {
+        self.check_consumer_rate(name, rate).await?;
+        let change = v1::PutConsumerRequest { rate: Some(rate), ..v1::PutConsumerRequest::default() };
+        Ok(self.change_existing(room.into(), name, change).await?.0)
+    }
+
+    /// Fails if the cluster would refuse this rate, so that a caller can find out before it creates the consumer.
+    pub async fn check_consumer_rate(&self, name: &ConsumerName, rate: v1::Rate) -> Result<(), Error> {
+        let step = format!("consumer {name}");
+        rate.check().map_err(|why| Error::new(ErrorCode::Invalid, format!("{step}: {why}")))?;
+        self.check_level(&step, RATES_LEVEL, "limit the rate of a consumer").await
+    }
+
+    /// Checks that all nodes support partial changes: an older one would ignore the new fields and replace all
+    /// settings.
+    async fn check_partial_level(&self, name: &ConsumerName) -> Result<(), Error> {
+        self.check_level(
+            &format!("consumer {name}"),
+            PARTIAL_LEVEL,
+            "change individual settings of a consumer or move it",
+        )
+        .await
+    }
+
+    /// Checks that all nodes have a feature level: an older one would ignore the fields that ask for `what`.
+    pub(crate) async fn check_level(&self, step: &str, level: u32, what: &str) -> Result<(), Error> {
+        let nodes = self.status(None).await?.nodes;
+        let old = nodes.iter().find(|node| node.reachable && node.feature_level < level);
+        old.map_or(Ok(()), |node| {
+            let message = format!(
+                "{step}: node {} has version {}, which cannot {what}; nothing was changed; upgrade the node first",
+                node.name, node.version
+            );
+            Err(Error::new(ErrorCode::VersionSkew, message))
+        })
+    }
+
+    /// The caller's consumers of a room, by name.
+    pub async fn consumers(&self, room: impl Into<RoomKey>) -> Result<Vec<v1::Consumer>, Error> {
+        let mut found = self.list_consumers(Some(room.into()), self.consumers_of.is_some()).await?.consumers;
+        found.retain(|consumer| self.consumers_of().is_none_or(|user| consumer.user == user.as_str()));
+        Ok(found)
+    }
+
+    /// The consumers of a room by user and name, or of all rooms the 100 with the most to do. `of_all_users` adds
+    /// those of other users that the caller may see: admins of the cluster in every room that they may read, others in
+    /// the rooms that they administer.
+    ///
+    /// `INVALID` without a room: the node is too old. An older node also leaves out the consumers of others.
+    pub async fn list_consumers(
+        &self,
+        room: Option<RoomKey>,
+        of_all_users: bool,
+    ) -> Result<v1::ListConsumersResponse, Error> {
+        let request =
+            v1::ListConsumersRequest { room: room.as_ref().map(RoomKey::wire), of_all_users, counts_workers: false };
+        self.core.list_consumers(&self.core.target(Target::Any), request).await
+    }
+
+    /// Like [`list_consumers`](Self::list_consumers), with `workers` and `owner_lacks_access` of each consumer. The node
+    /// asks the other nodes first.
+    pub async fn list_consumers_with_workers(
+        &self,
+        room: Option<RoomKey>,
+        of_all_users: bool,
+    ) -> Result<v1::ListConsumersResponse, Error> {
+        let request =
+            v1::ListConsumersRequest { room: room.as_ref().map(RoomKey::wire), of_all_users, counts_workers: true };
+        self.core.list_consumers(&self.core.target(Target::Any), request).await
+    }
+
+    /// The number of consumers that the caller has in a room, and the number that other users have.
+    pub(crate) async fn all_consumers(&self, room: impl Into<RoomKey>) -> Result<(usize, usize), Error> {
+        let answer = self.list_consumers(Some(room.into()), false).await?;
+        Ok((answer.consumers.len(), answer.others as usize))
+    }
+
+    /// Removes a consumer; one that does not exist is no error.
+    pub async fn remove_consumer(&self, room: impl Into<RoomKey>, name: &ConsumerName) -> Result<(), Error> {
+        let request = v1::RemoveConsumerRequest { room: Some(room.into().wire()), name: self.consumer_name(name) };
+        self.core.remove_consumer(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    /// A consumer that was created before, to read with. Nothing is sent yet.
+    pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
+        let ack_wait_ms = Arc::new(AtomicU64::new(ACK_WAIT_MS_MIN));
+        let name = self.consumer_name(&name).into();
+        Consumer {
+            core: self.core.clone(),
+            room: room.into(),
+            name,
+            ack_wait_ms,
+            missed: Arc::default(),
+            held: Arc::default(),
+        }
+    }
+}
+
+impl<P: Platform> Consumer<P> {
+    /// Waits for messages and returns up to `count_max` of them (at most 256), or none once `wait` has passed.
+    ///
+    /// On a slow line it returns as many as download in about two seconds, and they do not expire meanwhile. An answer
+    /// that is lost never makes a message a dead letter.
+    pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        self.fetch_with_id(self.new_fetch_id(), count_max, wait).await
+    }
+
+    fn new_fetch_id(&self) -> u64 {
+        u64::from_le_bytes(random(&self.core.platform))
+    }
+
+    async fn fetch_with_id(&self, fetch_id: u64, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        self.fetch_as(v1::FetchRequest { fetch_id, count_max, ..v1::FetchRequest::default() }, wait).await
+    }
+
+    /// Fetches for another program, which repeats `key` if it does not get the messages.
+    pub(crate) async fn fetch_with_key(
+        &self,
+        key: &str,
+        count_max: u32,
+        wait: Duration,
+    ) -> Result<Vec<Fetched>, Error> {
+        let fetch_id = u64::from_le_bytes(*sha256(key.as_bytes()).first_chunk().expect("32 bytes")).max(1);
+        self.fetch_as(v1::FetchRequest { fetch_id, count_max, confirmed: true, ..v1::FetchRequest::default() }, wait)
+            .await
+    }
+
+    async fn fetch_as(&self, mut request: v1::FetchRequest, wait: Duration) -> Result<Vec<Fetched>, Error> {
+        request.room = Some(self.room.wire());
+        request.name = self.name.to_string();
+        let platform = &self.core.platform;
+        let ends = platform.now() + wait;
+        loop {
+            let left = ends.saturating_sub(platform.now());
+            // An older node is silent while it waits.
+            let wait = left.min(self.core.config.attempt_timeout.min(self.core.config.patience) / 2);
+            request.wait_ms = wait.as_millis() as u64;
+            let answer = self.fetch_once(request.clone()).await?;
+            self.missed.store(answer.missed, Ordering::Relaxed);
+            let found = answer.batch.map_or_else(|| Ok(Vec::new()), messages)?;
+            // Work must not be done for a message of another room, which more users may write to.
+            if let Some(other) = found.iter().find(|message| !self.room.is_of(message)) {
+                let message = format!(
+                    "consumer {}: the node delivered a message of the wrong room {}, which this consumer \
+                             does not read, so the client rejected the fetched messages; use another node, and tell \
+                             the cluster's admins",
+                    self.name, other.subject
+                );
+                return Err(Error::new(ErrorCode::Corrupt, message));
+            }
+            if let (Some(history), Some(first), Some(last)) = (answer.history, found.first(), found.last()) {
+                self.held.lock().note(history, first.sequence.0..=last.sequence.0);
+            }
+            if answer.confirm {
+                // A confirmation without an answer may have counted, so the caller gets the messages in any case.
+                let arrived: Vec<_> = found.iter().map(|message| message.sequence).collect();
+                drop(self.in_progress(arrived).await);
+            }
+            if !found.is_empty() || left == wait {
+                let fetched = found.into_iter().zip(answer.deliveries);
+                return Ok(fetched.map(|(message, deliveries)| Fetched { message, deliveries }).collect());
+            }
+        }
+    }
+
+    /// The number of jobs that the consumer has missed, if the last fetch said that retention has recently added to it.
+    pub(crate) fn missed(&self) -> u64 {
+        self.missed.load(Ordering::Relaxed)
+    }
+
+    /// The history of the cluster in which this handle has fetched a message.
+    pub(crate) fn history_of(&self, sequence: Sequence) -> Option<u64> {
+        self.held.lock().history_of(sequence.0)
+    }
+
+    /// A handle for the results of messages that were fetched in this history.
+    pub(crate) fn in_history(self, history: Option<u64>) -> Self {
+        Self { held: Arc::new(Held::only_in(history).into()), ..self }
+    }
+
+    /// Acknowledges messages; they are settled on a majority of the nodes when this returns.
+    pub async fn ack(&self, done: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
+        self.settle(done, Outcome::Ack, Duration::ZERO).await
+    }
+
+    /// Reports failed messages, to be delivered again after `delay`, or after the consumer's own pause if that is
+    /// zero.
+    pub async fn nak(&self, failed: impl IntoIterator<Item = Sequence>, delay: Duration) -> Result<(), Error> {
+        self.settle(failed, Outcome::Nak, delay).await
+    }
+
+    /// Marks messages as dead: they are not delivered again.
+    pub async fn term(&self, failed: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
+        self.settle(failed, Outcome::Term, Duration::ZERO).await
+    }
+
+    /// Reports why a message failed, to be delivered again after the consumer's own pause or, if `is_last`, to be dead.
+    /// The nodes keep the reason of a dead message.
+    pub async fn fail(&self, failed: Sequence, reason: &str, is_last: bool) -> Result<(), Error> {
+        let outcome = if is_last { Outcome::Term } else { Outcome::Nak };
+        let reasons = vec![v1::FailureReason { sequence: failed.0, reason: reason.into() }];
+        let request = v1::AckRequest { reasons, ..v1::AckRequest::default() };
+        self.settle_with(request, [failed], outcome, Duration::ZERO).await.map(drop)
+    }
+
+    /// Like [`nak`](Self::nak), for a delay that a handler has asked for: zero means at once, and it may exceed an hour.
+    pub(crate) async fn retry_in(&self, failed: Vec<Sequence>, delay: Duration) -> Result<(), Error> {
+        let request = v1::AckRequest { long_delays: true, ..v1::AckRequest::default() };
+        self.settle_with(request, failed, Outcome::Nak, delay.max(Duration::from_millis(1))).await.map(drop)
+    }
+
+    /// Like [`defer`](Self::defer), for messages whose keys are missing. Returns the times from outside the membership
+    /// that the consumer has set aside instead.
+    pub(crate) async fn defer_unreadable(
+        &self,
+        held: Vec<Sequence>,
+        delay: Duration,
+    ) -> Result<Vec<Range<u64>>, Error> {
+        let request = v1::AckRequest { unreadable: true, ..v1::AckRequest::default() };
+        self.settle_with(request, held, Outcome::Release, delay).await
+    }
+
+    /// Extends the time for messages that take longer: they stay with the caller for the consumer's full time again.
+    pub async fn in_progress(&self, held: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
+        self.settle(held, Outcome::InProgress, Duration::ZERO).await
+    }
+
+    /// Returns messages that nobody has worked on: others may get them at once, and this delivery does not count.
+    pub async fn release(&self, held: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
+        self.settle(held, Outcome::Release, Duration::ZERO).await
+    }
+
+    /// Returns messages that nobody can work on yet: they are delivered again after `delay`, and this delivery does
+    /// not count. It does count while a node has a feature level below 5.
+    pub async fn defer(&self, held: impl IntoIterator<Item = Sequence>, delay: Duration) -> Result<(), Error> {
+        self.settle(held, Outcome::Release, delay).await
+    }
+
+    /// Ends the pause of those messages in a range that wait for another delivery. Needs feature level 9.
+    pub async fn hasten(&self, range: Range<Sequence>) -> Result<(), Error> {
+        let count = u32::try_from(range.end.0.saturating_sub(range.start.0)).unwrap_or(u32::MAX);
+        let due =
+            Settlement { first_sequence: range.start.0, count, outcome: Outcome::Due.into(), ..Settlement::default() };
+        let request = v1::AckRequest { settlements: vec![due], ..v1::AckRequest::default() };
+        if count == 0 { Ok(()) } else { self.report(request).await.map(drop) }
+    }
+
+    async fn settle(
+        &self,
+        sequences: impl IntoIterator<Item = Sequence>,
+        outcome: Outcome,
+        delay: Duration,
+    ) -> Result<(), Error> {
+        self.settle_with(v1::AckRequest::default(), sequences, outcome, delay).await.map(drop)
+    }
+
+    /// Sends settlements in requests that are otherwise like `request`. Returns the times that were set aside.
+    async fn settle_with(
+        &self,
+        request: v1::AckRequest,
+        sequences: impl IntoIterator<Item = Sequence>,
+        outcome: Outcome,
+        delay: Duration,
+    ) -> Result<Vec<Range<u64>>, Error> {
+        let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+        let mut set_aside = Vec::new();
+        let mut by_history = BTreeMap::<_, Vec<_>>::new();
+        for sequence in sequences {
+            by_history.entry(self.history_of(sequence)).or_default().push(sequence);
+        }
+        for (history, sequences) in by_history {
+            // Each dead letter is a row, so one request for all of them would hold up the room's shard.
+            for part in sequences.chunks(unibus_proto::limits::DEAD_MAX as usize) {
+                let settlements = runs(part.iter().copied(), outcome, delay_ms);
+                for some in settlements.chunks(unibus_proto::limits::BATCH_MESSAGES_MAX) {
+                    let answer =
+                        self.report(v1::AckRequest { settlements: some.to_vec(), history, ..request.clone() }).await?;
+                    set_aside.extend(answer.set_aside.iter().map(|time| time.start..time.end));
+                }
+            }
+        }
+        Ok(set_aside)
+    }
+
+    async fn report(&self, request: v1::AckRequest) -> Result<v1::AckResponse, Error> {
+        let request = v1::AckRequest { room: Some(self.room.wire()), name: self.name.to_string(), ..request };
+        self.core.ack(&self.core.target(Target::Any), request).await
+    }
+}
+
+fn no_consumer() -> Error {
+    Error::new(ErrorCode::VersionSkew, "put consumer: the node's response contains no consumer")
+}
+
+/// Combines consecutive sequences into one settlement each.
+fn runs(sequences: impl IntoIterator<Item = Sequence>, outcome: Outcome, delay_ms: u64) -> Vec<Settlement> {
+    let mut runs: Vec<Settlement> = Vec::new();
+    for Sequence(sequence) in sequences {
+        match runs.last_mut() {
+            Some(run) if run.first_sequence.checked_add(run.count.into()) == Some(sequence) => run.count += 1,
+            _ => {
+                let outcome = outcome.into();
+                runs.push(Settlement { first_sequence: sequence, count: 1, outcome, delay_ms, waits: false });
+            }
+        }
+    }
+    runs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_follows_each_other_is_one_settlement() {
+        let runs = runs([3, 4, 5, u64::MAX, 1].map(Sequence), Outcome::Ack, 0);
+        let short: Vec<_> = runs.iter().map(|run| (run.first_sequence, run.count)).collect();
+        assert_eq!(short, [(3, 3), (u64::MAX, 1), (1, 1)]);
+    }
+}

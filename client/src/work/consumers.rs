@@ -1,0 +1,154 @@
+//! The consumer of a worker, in one room or in all rooms of a filter: its creation and its backlog.
+
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1::{Consumer, ConsumerSettings, Rate};
+
+use super::consumer_name;
+use super::rooms_consumer::is_gone;
+use crate::bus::{invalid, room_id};
+use crate::{ConsumerUpdate, Error, ErrorCode, Platform, Start, Unibus};
+
+/// The settings for [`Unibus::ensure_consumer`]. By default, a new consumer begins with the earliest message.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct ConsumerSetup {
+    start: Option<Start>,
+    key: String,
+    settings: ConsumerSettings,
+    rate: Option<Rate>,
+}
+
+impl ConsumerSetup {
+    /// Sets the start of a new consumer. One over a wildcard can start only at the earliest or the latest message.
+    pub fn start(self, start: Start) -> Self {
+        Self { start: Some(start), ..self }
+    }
+
+    /// Makes a new consumer deliver the jobs that have the same value of this header one after another.
+    pub fn key(self, header: &str) -> Self {
+        Self { key: header.into(), ..self }
+    }
+
+    /// Changes the settings that are not 0.
+    pub fn settings(self, settings: ConsumerSettings) -> Self {
+        Self { settings, ..self }
+    }
+
+    /// Limits the deliveries in each room, for all workers together. A count of 0 removes the limit.
+    pub fn rate(self, rate: Rate) -> Self {
+        Self { rate: Some(rate), ..self }
+    }
+}
+
+/// The numbers of a consumer's unfinished jobs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// Jobs that no worker has had yet.
+    pub undelivered: u64,
+    /// Jobs that workers hold.
+    pub running: u64,
+    /// Jobs that wait for another delivery.
+    pub waiting: u64,
+    /// Dead letters.
+    pub dead: u64,
+}
+
+pub(super) fn filter(rooms: &str) -> Result<SubjectFilter, Error> {
+    rooms.parse().map_err(|why| invalid(&format!("filter {rooms:?}"), why))
+}
+
+impl<P: Platform> Unibus<P> {
+    /// Creates the consumer of a room or a filter unless it exists. An existing one keeps its position, and the settings
+    /// that are not given. [Another user's](Self::with_consumers_of) consumer is left alone, and takes no settings.
+    ///
+    /// Cancel safe: a cancelled call may have taken effect, and can be repeated.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
+    /// bus.ensure_consumer("orders.>", "billing", unibus_client::ConsumerSetup::default().key("customer")).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn ensure_consumer(&self, rooms: &str, name: &str, setup: ConsumerSetup) -> Result<(), Error> {
+        let filter = filter(rooms)?;
+        let name = consumer_name(name)?;
+        let ConsumerSetup { start, key, settings, rate } = setup;
+        let start = start.unwrap_or(Start::Earliest);
+
+        if let Some(owner) = self.client.consumers_of() {
+            let is_unchanged = key.is_empty() && rate.is_none() && settings == ConsumerSettings::default();
+            let why = "found settings, which only the owner's workers may give; leave them out";
+            return if is_unchanged { Ok(()) } else { Err(invalid(&format!("consumer {name} of {owner}"), why)) };
+        }
+
+        if let Some(room) = filter.as_subject() {
+            if let Some(rate) = rate {
+                self.client.check_consumer_rate(&name, rate).await?;
+            }
+            self.client.change_ordered_consumer(&room, &name, &key, settings, Some(start), false).await?;
+            if let Some(rate) = rate {
+                self.client.set_consumer_rate(&room, &name, rate).await?;
+            }
+            return Ok(());
+        }
+
+        if !matches!(start, Start::Earliest | Start::Latest) {
+            return Err(invalid(
+                &format!("consumer {name} over {filter}"),
+                "expected the start `earliest` or `latest`",
+            ));
+        }
+        let update = ConsumerUpdate::default().settings(settings).key(&key).earliest(matches!(start, Start::Earliest));
+        self.client.put_filter_consumer(&filter, &name, rate.into_iter().fold(update, ConsumerUpdate::rate)).await
+    }
+
+    /// Counts the unfinished jobs of a consumer. A wildcard takes one call for each of its rooms. For a single room
+    /// without that consumer, the error is `CONSUMER_NOT_FOUND`.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
+    /// println!("{} jobs are new", bus.backlog("orders.>", "billing").await?.undelivered);
+    /// # Ok(()) }
+    /// ```
+    pub async fn backlog(&self, rooms: &str, name: &str) -> Result<Backlog, Error> {
+        let mut backlog = Backlog::default();
+        for consumer in self.consumers_named(rooms, name).await? {
+            backlog.undelivered += consumer.undelivered;
+            backlog.running += u64::from(consumer.unacked.saturating_sub(consumer.waiting));
+            backlog.waiting += u64::from(consumer.waiting);
+            backlog.dead += u64::from(consumer.dead);
+        }
+        Ok(backlog)
+    }
+
+    /// Returns the state of a consumer in each room that has it.
+    pub(super) async fn consumers_named(&self, rooms: &str, name: &str) -> Result<Vec<Consumer>, Error> {
+        let filter = filter(rooms)?;
+        consumer_name(name)?;
+        // Older nodes leave the subject out.
+        let select = |listed: Vec<Consumer>, subject: String| {
+            listed.into_iter().find(|consumer| consumer.name == name).map(|consumer| Consumer { subject, ..consumer })
+        };
+
+        if let Some(room) = filter.as_subject() {
+            let found = select(self.client.consumers(&room).await?, room.to_string());
+            let owner = self.client.consumers_of().unwrap_or(&self.identity().handle);
+            let shared = if self.client.consumers_of().is_some() { " that is shared with this user" } else { "" };
+            let message = format!("room {room}: found no consumer {name} of {owner}{shared}");
+            return Ok(vec![found.ok_or_else(|| Error::new(ErrorCode::ConsumerNotFound, message))?]);
+        }
+
+        let mut stored = self.client.list_rooms(Some(&filter)).await?;
+        stored.retain(|room| room.policy.is_some_and(|policy| policy.persist));
+        let mut found = Vec::new();
+        for room in stored {
+            match self.client.consumers(room_id(&room)?).await {
+                Err(error) if is_gone(&error) => {}
+                listed => found.extend(select(listed?, room.subject)),
+            }
+        }
+        Ok(found)
+    }
+}

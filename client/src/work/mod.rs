@@ -1,0 +1,298 @@
+//! Workers: programs that take jobs from a consumer. They get decrypted messages only, and a job stays with its worker
+//! while the worker is busy with it.
+//!
+//! [`Worker`] holds the settings. `run.rs` calls a handler for each job, and `jobs.rs` lets a program pull jobs
+//! instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and `lease.rs` keeps and settles
+//! them. `unreadable.rs` returns those that cannot be decrypted, `order.rs` decides when a job has its turn, and
+//! `dead.rs` reads dead letters.
+
+pub(crate) mod consumer;
+mod consumers;
+mod dead;
+mod job;
+mod jobs;
+mod lease;
+mod notice;
+mod order;
+pub(crate) mod rooms_consumer;
+mod run;
+mod source;
+mod unreadable;
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, pending};
+use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::v1::{Consumer, ConsumerSettings};
+
+pub use self::consumers::{Backlog, ConsumerSetup};
+pub use self::dead::{DeadLetter, DeadLetters};
+pub use self::job::{FailedJob, Job, JobError, JobOutcome, WorkerEnd, WorkerEvent};
+pub use self::jobs::{Jobs, LeasedJob};
+pub use self::notice::Notice;
+use self::source::Source;
+use crate::bus::{Unibus, invalid};
+use crate::{Error, Platform, RoomKey, Start, TokioPlatform};
+
+/// Default time for which a worker keeps a job: far more than usual jobs take, and a hung one is retried the same day.
+const JOB_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+fn consumer_name(text: &str) -> Result<ConsumerName, Error> {
+    text.parse().map_err(|why| invalid(&format!("consumer {text:?}"), why))
+}
+
+impl<P: Platform> Unibus<P> {
+    /// Creates a consumer that begins at `start`, or else with the next message. If the consumer exists, the call
+    /// changes the settings that are not 0 and, if `moves` is set, the position. Returns the consumer, and whether it
+    /// was created.
+    ///
+    /// Cancel safe: a cancelled call may have taken effect, and can be repeated.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let room: unibus_client::proto::subject::Subject = "ops.jobs".parse()?;
+    /// bus.change_consumer(room, "w", Default::default(), Some(unibus_client::Start::Earliest), false).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn change_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &str,
+        settings: ConsumerSettings,
+        start: Option<Start>,
+        moves: bool,
+    ) -> Result<(Consumer, bool), Error> {
+        let name = consumer_name(name)?;
+        let (consumer, answer) = self.client.change_consumer(room, &name, settings, start, moves).await?;
+        Ok((consumer, answer.created))
+    }
+
+    /// Prepares a worker for the existing consumer `name` of a room, or of all rooms that a filter selects. Rooms that
+    /// match the filter later get the consumer too. Nothing is sent yet.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
+    /// let worker = bus.worker("ops.jobs", "w").parallel(8);
+    /// worker.run(|job| async move { Ok(tokio::fs::write("last-job", &job.message.body).await?) }).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn worker(&self, rooms: &str, name: &str) -> Worker<P> {
+        Worker {
+            bus: self.clone(),
+            rooms: rooms.into(),
+            name: name.into(),
+            room_id: None,
+            job_timeout: JOB_TIMEOUT,
+            parallel: 1,
+            prefetch: 0,
+            in_order: false,
+            count: u64::MAX,
+            until_empty: false,
+            awaits_retries: false,
+            waits_out_outages: true,
+            shutdown: pending().boxed(),
+            on_event: Box::new(drop),
+        }
+    }
+}
+
+/// The settings of a worker that has not begun yet. [`run`](Self::run) calls a handler for each job, and
+/// [`jobs`](Self::jobs) lets the program pull them.
+///
+/// A message that cannot be decrypted never becomes a job and is never acknowledged. If its key is missing, the consumer
+/// delivers it again after 30 seconds, and the delivery does not count. [`Notice`] describes the other cases.
+///
+/// If the consumer has a key header, jobs with the same key run one after another, however many run in parallel.
+#[must_use = "it begins with `run` or `jobs`"]
+pub struct Worker<P: Platform = TokioPlatform> {
+    bus: Unibus<P>,
+    rooms: String,
+    name: String,
+    room_id: Option<RoomId>,
+    job_timeout: Duration,
+    parallel: usize,
+    prefetch: usize,
+    in_order: bool,
+    count: u64,
+    until_empty: bool,
+    awaits_retries: bool,
+    waits_out_outages: bool,
+    shutdown: BoxFuture<'static, ()>,
+    on_event: Box<dyn FnMut(WorkerEvent) + Send>,
+}
+
+impl<P: Platform> Worker<P> {
+    /// Sets the maximum number of handlers that run at a time. The default and the minimum is 1.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").parallel(8);
+    /// # }
+    /// ```
+    pub fn parallel(self, handlers: usize) -> Self {
+        Self { parallel: handlers.max(1), ..self }
+    }
+
+    /// Fetches up to this many jobs more than handlers are free, and acknowledges jobs in batches, which speeds up
+    /// short jobs. The default is 0. A worker that falls behind returns the waiting jobs and fetches fewer.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.log", "indexer").prefetch(100);
+    /// # }
+    /// ```
+    pub fn prefetch(self, jobs: usize) -> Self {
+        Self { prefetch: jobs, ..self }
+    }
+
+    /// Has [`run`](Self::run) handle one job at a time, in the order of its room. A job begins only when no other
+    /// worker holds an earlier one, so after a crash the next worker waits for the consumer's ack wait.
+    ///
+    /// Later jobs pass one that waits for a retry or for its key. A handler that must not be passed retries by itself,
+    /// or returns [`JobError::shutdown`].
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.alerts", "pager").in_order().prefetch(32);
+    /// # }
+    /// ```
+    pub fn in_order(self) -> Self {
+        Self { in_order: true, ..self }
+    }
+
+    /// Sets the time after which a job's lease is no longer extended. A handler that still runs then is cancelled,
+    /// and its job has failed. The default is one hour, and `Duration::MAX` sets no limit.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").job_timeout(std::time::Duration::from_secs(600));
+    /// # }
+    /// ```
+    pub fn job_timeout(self, limit: Duration) -> Self {
+        Self { job_timeout: limit, ..self }
+    }
+
+    /// Ends [`run`](Self::run) after this many deliveries, including failed and deferred ones.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").count(1);
+    /// # }
+    /// ```
+    pub fn count(self, deliveries: u64) -> Self {
+        Self { count: deliveries, ..self }
+    }
+
+    /// Ends [`run`](Self::run) when no job is ready for delivery. Jobs that wait for a retry may remain, but none that
+    /// waits only for the consumer's rate.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").until_empty();
+    /// # }
+    /// ```
+    pub fn until_empty(self) -> Self {
+        Self { until_empty: true, ..self }
+    }
+
+    /// Like [`until_empty`](Self::until_empty), but waits for retries until each failed job is done or a dead letter.
+    /// Jobs that other workers hold may remain. The key of a job that cannot be decrypted may never come, so
+    /// [`run`](Self::run) then ends with an error that has a [refusal](Error::refusal), or with that of a parked room.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").until_done();
+    /// # }
+    /// ```
+    pub fn until_done(self) -> Self {
+        Self { until_empty: true, awaits_retries: true, ..self }
+    }
+
+    /// Ends [`run`](Self::run) with an error when the cluster does not answer within the client's timeout. By default
+    /// the worker waits until the cluster is back.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").until_empty().fail_on_outage();
+    /// # }
+    /// ```
+    pub fn fail_on_outage(self) -> Self {
+        Self { waits_out_outages: false, ..self }
+    }
+
+    /// Ends [`run`](Self::run) when `signal` completes. Running handlers finish and their results are reported. Jobs
+    /// that have not begun go back to the consumer, and their deliveries do not count.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").shutdown_on(async { drop(tokio::signal::ctrl_c().await) });
+    /// # }
+    /// ```
+    pub fn shutdown_on(self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { shutdown: signal.boxed(), ..self }
+    }
+
+    /// Has [`run`](Self::run) call `observer` with the outcome of each delivery, once the cluster has recorded it. The
+    /// worker waits for the observer.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("ops.jobs", "w").on_event(|event| eprintln!("{event:?}"));
+    /// # }
+    /// ```
+    pub fn on_event(self, observer: impl FnMut(WorkerEvent) + Send + 'static) -> Self {
+        Self { on_event: Box::new(observer), ..self }
+    }
+
+    /// Takes jobs from this room only. Without it, a worker follows its subject to a room that replaces a removed one.
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus, message: unibus_client::Received) {
+    /// let worker = bus.worker(&message.subject, "w").in_room(message.room_id);
+    /// # }
+    /// ```
+    pub fn in_room(self, room: RoomId) -> Self {
+        Self { room_id: Some(room), ..self }
+    }
+
+    /// Calls `handler` for each job. If it returns `Ok`, the job is acknowledged. If it fails, panics or exceeds the
+    /// [`job_timeout`](Self::job_timeout), the job is retried, or becomes a dead letter after its last delivery.
+    /// [`JobError`] describes what the nodes learn about a failure.
+    ///
+    /// An error of the cluster or of the key store is returned after the running handlers have finished. The error is
+    /// `CONSUMER_NOT_FOUND` if the consumer does not exist.
+    ///
+    /// Cancel safe in that no job is lost: the handlers are cancelled, and unacknowledged jobs are delivered again
+    /// after the consumer's ack wait. Those deliveries count, so prefer [`shutdown_on`](Self::shutdown_on).
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
+    /// let handler = |job: unibus_client::Job| async move {
+    ///     println!("{}", std::str::from_utf8(&job.message.body)?);
+    ///     Ok(())
+    /// };
+    /// bus.worker("ops.>", "w").run(handler).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn run<F>(self, handler: impl FnMut(Job) -> F) -> Result<WorkerEnd, Error>
+    where
+        F: Future<Output = Result<(), JobError>> + Send + 'static,
+    {
+        run::run(self, handler).await
+    }
+
+    /// Returns the jobs for the program to pull and settle itself. Of the settings, only
+    /// [`job_timeout`](Self::job_timeout) and [`in_room`](Self::in_room) apply. Nothing is sent yet.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
+    /// let jobs = bus.worker("ops.jobs", "w").jobs()?;
+    /// jobs.next().await?.ack().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn jobs(self) -> Result<Jobs<P>, Error> {
+        Ok(Jobs::new(Source::new(&self)?))
+    }
+}

@@ -1,0 +1,432 @@
+//! The source of a worker's jobs: it fetches messages and decrypts them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{Mutex, OnceCell};
+use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::limits::DEAD_MAX;
+use unibus_proto::position::Sequence;
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1;
+
+use super::consumer::OpenFetch;
+use super::lease::{self, Lease};
+use super::rooms_consumer::is_gone;
+use super::{Job, JobOutcome, Notice, Worker, consumer_name, consumers, unreadable};
+use crate::bus::room_id;
+use crate::e2e::{Opener, Refusal};
+use crate::transport::platform::timeout;
+use crate::{Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Position, Received, RoomKey, RoomsConsumer};
+
+/// Longest wait of one fetch. A wait in the rooms of a filter can outlive its caller by this time.
+pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
+/// Pause before a call that the cluster could not answer is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Longest wait of a fetch for jobs that the consumer's rate holds back. Another worker may take the last of them.
+const THROTTLED_WAIT: Duration = Duration::from_secs(1);
+/// Shortest time between two notices about the missed jobs of a room, which may lose some each second.
+const MISSED_INTERVAL: Duration = Duration::from_secs(60);
+/// Notices that wait for the program: one for each message of a fetch, and as many again.
+const NOTICES_MAX: usize = 512;
+/// Longest time for which a worker that shuts down looks for the messages of its cancelled fetch: several round trips of a
+/// distant client, and a short delay of the shutdown during an outage.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Decrypted jobs that a worker remembers: more than a consumer lets it hold.
+const READABLE_MAX: usize = 4_096;
+
+/// State that the fetches and leases of one worker share.
+pub(super) struct Source<P: Platform> {
+    pub(super) client: Client<P>,
+    pub(super) filter: SubjectFilter,
+    pub(super) name: ConsumerName,
+    pub(super) job_timeout: Duration,
+    /// The room of a worker that has only one.
+    room: Option<RoomKey>,
+    consumers: Consumers<P>,
+    open_fetch: Arc<OpenFetch<P>>,
+    opener: Mutex<Opener<P>>,
+    /// Set once the device is ready to receive keys.
+    expects_keys: OnceCell<()>,
+    waits_out_outages: AtomicBool,
+    /// The last known delivery limit of the consumer in each room.
+    deliveries_max: parking_lot::Mutex<BTreeMap<RoomId, u32>>,
+    /// The newest jobs that were decrypted for a worker of one room.
+    readable: parking_lot::Mutex<BTreeSet<Sequence>>,
+    notices: parking_lot::Mutex<VecDeque<Notice>>,
+    /// The rooms that this device refuses, each with the time at which it is tried again.
+    parked: parking_lot::Mutex<BTreeMap<Arc<str>, (RoomId, Duration)>>,
+    /// The number of missed jobs that was last reported for a room, and the time of that notice.
+    missed: parking_lot::Mutex<BTreeMap<Arc<str>, (u64, Duration)>>,
+}
+
+enum Consumers<P: Platform> {
+    OfRoom(Consumer<P>),
+    OfFilter(Box<Mutex<RoomsConsumer<P>>>),
+}
+
+/// The messages of one fetch, all of one room and not decrypted yet.
+pub(super) type Sealed<P> = Vec<(Fetched, Lease<P>)>;
+
+/// A fetched message after decryption.
+pub(super) enum Delivery<P: Platform> {
+    /// It is a job of this worker.
+    Job(Job, Lease<P>),
+    /// It cannot be decrypted and has gone back to the consumer. Its body is empty.
+    Deferred(Received, Refusal),
+}
+
+/// A message as a program may see it: decrypted, or with an empty body and the reason.
+type Opened = (Received, Option<Refusal>);
+
+pub(super) async fn open_message<P: Platform>(opener: &mut Opener<P>, message: Received) -> Result<Opened, Error> {
+    match opener.open(Item::Message(message)).await? {
+        (Item::Message(message), None) => Ok((message, None)),
+        (Item::Message(message), refusal) => Ok((Received { body: Bytes::new(), ..message }, refusal)),
+        _ => unreachable!("a message opens as a message"),
+    }
+}
+
+impl<P: Platform> Source<P> {
+    pub(super) fn new(worker: &Worker<P>) -> Result<Arc<Self>, Error> {
+        let client = worker.bus.client.clone();
+        let name = consumer_name(&worker.name)?;
+        let filter = consumers::filter(&worker.rooms)?;
+        let room = worker.room_id.map(RoomKey::Id).or_else(|| filter.as_subject().map(RoomKey::Subject));
+        let rooms = client.consumer_of_rooms(&filter, name.clone());
+        let open_fetch = rooms.open_fetch.clone();
+        let consumers = match room.clone() {
+            Some(room) => Consumers::OfRoom(client.consumer(room, name.clone())),
+            None => Consumers::OfFilter(Box::new(Mutex::new(rooms))),
+        };
+        Ok(Arc::new(Self {
+            client,
+            filter,
+            name,
+            job_timeout: worker.job_timeout,
+            room,
+            consumers,
+            open_fetch,
+            opener: Mutex::new(Opener::new(worker.bus.keys())),
+            expects_keys: OnceCell::new(),
+            waits_out_outages: AtomicBool::new(false),
+            deliveries_max: parking_lot::Mutex::default(),
+            readable: parking_lot::Mutex::default(),
+            notices: parking_lot::Mutex::default(),
+            parked: parking_lot::Mutex::default(),
+            missed: parking_lot::Mutex::default(),
+        }))
+    }
+
+    pub(super) fn platform(&self) -> &P {
+        &self.client.core.platform
+    }
+
+    /// The consumer of a worker for one room, or `None` if a filter selects the rooms.
+    pub(super) fn only_consumer(&self) -> Option<&Consumer<P>> {
+        match &self.consumers {
+            Consumers::OfRoom(consumer) => Some(consumer),
+            Consumers::OfFilter(_) => None,
+        }
+    }
+
+    /// Returns whether the worker continues after this error of a consumer. If one room of a filter is gone, the other
+    /// rooms still have work.
+    pub(super) fn outlives(&self, error: &Error) -> bool {
+        is_gone(error) && self.only_consumer().is_none()
+    }
+
+    pub(super) fn notify(&self, notice: Notice) {
+        tracing::warn!(consumer = %self.name, "{notice}");
+        let mut notices = self.notices.lock();
+        if notices.len() == NOTICES_MAX {
+            notices.pop_front();
+        }
+        notices.push_back(notice);
+    }
+
+    pub(super) fn take_notices(&self) -> Vec<Notice> {
+        self.notices.lock().drain(..).collect()
+    }
+
+    /// Leaves a room out of a filter's fetches for a time. Returns false if it is parked already.
+    pub(super) fn park(&self, subject: Arc<str>, room: RoomId, time: Duration) -> bool {
+        if self.parked().contains(&room) {
+            return false;
+        }
+        self.parked.lock().insert(subject, (room, self.platform().now() + time));
+        true
+    }
+
+    fn parked(&self) -> Vec<RoomId> {
+        let mut parked = self.parked.lock();
+        parked.retain(|_, (_, until)| self.platform().now() < *until);
+        parked.values().map(|(room, _)| *room).collect()
+    }
+
+    fn report_missed(&self, subject: Arc<str>, total: u64) {
+        let now = self.platform().now();
+        let mut reported = self.missed.lock();
+        if reported.get(&subject).is_none_or(|(known, at)| total != *known && now >= *at + MISSED_INTERVAL) {
+            reported.insert(subject.clone(), (total, now));
+            self.notify(Notice::Missed { subject, total });
+        }
+    }
+
+    /// Sets whether calls are repeated without a time limit. It also applies to calls that have begun.
+    pub(super) fn wait_out_outages(&self, waits: bool) {
+        self.waits_out_outages.store(waits, Ordering::Relaxed);
+    }
+
+    /// Pauses if the call that failed with `error` is to be repeated, and returns the error otherwise.
+    async fn pause_or_fail(&self, error: Error) -> Result<(), Error> {
+        if !error.is_transient() || !self.waits_out_outages.load(Ordering::Relaxed) {
+            return Err(error);
+        }
+        self.platform().sleep(RETRY_PAUSE).await;
+        Ok(())
+    }
+
+    /// Makes a call, and repeats it during an outage if the worker waits those out.
+    pub(super) async fn retrying<T, F>(&self, call: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        loop {
+            let error = match call().await {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            self.pause_or_fail(error).await?;
+        }
+    }
+
+    /// Fetches up to `count_max` messages, or none once `wait` has passed. Their leases are extended from here on,
+    /// because looking for a key can take longer than the consumer's ack wait.
+    pub(super) async fn fetch(self: Arc<Self>, count_max: u32, wait: Duration) -> Result<Sealed<P>, Error> {
+        self.expect_keys().await?;
+        let fetch = || async {
+            match &self.consumers {
+                Consumers::OfRoom(consumer) => {
+                    Ok(Some((consumer.clone(), self.open_fetch.fetch(consumer, count_max, wait).await?)))
+                }
+                Consumers::OfFilter(rooms) => rooms.lock().await.fetch_except(&self.parked(), count_max, wait).await,
+            }
+        };
+        let Some((consumer, fetched)) = self.retrying(fetch).await? else { return Ok(Vec::new()) };
+        Ok(self.lease(&consumer, fetched))
+    }
+
+    pub(super) async fn expect_keys(&self) -> Result<(), Error> {
+        let expect = || async { self.opener.lock().await.expect(&self.filter).await };
+        self.expects_keys.get_or_try_init(expect).await.copied()
+    }
+
+    /// Takes over the answer that `consumer` has just fetched.
+    pub(super) fn lease(self: &Arc<Self>, consumer: &Consumer<P>, fetched: Vec<Fetched>) -> Sealed<P> {
+        if consumer.missed() > 0 {
+            let subject = fetched.first().map_or(self.filter.as_str(), |first| &first.message.subject);
+            self.report_missed(subject.into(), consumer.missed());
+        }
+        let leases = lease::begin(self, consumer, &fetched);
+        fetched.into_iter().zip(leases).collect()
+    }
+
+    /// Like [`fetch`](Self::fetch), but waits on while jobs are held back only by the consumer's rate.
+    pub(super) async fn fetch_ready(self: Arc<Self>, count_max: u32, mut wait: Duration) -> Result<Sealed<P>, Error> {
+        loop {
+            let sealed = self.clone().fetch(count_max, wait).await?;
+            let is_throttled = |consumer: &v1::Consumer| {
+                consumer.throttled && !self.parked.lock().contains_key(consumer.subject.as_str())
+            };
+            if !sealed.is_empty() || !self.retrying(|| self.any_consumer(&is_throttled)).await? {
+                return Ok(sealed);
+            }
+            wait = THROTTLED_WAIT;
+        }
+    }
+
+    /// Fetches the messages that are ready, or else waits for those that are delivered again later. The result is empty
+    /// only if there are neither. With `unreadable`, the call fails with that error instead of waiting.
+    pub(super) async fn fetch_remaining(
+        self: Arc<Self>,
+        count_max: u32,
+        unreadable: Option<Error>,
+    ) -> Result<Sealed<P>, Error> {
+        let mut wait = Duration::ZERO;
+        loop {
+            let sealed = self.clone().fetch_ready(count_max, wait).await?;
+            if !sealed.is_empty() || !self.retrying(|| self.any_consumer(&|consumer| consumer.waiting > 0)).await? {
+                return Ok(sealed);
+            }
+            if let Some(error) = unreadable {
+                return Err(error);
+            }
+            wait = FETCH_WAIT;
+        }
+    }
+
+    /// Returns whether the consumer is `wanted` in any room of the worker.
+    async fn any_consumer(&self, wanted: &(dyn Fn(&v1::Consumer) -> bool + Sync)) -> Result<bool, Error> {
+        let is_wanted = |consumer: &v1::Consumer| consumer.name == self.name.as_str() && wanted(consumer);
+        if let Some(room) = &self.room {
+            return Ok(self.client.consumers(room.clone()).await?.iter().any(is_wanted));
+        }
+
+        // One call covers all rooms, unless the user has more consumers than it lists.
+        if self.client.consumers_of().is_none() {
+            let listed = self.client.list_consumers(None, false).await?;
+            let is_selected =
+                |consumer: &&v1::Consumer| consumer.subject.parse().is_ok_and(|it| self.filter.matches(&it));
+            let is_found = listed.consumers.iter().filter(is_selected).any(is_wanted);
+            // The list begins with those that have most to do, so none has work after one that has none.
+            let is_idle = |last: &v1::Consumer| last.undelivered == 0 && last.unacked == 0 && last.dead == 0;
+            if is_found || !listed.more || listed.consumers.last().is_some_and(is_idle) {
+                return Ok(is_found);
+            }
+        }
+        for room in self.client.list_rooms(Some(&self.filter)).await? {
+            match self.client.consumers(room_id(&room)?).await {
+                Ok(consumers) if consumers.iter().any(is_wanted) => return Ok(true),
+                Err(error) if error.is_transient() => return Err(error),
+                // The room is gone, or is of a kind that has no consumers for this user.
+                _ => {}
+            }
+        }
+        Ok(false)
+    }
+
+    /// Releases the messages that a cancelled [`fetch`](Self::fetch) has taken. If that fails, they are delivered again after
+    /// the consumer's ack wait.
+    pub(super) async fn release_cancelled(self: Arc<Self>) {
+        let Some(Ok(fetched)) = timeout(self.platform(), RECOVERY_TIMEOUT, self.open_fetch.recover()).await else {
+            return;
+        };
+        let Some(first) = fetched.first() else { return };
+        let consumer = self.client.consumer(first.message.room_id, self.name.clone());
+        let sequences: Vec<_> = fetched.iter().map(|fetched| fetched.message.sequence).collect();
+        drop(consumer.release(sequences).await);
+    }
+
+    /// Decrypts fetched messages and returns the unreadable ones to the consumer. After an error, all of them are released,
+    /// so that a broken key store uses up no deliveries. The result is empty if one room of a filter is gone.
+    ///
+    /// Not cancel safe, unless the source is dropped as well.
+    pub(super) async fn open(self: Arc<Self>, sealed: Sealed<P>) -> Result<Vec<Delivery<P>>, Error> {
+        let (fetched, leases): (Vec<_>, Vec<_>) = sealed.into_iter().unzip();
+        let (opened, room_refusal) = match self.decrypt(fetched).await {
+            Ok(opened) => opened,
+            Err(error) => {
+                let released = lease::settle(leases, JobOutcome::Release).await;
+                // `FORBIDDEN` from decryption may be about keys, so only the consumer's answer shows a lost membership.
+                let is_removed = matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed);
+                let continues = is_removed && self.outlives(&error) || released.is_err_and(|why| self.outlives(&why));
+                return if continues { Ok(Vec::new()) } else { Err(error) };
+            }
+        };
+
+        let mut deliveries = Vec::with_capacity(opened.len());
+        let mut unreadable = Vec::new();
+        for ((message, refusal), lease) in opened.into_iter().zip(leases) {
+            match refusal {
+                None => {
+                    let position = Position::of(&message, lease.history());
+                    deliveries.push(Delivery::Job(Job { message, deliveries: lease.deliveries, position }, lease));
+                }
+                Some(refusal) => {
+                    deliveries.push(Delivery::Deferred(message.clone(), refusal));
+                    unreadable.push((message, refusal, lease));
+                }
+            }
+        }
+        let error = match unreadable::settle(&self, unreadable, room_refusal).await {
+            Ok(deferred) => {
+                deliveries.retain(|delivery| match delivery {
+                    Delivery::Job(..) => true,
+                    Delivery::Deferred(message, _) => deferred.contains(&message.sequence),
+                });
+                return Ok(deliveries);
+            }
+            Err(error) => error,
+        };
+
+        let readable = deliveries.into_iter().filter_map(|delivery| match delivery {
+            Delivery::Job(_, lease) => Some(lease),
+            Delivery::Deferred(..) => None,
+        });
+        let readable: Vec<_> = readable.collect();
+        drop(lease::settle(readable, JobOutcome::Release).await);
+        if self.outlives(&error) { Ok(Vec::new()) } else { Err(error) }
+    }
+
+    /// Decrypts messages and saves that they were seen. Saving before a program gets them means that no
+    /// acknowledgement can come first. Also returns the reason if this device refuses their whole room.
+    async fn decrypt(&self, fetched: Vec<Fetched>) -> Result<(Vec<Opened>, Option<Error>), Error> {
+        let items: Vec<_> = fetched.iter().map(|fetched| Item::Message(fetched.message.clone())).collect();
+        let mut opener = self.opener.lock().await;
+        opener.open_ahead(&items).await;
+
+        let mut opened = Vec::with_capacity(fetched.len());
+        let mut room_refusal = None;
+        for Fetched { message, .. } in fetched {
+            let (message, refusal) = loop {
+                match open_message(&mut opener, message.clone()).await {
+                    Ok(opened) => break opened,
+                    Err(error) => self.pause_or_fail(error).await?,
+                }
+            };
+            if refusal.is_some() && room_refusal.is_none() {
+                room_refusal = opener.room_refusal(&message).await;
+            }
+            opened.push((message, refusal));
+        }
+        opener.finish().await?;
+
+        let mut readable = self.readable.lock();
+        readable.extend(opened.iter().filter(|(_, refusal)| refusal.is_none()).map(|(message, _)| message.sequence));
+        while readable.len() > READABLE_MAX {
+            readable.pop_first();
+        }
+        Ok((opened, room_refusal))
+    }
+
+    /// Refuses messages that this device cannot decrypt: nobody can have worked on them through this worker.
+    pub(super) async fn check_readable(&self, sequences: &[Sequence]) -> Result<(), Error> {
+        let unknown: Vec<_> = sequences.iter().filter(|sequence| !self.readable.lock().contains(sequence)).collect();
+        let Some(subject) = self.filter.as_subject().filter(|_| !unknown.is_empty()) else { return Ok(()) };
+        if !self.client.room(&subject).await?.policy.is_some_and(|policy| policy.encrypt) {
+            return Ok(());
+        }
+        for &sequence in unknown {
+            let message = match self.client.message_at(&subject, sequence).await {
+                // A job that was finished before may have been deleted, and finishing it again does no harm.
+                Err(error) if error.code == ErrorCode::OutOfRange => None,
+                found => found?,
+            };
+            let Some(message) = message else { continue };
+            if let (message, Some(refusal)) = open_message(&mut *self.opener.lock().await, message).await? {
+                return Err(Error::unreadable(&message, refusal));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the consumer's delivery limit, and whether a job that has failed becomes a dead letter. `is_final`
+    /// means that the handler wants no retry.
+    pub(super) async fn judge(&self, room: RoomId, deliveries: u32, is_final: bool) -> Result<(u32, bool), Error> {
+        let known = self.deliveries_max.lock().get(&room).copied();
+        if let Some(deliveries_max) = known.filter(|&known| deliveries < known && !is_final) {
+            return Ok((deliveries_max, false));
+        }
+
+        // The limit may have been raised, so no job is given up on an old value.
+        let consumers = self.retrying(|| self.client.consumers(room)).await?;
+        let state = consumers.into_iter().find(|consumer| consumer.name == self.name.as_str()).unwrap_or_default();
+        let deliveries_max = state.settings.unwrap_or_default().deliveries_max;
+        self.deliveries_max.lock().insert(room, deliveries_max);
+        Ok((deliveries_max, (is_final || deliveries >= deliveries_max) && state.dead < state.dead_max.max(DEAD_MAX)))
+    }
+}
