@@ -11,7 +11,7 @@ import (
 const digestLevel = 13
 
 // fileDigest lets the nodes recognise a repeated file in an unencrypted room, although each upload has another key and
-// other parts. It must agree with hash_of_file in client/src/publish/compare.rs.
+// other parts. It must agree with hash_of_file in client/src/files/duplicates.rs.
 func fileDigest(name string, headers []*v1.Header, contentHash []byte) *v1.ContentDigest {
 	fields := []string{"", name}
 	for _, header := range headers {

@@ -1,92 +1,13 @@
-//! Waiting for the publishes that are still in flight when a program ends.
+//! Ends the work of a bus before its program ends.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::future::{Shared, join, join_all};
-use parking_lot::Mutex;
-use tokio::sync::{RwLock, RwLockReadGuard};
-use unibus_proto::id::ProducerId;
+use futures::future::join;
 
-use crate::bus::Unibus;
-use crate::e2e::AckFuture;
+use crate::publish::pending::Pending;
 use crate::request::dispatcher::Invited;
 use crate::transport::platform::timeout;
-use crate::{Ack, Error, Platform};
-
-/// Number of remembered answers below which resolved ones are not looked for.
-const PRUNE_AT_MIN: usize = 64;
-
-/// The publishes of a client that may have no answer yet.
-#[derive(Default)]
-pub(crate) struct Pending {
-    /// Each running call of a publisher holds this for reading.
-    calls: RwLock<()>,
-    /// Calls of `close` take turns, so that none passes over a failure that another has just taken.
-    closing: tokio::sync::Mutex<()>,
-    answers: Mutex<LastAnswers>,
-}
-
-/// The last answer of each publisher. Answers resolve in order, so the last one stands for all before it.
-#[derive(Default)]
-struct LastAnswers {
-    by_producer: BTreeMap<ProducerId, Shared<AckFuture>>,
-    /// Number of answers at which the resolved ones are removed.
-    prune_at: usize,
-    /// The first failure that no caller had seen when its answer was removed or settled.
-    unseen_failure: Option<Error>,
-}
-
-impl Pending {
-    /// Counts a call as running until the guard is dropped. Calls must not be nested.
-    pub async fn call(&self) -> RwLockReadGuard<'_, ()> {
-        self.calls.read().await
-    }
-
-    /// Remembers the last of a publisher's answers, even if the caller drops it, and returns the answers.
-    pub fn track(&self, producer: ProducerId, mut answers: Vec<AckFuture>) -> Vec<AckFuture> {
-        let Some(last) = answers.pop().map(FutureExt::shared) else { return answers };
-        let mut known = self.answers.lock();
-        if known.by_producer.len() >= known.prune_at.max(PRUNE_AT_MIN) {
-            known.prune();
-        }
-        known.by_producer.insert(producer, last.clone());
-        answers.push(last.boxed());
-        answers
-    }
-
-    /// Waits for the running calls and then for all answers. Fails with the first failure that no caller has seen.
-    async fn settle(&self) -> Result<(), Error> {
-        let _turn = self.closing.lock().await;
-        drop(self.calls.write().await);
-        let unseen: Vec<_> = {
-            let known = self.answers.lock();
-            known.by_producer.values().filter(|answer| answer.peek().is_none()).cloned().collect()
-        };
-        let record = |answer: Result<Ack, Error>| {
-            if let Err(error) = answer {
-                self.answers.lock().unseen_failure.get_or_insert(error);
-            }
-        };
-        join_all(unseen.into_iter().map(|answer| answer.map(record))).await;
-        self.answers.lock().unseen_failure.clone().map_or(Ok(()), Err)
-    }
-}
-
-impl LastAnswers {
-    fn prune(&mut self) {
-        self.by_producer.retain(|_, answer| {
-            if answer.peek().is_some() {
-                return false;
-            }
-            let Some(resolved) = answer.clone().now_or_never() else { return true };
-            self.unseen_failure = self.unseen_failure.take().or(resolved.err());
-            false
-        });
-        self.prune_at = 2 * self.by_producer.len();
-    }
-}
+use crate::{Error, Platform, Unibus};
 
 impl<P: Platform> Unibus<P> {
     /// Waits until every message that was handed to a publisher of this bus or of its clones has its answer, even if
@@ -109,7 +30,7 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub async fn close(self, deadline: Duration) -> Result<(), Error> {
         let core = &self.client.core;
-        self.lines.retire_all();
+        self.lines().retire_all();
         let pending = core.shared::<Pending>();
         let settling = timeout(&core.platform, deadline, pending.settle());
         let (settled, ()) = join(settling, self.end_direct_requests(deadline)).await;
@@ -137,46 +58,5 @@ impl<P: Platform> Unibus<P> {
         if !left.is_zero() {
             core.platform.sleep(left.min(deadline)).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::future::{pending, ready};
-
-    use super::*;
-
-    fn producer(number: usize) -> ProducerId {
-        ProducerId((number as u64).to_be_bytes())
-    }
-
-    #[test]
-    fn a_dropped_answer_is_waited_for() {
-        let publishes = Pending::default();
-        drop(publishes.track(producer(1), vec![pending().boxed()]));
-        assert_eq!(publishes.settle().now_or_never(), None);
-    }
-
-    #[test]
-    fn every_close_reports_a_failure_that_an_earlier_one_has_seen() {
-        let publishes = Pending::default();
-        let (answer, answered) = futures::channel::oneshot::channel();
-        drop(publishes.track(producer(1), vec![ready(Err(Error::lost(1))).boxed()]));
-        drop(publishes.track(producer(2), vec![answered.map(|_| Err(Error::lost(2))).boxed()]));
-        assert_eq!(publishes.settle().now_or_never(), None);
-
-        answer.send(()).expect("the answer is remembered");
-        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::lost(1))));
-        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::lost(1))));
-    }
-
-    #[test]
-    fn short_lived_publishers_are_forgotten_but_an_unseen_failure_is_not() {
-        let publishes = Pending::default();
-        for number in 0..1_000 {
-            drop(publishes.track(producer(number), vec![ready(Err(Error::lost(number))).boxed()]));
-        }
-        assert!(publishes.answers.lock().by_producer.len() <= PRUNE_AT_MIN);
-        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::lost(0))));
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures::stream::{FuturesUnordered, StreamExt};
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -12,7 +11,6 @@ use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
-unary!(read status_get, ClusterServiceClient, get_status, v1::GetStatusRequest, v1::GetStatusResponse);
 unary!(read groups_list, ClusterServiceClient, list_groups, v1::ListGroupsRequest, v1::ListGroupsResponse);
 unary!(replicas_verify, ClusterServiceClient, verify, v1::VerifyRequest, v1::VerifyResponse);
 unary!(read config_get, ClusterServiceClient, get_config, v1::GetConfigRequest, v1::GetConfigResponse);
@@ -28,8 +26,6 @@ unary!(snapshot_build, ClusterServiceClient, snapshot, v1::SnapshotRequest, v1::
 
 /// Time limit for the retries of a leadership transfer: a reason against one does not disappear by asking longer.
 const TRANSFER_PATIENCE: Duration = Duration::from_secs(4);
-/// Time limit for another node's status: enough to connect and ask at a round trip of 300 ms.
-const VIEW_PATIENCE: Duration = Duration::from_secs(3);
 
 impl<P: Platform> Client<P> {
     /// The addresses of the nodes, and the leaders of the groups.
@@ -56,33 +52,6 @@ impl<P: Platform> Client<P> {
     /// known.
     pub fn node_label(&self, address: &str) -> String {
         self.core.nodes().label(address)
-    }
-
-    /// The state of nodes and groups, as `node` (name or address) sees it. Without `node`, any node answers; if that
-    /// one is cut off from nodes that are running, the answer comes from a node that reaches more of them.
-    pub async fn status(&self, node: Option<&str>) -> Result<v1::GetStatusResponse, Error> {
-        let target = self.one(node);
-        let first = self.core.status_get(&target, v1::GetStatusRequest {}).await?;
-        if matches!(target, Target::Only(_)) {
-            return Ok(first);
-        }
-
-        let mut views: FuturesUnordered<_> = better_placed(&first).into_iter().map(|it| self.view_of(it)).collect();
-        while let Some(view) = views.next().await {
-            if let Some(wider) = view.ok().filter(|view| reached(view) > reached(&first)) {
-                return Ok(wider);
-            }
-        }
-        Ok(first)
-    }
-
-    /// Asks the node at `address` for its status, once.
-    async fn view_of(&self, address: String) -> Result<v1::GetStatusResponse, Error> {
-        let attempt = |rpc: Rpc| -> CallFuture<_> {
-            let request = rpc.request(v1::GetStatusRequest {});
-            Box::pin(async move { ClusterServiceClient::new(rpc.channel).get_status(request).await })
-        };
-        self.core.probe(VIEW_PATIENCE, &Target::Only(address), attempt).await
     }
 
     /// Sends certificates for its keys to `node` (name or address), if there are any; returns the keys that the node
@@ -149,25 +118,4 @@ impl<P: Platform> Client<P> {
     pub async fn snapshot(&self, node: Option<&str>) -> Result<v1::SnapshotResponse, Error> {
         self.core.snapshot_build(&self.one(node), v1::SnapshotRequest {}).await
     }
-
-    fn one(&self, node: Option<&str>) -> Target {
-        node.map_or_else(|| self.core.target(Target::Any), |node| Target::Only(node.into()))
-    }
-}
-
-/// The number of nodes that the answering node reaches, itself included.
-fn reached(status: &v1::GetStatusResponse) -> usize {
-    status.nodes.iter().filter(|node| node.reachable).count()
-}
-
-/// Client addresses of the nodes that may reach more nodes than the one that answered: all that it misses if they are
-/// a majority, or else those that hear one of them.
-fn better_placed(status: &v1::GetStatusResponse) -> Vec<String> {
-    let has_majority = 2 * reached(status) > status.nodes.len();
-    let is_missed = |id: u64| status.nodes.iter().any(|node| node.node_id == id && !node.reachable);
-    let hears_more =
-        |node: &v1::NodeStatus| node.links.iter().any(|link| link.silent_seconds == 0 && is_missed(link.node_id));
-    let is_better = |node: &&v1::NodeStatus| if node.reachable { hears_more(node) } else { !has_majority };
-    let others = status.nodes.iter().filter(|node| node.node_id != status.node_id);
-    others.filter(is_better).map(|node| node.client_address.clone()).collect()
 }

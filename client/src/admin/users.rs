@@ -4,7 +4,7 @@
 
 use unibus_machine::verify_key_change;
 use unibus_proto::files::PublicCard;
-use unibus_proto::id::{Handle, RequestId};
+use unibus_proto::id::Handle;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::user_service_client::UserServiceClient;
@@ -13,7 +13,7 @@ use unibus_proto::v1::{self, Signed, UserCertificate, UserRole, UserStatus};
 use super::certify::certificate_of;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 unary!(user_add, UserServiceClient, add_user, v1::AddUserRequest, v1::AddUserResponse);
@@ -145,10 +145,5 @@ impl<P: Platform> Client<P> {
         let proof = v1::KeyChangeProof { change: Some(change), actor: Some(identity.actor_proof(cluster)) };
         let request = v1::RekeyUserRequest { request_id: self.request_id(), change: Some(proof) };
         self.core.user_rekey(&self.core.target(Target::Any), request).await
-    }
-
-    /// A request id, used by all attempts of a change.
-    pub(crate) fn request_id(&self) -> bytes::Bytes {
-        RequestId(random(&self.core.platform)).to_bytes()
     }
 }

@@ -1,4 +1,5 @@
-//! The front door: one handle that publishes to any room and reads it, encrypted or not.
+//! `Unibus`, the entry to the SDK: a client with the keys of its device. Each feature adds its own methods to this type,
+//! in its own folder.
 
 pub(crate) mod health;
 
@@ -12,14 +13,11 @@ use futures::future::{BoxFuture, ready};
 use unibus_proto::files::{Identity, data_dir};
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Room, RoomPolicy};
+use unibus_proto::v1::Room;
 
-use crate::e2e::{KeyStore, Sealer, Seals, Trust};
-use crate::request::line::Lines;
-use crate::state::RoomState;
-use crate::{
-    Client, ClientConfig, CreatedRoom, Error, ErrorCode, Platform, PublisherBuilder, RoomPublisher, TokioPlatform,
-};
+use crate::e2e::{KeyStore, Sealer, Trust};
+use crate::transport::singletons::Singletons;
+use crate::{Client, ClientConfig, Error, ErrorCode, Platform, TokioPlatform};
 
 /// A signed-in device of a user. Clones share the connections.
 ///
@@ -44,8 +42,9 @@ pub struct Unibus<P: Platform = TokioPlatform> {
     pub(crate) client: Client<P>,
     /// The sealer of which each reader and publisher gets a fork.
     pub(crate) keys: Arc<Sealer<P>>,
-    /// The open request lines. A line uses the key store and the trust file of `keys`, so both are replaced together.
-    pub(crate) lines: Arc<Lines<P>>,
+    /// The state that features keep between calls. It may use the key store and the trust file of `keys`, so both are
+    /// replaced together.
+    pub(crate) features: Arc<Singletons>,
 }
 
 pub(crate) fn invalid(step: &str, why: impl Display) -> Error {
@@ -124,13 +123,13 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub fn with_store(client: Client<P>, store: KeyStore) -> Self {
         let sealer = Sealer::with_store(client, store);
-        Self { client: sealer.pinning_client(), keys: sealer.into(), lines: Arc::default() }
+        Self { client: sealer.pinning_client(), keys: sealer.into(), features: Arc::default() }
     }
 
-    /// Replaces the sealer, and leaves behind the request lines that were opened with the previous one.
+    /// Replaces the sealer, and drops the state that features have built with the previous one.
     pub(crate) fn with_sealer(mut self, sealer: Sealer<P>) -> Self {
         self.client.pins = sealer.pinning_client().pins;
-        Self { client: self.client, keys: sealer.into(), lines: Arc::default() }
+        Self { client: self.client, keys: sealer.into(), features: Arc::default() }
     }
 
     /// Sets the directory of the key store, in place of the user's data directory. Rooms with letters need it to outlive
@@ -209,75 +208,5 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub fn identity(&self) -> &Identity {
         self.client.identity()
-    }
-
-    /// Creates an encrypted room that stores its messages, with the caller as its first admin. The error is
-    /// `ALREADY_EXISTS` if the subject is taken.
-    ///
-    /// Not cancel safe: a cancelled call may have created the room. [`ensure_room`](Self::ensure_room) can be repeated.
-    ///
-    /// ```no_run
-    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
-    /// bus.create_room("team.secrets").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn create_room(&self, room: &str) -> Result<CreatedRoom, Error> {
-        let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
-        self.client.create_room(&subject(room)?, policy).await
-    }
-
-    /// Opens the keys, locks and schedules of a room. Keep the result for further calls.
-    ///
-    /// Cancel safe.
-    ///
-    /// ```no_run
-    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
-    /// let config = bus.state("team.config").await?;
-    /// config.put("DB_HOST", "db1.internal").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn state(&self, room: &str) -> Result<RoomState<P>, Error> {
-        RoomState::open(self.keys(), &subject(room)?).await
-    }
-
-    /// Opens a publisher. It seals its messages if the room is encrypted, and keeps their order.
-    ///
-    /// Cancel safe.
-    ///
-    /// ```no_run
-    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
-    /// let publisher = bus.publisher("team.secrets").await?;
-    /// publisher.send("hello").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn publisher(&self, room: &str) -> Result<RoomPublisher<P>, Error> {
-        self.publisher_with(room, |publisher| publisher).await
-    }
-
-    /// Opens a publisher with settings: a name, an earlier run to continue, a time limit. If earlier runs have
-    /// published, the caller leaves out the first [`RoomPublisher::published_before`] messages.
-    ///
-    /// Cancel safe.
-    ///
-    /// ```no_run
-    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
-    /// let publisher = bus.publisher_with("ops.log", |publisher| publisher.named("import")).await?;
-    /// println!("skip {} messages", publisher.published_before());
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn publisher_with(
-        &self,
-        room: &str,
-        set: impl FnOnce(PublisherBuilder<P>) -> PublisherBuilder<P>,
-    ) -> Result<RoomPublisher<P>, Error> {
-        let subject = subject(room)?;
-        let sealer = self.keys();
-        let room = self.client.room_to_publish((&subject).into()).await?;
-        let seals = Seals::of_room(sealer, &subject, &room).await?;
-        RoomPublisher::open(self.client.clone(), seals, set(self.client.publisher(&subject).in_room(room))).await
     }
 }

@@ -7,7 +7,7 @@ use unibus_proto::v1::ContentDigest;
 
 use super::keyrings::keyring::derive;
 use crate::headers::{TRACEPARENT, TRACESTATE, UNVERIFIED};
-use crate::message::id::Outgoing;
+use crate::message::outgoing::Outgoing;
 use crate::transport::platform::Platform;
 use crate::{Client, Message, MessageId};
 

@@ -5,12 +5,9 @@
 //! the key goes to each of those devices in an Olm letter. The room's roster names the members and is checked here event
 //! by event; each member signs a list of their devices. No node takes part in any of it.
 //!
-//! Programs use [`Unibus`](crate::Unibus), which stands on [`Sealer`], [`Seals`] and [`Opener`]. `keyring.rs` has
-//! keyrings, wraps and tickets, `olm.rs` the device's account and its letters, `outbound.rs` and `inbound.rs` the
-//! sessions of rooms, `roster.rs` the members at each place of the timeline, `trust.rs` the known keys of users,
-//! `trust_file.rs` the pins for programs without a disk, and `backup.rs` the copy that the user's devices share.
-//! `store.rs` keeps pins and letters sealed, so that a restarted program, or another one of the same device, continues
-//! from the last committed state. The protocol is in `docs/internals/encryption.md` and `keyrings.md`.
+//! Programs use [`Unibus`](crate::Unibus), which encrypts and decrypts by itself. This module has what they configure,
+//! such as a [`Trust`] file, and the reasons why a message may be unreadable ([`Refusal`]). The protocol is in
+//! `docs/internals/encryption.md` and `keyrings.md`.
 
 mod backup;
 pub(crate) mod digest;
@@ -18,22 +15,28 @@ mod keyrings;
 mod letters;
 mod messages;
 mod opener;
+mod room_sealer;
 mod sealer;
 mod state;
 mod store;
 mod trust;
 
+#[allow(deprecated, reason = "programs written for earlier versions use it")]
+#[doc(hidden)]
+pub use crate::compat::seals::{Answer, Seals};
 pub use crate::error::refusal::{Outlook, Refusal};
+pub use crate::message::ack::AckFuture;
 pub use backup::recovery_key::{BadRecoveryKey, RecoveryKey};
 pub use backup::room_keys::{BackupStatus, Restored};
 pub use backup::saved_keys::SavedKeys;
 pub use keyrings::giving::{ReturnedKeys, SharedKeyrings, SharedState};
+pub(crate) use keyrings::session::KeyringSession;
 pub use keyrings::succession::Replacement;
 pub use letters::history::GivenHistory;
+pub(crate) use letters::publishing::{SEALS_MAX, SendWindow, changed_too_often};
 pub use messages::reading::Opened;
-#[allow(deprecated, reason = "programs written for earlier versions use it")]
-pub use opener::Answer;
-pub use opener::{AckFuture, Opener, Seals};
+pub use opener::Opener;
+pub(crate) use room_sealer::RoomSealer;
 pub use sealer::Sealer;
 pub(crate) use state::bases::{Bases, Rank};
 pub(crate) use state::entries::EntrySeals;

@@ -1,127 +1,17 @@
-//! Publishing and reading without knowing which rooms are encrypted.
+//! Decrypts the items of a subscription or a fetch, for a reader that does not know which rooms are encrypted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures::FutureExt;
-use futures::future::{BoxFuture, ready};
 use prost::Message as _;
 use unibus_proto::id::RoomId;
-use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 
-use super::digest::Digester;
 use super::messages::ahead::Ahead;
-use super::messages::reading::Opened;
-use super::sealer::Purpose;
-use super::{Refusal, Sealer};
-use crate::message::id::Outgoing;
-use crate::publish::queue::Series;
-use crate::transport::platform::Platform;
-use crate::{
-    Ack, Client, Error, ErrorCode, Item, Message, MessageId, Publisher, Reason, Received, Situation, TokioPlatform,
-};
-
-/// The future answer to a message that was sent.
-pub type AckFuture = BoxFuture<'static, Result<Ack, Error>>;
-
-/// Former name of [`AckFuture`].
-#[deprecated(note = "renamed to `AckFuture`")]
-pub type Answer = AckFuture;
-
-/// Publishes to one room, and seals the messages if the room is encrypted.
-pub struct Seals<P: Platform = TokioPlatform>(Option<(Sealer<P>, RoomId)>);
-
-impl<P: Platform> Seals<P> {
-    /// Looks a room up. Nothing is published yet.
-    pub async fn of(sealer: Sealer<P>, subject: &Subject) -> Result<Self, Error> {
-        let room = sealer.client().room(subject).await?;
-        Self::of_room(sealer, subject, &room).await
-    }
-
-    /// For a room that is known to be plaintext.
-    pub fn plaintext() -> Self {
-        Self(None)
-    }
-
-    /// Like [`of`](Self::of), for the room that a node has just named for the subject.
-    pub(crate) async fn of_room(sealer: Sealer<P>, subject: &Subject, room: &v1::Room) -> Result<Self, Error> {
-        let room = sealer.resolve_for(subject, room, Purpose::Publish).await?;
-        Ok(Self(room.map(|room| (sealer, room))))
-    }
-
-    pub(crate) fn sealer(&self) -> Option<&Sealer<P>> {
-        self.0.as_ref().map(|(sealer, _)| sealer)
-    }
-
-    /// The digester for the ids of a publisher.
-    pub(crate) async fn digester(&self, publisher: &Publisher) -> Digester {
-        let Some((sealer, room)) = &self.0 else { return Digester::Public };
-        if publisher.room().keyrings && sealer.has_keyrings(*room).await {
-            Digester::secret(sealer.client(), *room)
-        } else {
-            Digester::Disabled
-        }
-    }
-
-    /// Returns whether the room is encrypted, so that [`enqueue`](Self::enqueue) waits for the answers, and a batch takes
-    /// little longer than one message.
-    pub fn likes_many(&self) -> bool {
-        self.0.is_some()
-    }
-
-    /// Publishes a message and waits until it is stored, or sent if the room stores nothing.
-    pub async fn send(&self, publisher: &Publisher, message: Message) -> Result<Ack, Error> {
-        self.enqueue(publisher, vec![message]).await?.swap_remove(0).await
-    }
-
-    /// Sends messages and returns their pending answers. Members may change with each message, so those of an
-    /// encrypted room are already stored when this returns.
-    pub async fn enqueue(&self, publisher: &Publisher, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
-        if let Some((sealer, room)) = &self.0 {
-            let acks = sealer.publish(publisher, *room, &messages).await?;
-            return Ok(acks.into_iter().map(|ack| ready(Ok(ack)).boxed()).collect());
-        }
-        self.submit(publisher, messages).await
-    }
-
-    /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. In
-    /// an encrypted room, messages that are submitted after one that has failed fail too.
-    pub async fn submit(&self, publisher: &Publisher, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
-        self.submit_in(&publisher.unsealed.series, publisher, messages.into_iter().map(Outgoing::from).collect()).await
-    }
-
-    /// Like [`send`](Self::send), for a message with an id.
-    pub async fn send_with_id(
-        &self,
-        client: &Client<P>,
-        publisher: &Publisher,
-        id: MessageId,
-        message: Message,
-    ) -> Result<Ack, Error> {
-        publisher.require_ids(client).await?;
-        self.submit_in(&Series::default(), publisher, vec![(id, message).into()]).await?.swap_remove(0).await
-    }
-
-    /// Like [`submit`](Self::submit), for messages that may have ids, and that fail together with those of `series`.
-    pub(crate) async fn submit_in(
-        &self,
-        series: &Series,
-        publisher: &Publisher,
-        messages: Vec<Outgoing>,
-    ) -> Result<Vec<AckFuture>, Error> {
-        if let Some((sealer, room)) = &self.0 {
-            let receipts = sealer.submit(publisher, *room, messages, series).await?;
-            return Ok(receipts.into_iter().map(FutureExt::boxed).collect());
-        }
-        let mut answers = Vec::with_capacity(messages.len());
-        for message in messages {
-            answers.push(publisher.enqueue_outgoing(message).await?.boxed());
-        }
-        Ok(answers)
-    }
-}
+use super::{Opened, Refusal, Sealer};
+use crate::{Error, ErrorCode, Item, Platform, Reason, Received, Situation, TokioPlatform};
 
 /// Opens the messages of encrypted rooms and passes all others through.
 pub struct Opener<P: Platform = TokioPlatform> {

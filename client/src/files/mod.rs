@@ -2,6 +2,7 @@
 //! key. No file is in memory as a whole.
 
 pub(crate) mod blob;
+mod duplicates;
 
 use bytes::Bytes;
 use futures::future::{join, try_join};
@@ -15,12 +16,12 @@ use unibus_proto::v1::{Blob, Header, Room};
 
 use crate::bus::{Unibus, invalid, room_id};
 use crate::e2e::digest::ContentHash;
-use crate::publish::compare::hash_of_file;
 use crate::read::reader::Entry;
 use crate::{
     BlobReader, BlobWriter, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Received,
     RoomPublisher, TokioPlatform,
 };
+use duplicates::hash_of_file;
 
 /// Bytes that are read from a source at a time: one part of a file.
 const READ_BYTES: usize = 256 << 10;
@@ -408,7 +409,7 @@ impl<P: Platform> FileWriter<'_, P> {
 
         // The file is a duplicate even if the comparison fails.
         let comparison = Box::pin(publisher.compare_file(id, &hash, sequence)).await.unwrap_or(Comparison::Unknown);
-        if comparison == Comparison::Different && publisher.seals.sealer().is_none() {
+        if comparison == Comparison::Different && !publisher.is_encrypted() {
             let message = format!(
                 "store the file {:?}: its id was already used for the different content at sequence {sequence}; give each \
                  file an id of its own",

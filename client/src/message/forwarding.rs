@@ -5,7 +5,9 @@ use unibus_proto::request::{ASK, BUSY, DIRECT, INVITE, OFFER, OFFSET, PART, REPL
 use unibus_proto::state::PROOF_HEADER;
 
 use crate::Message;
-use crate::files::blob::TYPE;
+
+/// The header that marks messages that name a blob.
+pub(crate) const TYPE: (&str, &str) = ("unibus-type", "blob");
 use crate::headers::{FAILED, UNVERIFIED};
 
 impl Message {

@@ -1,21 +1,11 @@
 //! The id of a message, by which a room recognises it when it is published again.
 
-use std::time::Duration;
-
 use unibus_machine::line_id;
-use unibus_proto::id::{GroupId, ProducerId, RoomId};
+use unibus_proto::id::ProducerId;
 use unibus_proto::limits::MESSAGE_ID_BYTES_MAX;
 use unibus_proto::v1;
-use unibus_proto::v1::message_service_client::MessageServiceClient;
 
-use super::Message;
-use crate::transport::core::unary;
-use crate::transport::platform::Platform;
-use crate::{Client, Error, ErrorCode};
-
-/// Interval and number of the lookups that wait for a feature level: a cluster raises it within 8 s.
-const LEVEL_LOOK: Duration = Duration::from_millis(250);
-const LEVEL_LOOKS_MAX: u32 = 32;
+use crate::{Error, ErrorCode};
 
 /// An id that you choose for a message, a batch, a file or a schedule, such as an order number. A room stores only the
 /// first message with an id, and answers later ones with that message's sequence. It remembers an id for a day, or for
@@ -121,83 +111,5 @@ impl Comparison {
             v1::ContentMatch::Different => Self::Different,
             v1::ContentMatch::Unspecified => Self::Unknown,
         }
-    }
-}
-
-unary!(read look_up_ids, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
-
-impl<P: Platform> Client<P> {
-    /// Looks up at most 256 ids in a cluster that has the feature level for that.
-    pub(crate) async fn find_ids(&self, room: &v1::Room, ids: Vec<MessageId>) -> Result<Vec<v1::FoundId>, Error> {
-        let find_ids = ids.into_iter().map(|id| *id.0).collect();
-        let request = v1::PublishRequest { room_id: room.room_id.clone(), find_ids, ..Default::default() };
-        Ok(self.core.look_up_ids(&self.core.leader_target(GroupId(room.shard)), request).await?.found_ids)
-    }
-
-    /// Returns the cluster's feature level, and fails if it is below `level`, which `ids` need. Waits for a cluster that
-    /// is about to raise it.
-    pub(crate) async fn require_id_level(&self, room: RoomId, level: u32, ids: &str) -> Result<u32, Error> {
-        for _ in 0..LEVEL_LOOKS_MAX {
-            let found = self.room(room).await?.feature_level;
-            if found >= level {
-                return Ok(found);
-            }
-            self.check_level("message id", level, &format!("remember {ids}")).await?;
-            self.core.platform.sleep(LEVEL_LOOK).await;
-        }
-        let message = format!(
-            "{ids} stay off until every node runs a version that knows them; nothing was stored; start or upgrade the \
-             nodes that `unibusctl status` shows as missing"
-        );
-        Err(Error::new(ErrorCode::VersionSkew, message))
-    }
-}
-
-/// A message on its way to a room, with its id if it has one.
-#[derive(Clone, Debug)]
-pub(crate) struct Outgoing {
-    pub message: Message,
-    pub id: Option<MessageId>,
-    /// The message that it answers, for the nodes to check.
-    reply_to: Option<Box<v1::Position>>,
-}
-
-impl From<Message> for Outgoing {
-    fn from(mut message: Message) -> Self {
-        let reply_to = message.take_reply_position().map(|position| Box::new(position.wire()));
-        Self { message, id: None, reply_to }
-    }
-}
-
-impl From<(MessageId, Message)> for Outgoing {
-    fn from((id, message): (MessageId, Message)) -> Self {
-        Self { id: Some(id), ..message.into() }
-    }
-}
-
-impl Outgoing {
-    /// Refuses what a node would refuse, before the message takes a number.
-    pub fn check(&self) -> Result<(), Error> {
-        self.id.as_ref().map_or(Ok(()), MessageId::check)?;
-        self.message.check()
-    }
-
-    /// The largest number of bytes that it takes in a request.
-    pub fn size(&self) -> usize {
-        let reply_to = self.reply_to.as_deref().map_or(0, prost::Message::encoded_len);
-        self.message.size() + reply_to + self.id.as_ref().map_or(0, |id| prost::Message::encoded_len(&*id.0))
-    }
-
-    /// The same message with its sealed body.
-    pub fn with_body(&self, body: Vec<u8>) -> Self {
-        Self {
-            message: Message { headers: self.message.headers.clone(), body: body.into() },
-            id: self.id.clone(),
-            reply_to: self.reply_to.clone(),
-        }
-    }
-
-    pub fn into_wire(self) -> v1::OutgoingMessage {
-        v1::OutgoingMessage { id: self.id.map(|id| id.0), reply_to: self.reply_to, ..self.message.into_wire() }
     }
 }

@@ -1,7 +1,11 @@
-//! A message to publish.
+//! The values that all features exchange: a message to publish, its id and acknowledgement, a received message, and its
+//! position. Nothing here does I/O.
 
+pub(crate) mod ack;
 pub(crate) mod forwarding;
+pub mod headers;
 pub(crate) mod id;
+pub(crate) mod outgoing;
 pub(crate) mod position;
 pub(crate) mod received;
 

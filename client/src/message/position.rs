@@ -7,7 +7,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 
-use crate::{Client, Error, ErrorCode, Message, Platform, Received, RoomKey};
+use crate::{Error, ErrorCode, Received};
 
 /// The place of a stored message. Save its text, and parse that to [resume](crate::Subscribe::after) a subscription.
 ///
@@ -99,7 +99,7 @@ pub enum MessageRef {
 }
 
 impl MessageRef {
-    /// The sequence, without any check. [`Client::resolve`] checks it.
+    /// The sequence, without any check. [`Client::resolve`](crate::Client::resolve) checks it.
     pub fn sequence(self) -> Sequence {
         match self {
             Self::Sequence(sequence) => sequence,
@@ -138,45 +138,5 @@ impl FromStr for MessageRef {
             let message = format!("found {found:?}, expected a sequence such as 4711, or the position of a message");
             Error::new(ErrorCode::Invalid, message)
         })
-    }
-}
-
-impl<P: Platform> Client<P> {
-    /// Returns the sequence of a message, for a call that takes one. A position fails with `ROOM_CLOSED` if it is of
-    /// another room, and with `OUT_OF_RANGE` if a restore has lost its message. A sequence is returned as it is.
-    pub async fn resolve(&self, room: impl Into<RoomKey>, message: MessageRef) -> Result<Sequence, Error> {
-        if let MessageRef::Position(position) = message {
-            self.check_position(&self.room(room).await?, position).await?;
-        }
-        Ok(message.sequence())
-    }
-
-    /// Checks the position to which a message for `room` replies, before that message is published.
-    pub(crate) async fn check_reply(&self, room: RoomId, reply: &Message) -> Result<(), Error> {
-        let Some(position) = reply.reply_position()? else { return Ok(()) };
-        if position.room_id != room {
-            let message = format!("reply to message {}: its position is of another room", position.sequence);
-            return Err(Error::new(ErrorCode::OutOfRange, message).into_lost_message());
-        }
-        match self.cut_before(position).await {
-            // A guest may publish, but cannot ask for the cut.
-            Err(Error { code: ErrorCode::Forbidden | ErrorCode::RoomNotFound, .. }) => Ok(()),
-            cut => cut?.map_or(Ok(()), |cut| Err(Error::of_lost_message(position.sequence, cut))),
-        }
-    }
-
-    /// Fails unless the entry at a position is the one that `room` has at that sequence.
-    pub(crate) async fn check_position(&self, room: &v1::Room, position: Position) -> Result<(), Error> {
-        position.check_room(room)?;
-        if room.history == position.history {
-            return Ok(());
-        }
-        let Some(cut) = self.cut_before(position).await? else { return Ok(()) };
-        let message = format!(
-            "room {}: the cluster was restored since the position was read, and the sequences from {cut} on may name \
-             other entries; read on from sequence {cut}",
-            room.subject
-        );
-        Err(Error::of_cut(cut.0, message))
     }
 }

@@ -4,15 +4,28 @@
 use std::ops::Range;
 use std::{iter, slice};
 
-use ring::digest;
 use unibus_machine::BATCH_IDS_LEVEL;
+use unibus_proto::id::GroupId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::{FoundId, Header};
+use unibus_proto::v1::message_service_client::MessageServiceClient;
+use unibus_proto::v1::{self, FoundId};
 
 use crate::e2e::Sealer;
-use crate::e2e::digest::{ContentHash, hash_of};
-use crate::{Ack, Comparison, Error, ErrorCode, Message, MessageId, Platform, Received, RoomPublisher};
+use crate::e2e::digest::hash_of;
+use crate::transport::core::unary;
+use crate::{Ack, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Received, RoomPublisher};
+
+unary!(read look_up_ids, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
+
+impl<P: Platform> Client<P> {
+    /// Looks up at most 256 ids in a cluster that has the feature level for that.
+    async fn find_ids(&self, room: &v1::Room, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
+        let find_ids = ids.into_iter().map(|id| *id.0).collect();
+        let request = v1::PublishRequest { room_id: room.room_id.clone(), find_ids, ..Default::default() };
+        Ok(self.core.look_up_ids(&self.core.leader_target(GroupId(room.shard)), request).await?.found_ids)
+    }
+}
 
 impl<P: Platform> RoomPublisher<P> {
     /// Finds out whether duplicates have the content that was first published under their ids. Give each as its id, its
@@ -34,10 +47,10 @@ impl<P: Platform> RoomPublisher<P> {
     /// # }
     /// ```
     pub async fn compare(&self, duplicates: &[(MessageId, Vec<Message>, Ack)]) -> Result<Vec<Comparison>, Error> {
-        if self.seals.sealer().is_none() {
+        if !self.is_encrypted() {
             return Ok(vec![Comparison::Same; duplicates.len()]);
         }
-        let digester = self.seals.digester(&self.publisher).await;
+        let digester = self.digester().await;
         let mut stored = StoredMessages::new(self, duplicates.iter().map(|(_, messages, _)| messages.len()).sum());
         let mut comparisons = Vec::with_capacity(duplicates.len());
 
@@ -66,7 +79,7 @@ impl<P: Platform> RoomPublisher<P> {
         id: &MessageId,
         messages: &[Message],
     ) -> Result<Option<Vec<Ack>>, Error> {
-        if self.seals.sealer().is_none() || messages.is_empty() {
+        if !self.is_encrypted() || messages.is_empty() {
             return Ok(None);
         }
         let found = self.find_ids(vec![id.in_batch(0, messages.len())]).await?.pop().unwrap_or_default();
@@ -84,50 +97,12 @@ impl<P: Platform> RoomPublisher<P> {
     }
 
     /// Looks ids up. The answer is empty if the cluster is too old for that.
-    async fn find_ids(&self, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
+    pub(crate) async fn find_ids(&self, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
         if !self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
             return Ok(Vec::new());
         }
         self.client.find_ids(self.room(), ids).await
     }
-
-    /// The sequence of the first message under an id.
-    pub(crate) async fn sequence_of(&self, id: &MessageId) -> Result<Option<Sequence>, Error> {
-        let found = self.find_ids(vec![id.clone()]).await?.pop().unwrap_or_default();
-        Ok(found.runs.first().map(|run| Sequence(run.first_sequence)))
-    }
-
-    /// Compares a file, given by its [hash](hash_of_file), with the message at `first`, which has the same id.
-    pub(crate) async fn compare_file(
-        &self,
-        id: MessageId,
-        hash: &ContentHash,
-        first: Sequence,
-    ) -> Result<Comparison, Error> {
-        let id = self.seals.digester(&self.publisher).await.attach(id, hash);
-        let decided = Comparison::of(self.find_ids(vec![id]).await?.pop().unwrap_or_default().content());
-        if decided != Comparison::Unknown {
-            return Ok(decided);
-        }
-
-        let Some(message) = StoredMessages::new(self, 1).read(first.0).await? else { return Ok(Comparison::Unknown) };
-        let Some(blob) = message.blob() else { return Ok(Comparison::Different) };
-        let name = blob.name.clone();
-        let mut parts = self.client.read_blob(message.room_id, blob)?;
-        let mut content = digest::Context::new(&digest::SHA256);
-        while let Some(part) = parts.next().await? {
-            content.update(&part);
-        }
-        // The first header marks the message as a file.
-        let is_same = hash_of_file(&name, &message.headers[1..], content) == *hash;
-        Ok(if is_same { Comparison::Same } else { Comparison::Different })
-    }
-}
-
-/// Hashes a file's name, the headers that its sender has added, and the SHA-256 of its content.
-pub(crate) fn hash_of_file(name: &str, headers: &[Header], content: digest::Context) -> ContentHash {
-    let content = Message { headers: headers.to_vec(), body: content.finish().as_ref().to_vec().into() };
-    hash_of(&[name.to_owned().into(), content])
 }
 
 /// The sequences of the first `count` messages under an id, as far as they are known.
@@ -141,7 +116,7 @@ fn listed(found: &FoundId, count: usize) -> Vec<u64> {
 }
 
 /// Reads messages of a publisher's room by sequence, and reads ahead because most follow each other.
-pub(super) struct StoredMessages<'a, P: Platform> {
+pub(crate) struct StoredMessages<'a, P: Platform> {
     publisher: &'a RoomPublisher<P>,
     sealer: Option<Sealer<P>>,
     page_size: u32,
@@ -152,7 +127,7 @@ pub(super) struct StoredMessages<'a, P: Platform> {
 
 impl<'a, P: Platform> StoredMessages<'a, P> {
     pub fn new(publisher: &'a RoomPublisher<P>, expected: usize) -> Self {
-        let sealer = publisher.seals.sealer().map(Sealer::fork);
+        let sealer = publisher.sealer.as_ref().map(|room| room.sealer.fork());
         let page_size = expected.clamp(1, BATCH_MESSAGES_MAX) as u32;
         Self { publisher, sealer, page_size, covered: 0..0, page: Vec::new() }
     }
@@ -171,7 +146,7 @@ impl<'a, P: Platform> StoredMessages<'a, P> {
     }
 
     /// The decrypted message at a sequence; `None` if it is deleted or unreadable.
-    async fn read(&mut self, sequence: u64) -> Result<Option<Received>, Error> {
+    pub async fn read(&mut self, sequence: u64) -> Result<Option<Received>, Error> {
         if !self.covered.contains(&sequence) {
             let fetched = self.publisher.client.messages_from(self.publisher.room(), sequence, self.page_size).await;
             let (page, end) = match fetched {

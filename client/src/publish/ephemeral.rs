@@ -13,8 +13,8 @@ use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::{PublishRequest, PublishResponse};
 
 use super::inbox::{Command, Inbox, Push};
-use super::publisher::Ack;
 use super::stream::LaneReply;
+use crate::message::ack::Ack;
 use crate::transport::core::Core;
 use crate::transport::failover::Failover;
 use crate::transport::nodes::Target;

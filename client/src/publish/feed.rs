@@ -3,21 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_WINDOW};
 use unibus_proto::v1::OutgoingMessage;
 
 use super::inbox::{Command, Outbox, Push};
-use super::publisher::{Receipt, closed};
-use crate::Error;
-use crate::message::id::Outgoing;
+use super::publisher::closed;
+use crate::e2e::SendWindow;
+use crate::message::outgoing::Outgoing;
+use crate::{Error, Receipt};
 
 /// Bytes of unresolved messages of a publisher: two full requests, so that the next is ready while one is in flight.
 const WINDOW_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
 
 /// Hands checked messages to a publisher's task, which ends after the last clone is dropped.
 #[derive(Clone, Debug)]
-pub(crate) struct Feed {
+pub(super) struct Feed {
     /// The time to live of the messages.
     pub ttl: Option<Duration>,
     commands: Arc<Outbox>,
@@ -26,7 +28,7 @@ pub(crate) struct Feed {
 }
 
 impl Feed {
-    pub(super) fn new(commands: Outbox, ttl: Option<Duration>) -> Self {
+    pub fn new(commands: Outbox, ttl: Option<Duration>) -> Self {
         Self {
             ttl,
             commands: Arc::new(commands),
@@ -36,20 +38,13 @@ impl Feed {
     }
 
     /// Sends a message, and waits only while the window is full.
-    pub async fn enqueue(&self, message: Outgoing, traceparent: Option<Arc<str>>) -> Result<Receipt, Error> {
+    pub async fn enqueue(&self, mut message: Outgoing) -> Result<Receipt, Error> {
         let size = message.size();
+        let traceparent = message.traceparent.take();
         self.push(message.into_wire(), size, traceparent).await
     }
 
-    /// Like [`enqueue`](Self::enqueue), but returns `None` instead of waiting.
-    pub fn try_enqueue(&self, message: &Outgoing, traceparent: Option<Arc<str>>) -> Result<Option<Receipt>, Error> {
-        let size = message.size();
-        let count = self.count.clone().try_acquire_owned().ok();
-        let permits = count.zip(self.bytes.clone().try_acquire_many_owned(size as u32).ok());
-        permits.map(|permits| self.admit(message.clone().into_wire(), size, traceparent, permits)).transpose()
-    }
-
-    pub(super) async fn push(
+    pub async fn push(
         &self,
         message: OutgoingMessage,
         size: usize,
@@ -67,15 +62,34 @@ impl Feed {
         traceparent: Option<Arc<str>>,
         permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
     ) -> Result<Receipt, Error> {
-        let (done, answer) = oneshot::channel();
+        let (done, receipt) = Receipt::pending();
         self.commands.send(Command::Push(Push { message, size, traceparent, done, permits }))?;
-        Ok(Receipt { answer })
+        Ok(receipt)
     }
 
     /// Waits until every message enqueued so far has its answer; fails if the publisher has failed.
-    pub(super) async fn flush(&self) -> Result<(), Error> {
+    pub async fn flush(&self) -> Result<(), Error> {
         let (done, flushed) = oneshot::channel();
         self.commands.send(Command::Flush(done))?;
         flushed.await.map_err(|_| closed())?
+    }
+}
+
+impl SendWindow for Feed {
+    fn enqueue(&self, message: Outgoing) -> BoxFuture<'_, Result<Receipt, Error>> {
+        Box::pin(Feed::enqueue(self, message))
+    }
+
+    fn try_enqueue(&self, message: &Outgoing) -> Result<Option<Receipt>, Error> {
+        let size = message.size();
+        let count = self.count.clone().try_acquire_owned().ok();
+        let permits = count.zip(self.bytes.clone().try_acquire_many_owned(size as u32).ok());
+        permits
+            .map(|permits| self.admit(message.clone().into_wire(), size, message.traceparent.clone(), permits))
+            .transpose()
+    }
+
+    fn has_ttl(&self) -> bool {
+        self.ttl.is_some()
     }
 }

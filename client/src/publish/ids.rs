@@ -3,17 +3,17 @@
 use std::slice;
 use std::time::Duration;
 
-use futures::future::join_all;
 use unibus_machine::{BATCH_IDS_LEVEL, IDS_LEVEL, line_id};
 use unibus_proto::code::Outcome;
 use unibus_proto::id::ProducerId;
 use unibus_proto::limits::{MESSAGE_ID_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_proto::signed::sha256;
 
+use super::publisher::all_stored;
 use super::queue::Series;
 use crate::e2e::AckFuture;
 use crate::e2e::digest::{ContentHash, hash_of};
-use crate::message::id::Outgoing;
+use crate::message::outgoing::Outgoing;
 use crate::{Ack, Error, ErrorCode, Message, MessageId, Platform, PublisherBuilder, RoomPublisher};
 
 /// Attempts to publish while other programs with the same key come between.
@@ -47,9 +47,9 @@ impl<P: Platform> RoomPublisher<P> {
     async fn submit_each(&self, series: &Series, messages: Vec<(MessageId, Message)>) -> Result<Vec<AckFuture>, Error> {
         self.publisher.require_ids(&self.client).await?;
         let knows_digests = self.publisher.level() >= BATCH_IDS_LEVEL;
-        let digester = self.seals.digester(&self.publisher).await;
+        let digester = self.digester().await;
         let outgoing = |(id, message): (MessageId, Message)| {
-            let id = match (knows_digests, self.seals.sealer()) {
+            let id = match (knows_digests, &self.sealer) {
                 (false, _) => id.alias(""),
                 (true, Some(_)) => digester.attach(id, &hash_of(slice::from_ref(&message))),
                 // The nodes compare plaintext themselves.
@@ -58,7 +58,7 @@ impl<P: Platform> RoomPublisher<P> {
             Outgoing::from((id, message))
         };
         let messages = messages.into_iter().map(outgoing).collect();
-        self.seals.submit_in(series, &self.publisher, messages).await
+        self.publisher.submit(messages, series).await
     }
 
     /// Like [`send_with_id`](Self::send_with_id), for any number of messages under one id. The room stores each of them
@@ -87,12 +87,12 @@ impl<P: Platform> RoomPublisher<P> {
         self.publisher.require_ids(&self.client).await?;
 
         let ids: Vec<MessageId> = if self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
-            let id = self.seals.digester(&self.publisher).await.attach(id, &hash_of(&messages));
+            let id = self.digester().await.attach(id, &hash_of(&messages));
             if let Some(dropped) = Box::pin(self.drop_other_batch(&id, &messages)).await? {
                 return Ok(dropped);
             }
             (0..size).map(|index| id.in_batch(index, size)).collect()
-        } else if let Some(producer) = id.producer().filter(|_| self.seals.sealer().is_none())
+        } else if let Some(producer) = id.producer().filter(|_| !self.is_encrypted())
             && self.client.answered(self.room(), producer).await? > 0
         {
             // The first attempt was made with `send_once`.
@@ -101,7 +101,7 @@ impl<P: Platform> RoomPublisher<P> {
             (0..size).map(|index| id.of_line(index)).collect()
         };
         let messages = ids.into_iter().zip(messages).map(Outgoing::from).collect();
-        let answers = self.seals.submit_in(&Series::default(), &self.publisher, messages).await;
+        let answers = self.publisher.submit(messages, &Series::default()).await;
         all_stored(answers.map_err(|error| Error { outcome: Outcome::Unknown, ..error })?).await
     }
 
@@ -109,15 +109,14 @@ impl<P: Platform> RoomPublisher<P> {
     pub(crate) async fn send_file(&self, id: MessageId, content: &ContentHash, message: Message) -> Result<Ack, Error> {
         let _running = self.begin_call(1).await;
         let id = match id.producer() {
-            _ if self.publisher.level() >= BATCH_IDS_LEVEL => {
-                self.seals.digester(&self.publisher).await.attach(id, content)
-            }
+            _ if self.publisher.level() >= BATCH_IDS_LEVEL => self.digester().await.attach(id, content),
             Some(producer) if self.publisher.level() < IDS_LEVEL => {
                 return self.send_as(producer, PRODUCER_LIFETIME, message).await;
             }
             _ => id.alias(""),
         };
-        self.seals.send_with_id(&self.client, &self.publisher, id, message).await
+        self.publisher.require_ids(&self.client).await?;
+        self.publisher.submit(vec![(id, message).into()], &Series::default()).await?.swap_remove(0).await
     }
 
     /// Returns the id for a key of any length. It also recognises what this device has published under that key with
@@ -148,7 +147,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// ```
     pub async fn submit_with_ids(&self, messages: Vec<(MessageId, Message)>) -> Result<Vec<AckFuture>, Error> {
         let _running = self.begin_call(messages.len()).await;
-        let answers = self.submit_each(&self.publisher.unsealed.series, messages).await?;
+        let answers = self.submit_each(&self.publisher.series, messages).await?;
         Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 
@@ -195,7 +194,7 @@ impl<P: Platform> RoomPublisher<P> {
         {
             return Ok(vec![self.send_one(self.id_of_key(key), message.clone()).await?]);
         }
-        if self.seals.sealer().is_none() {
+        if !self.is_encrypted() {
             return self.send_plain_as(self.client.producer_named(key), kept, messages).await;
         }
 
@@ -233,17 +232,18 @@ impl<P: Platform> RoomPublisher<P> {
 
     /// Publishes the only message of a producer.
     async fn send_as(&self, producer: ProducerId, kept: Duration, message: Message) -> Result<Ack, Error> {
-        if self.seals.sealer().is_none() {
+        if !self.is_encrypted() {
             return self.keyed(producer, kept).open().await?.send(message).await;
         }
         for _ in 0..ATTEMPTS_MAX {
-            let publisher = self.keyed(producer, kept).go_on().opened_within(PRODUCER_LIFETIME).open().await?;
+            let builder = self.keyed(producer, kept).go_on().opened_within(PRODUCER_LIFETIME);
+            let publisher = builder.open_with(self.sealer.clone()).await?;
             if let Some(seen) = publisher.last_before() {
                 let sequence = seen.sequence;
                 let time_ms = seen.time_ms;
                 return Ok(Ack { sequence, duplicate: true, time_ms, voters: 0, sent_to: None });
             }
-            match self.seals.send(&publisher, message.clone()).await {
+            match publisher.send(message.clone()).await {
                 // Another program stored the same message meanwhile.
                 Err(error) if error.code == ErrorCode::IdReused => {}
                 answer => return answer,
@@ -265,13 +265,4 @@ impl<P: Platform> RoomPublisher<P> {
         // A day is the default, and lets a producer be opened later than any other time.
         if kept < PRODUCER_LIFETIME { publisher.kept(kept) } else { publisher }
     }
-}
-
-/// Waits for the answers to a batch. The outcome of its first error is unknown if some of its messages may be stored.
-async fn all_stored(answers: Vec<impl Future<Output = Result<Ack, Error>>>) -> Result<Vec<Ack>, Error> {
-    let answers = join_all(answers).await;
-    let is_refused = |answer: &Result<Ack, Error>| answer.as_ref().is_err_and(|error| error.outcome == Outcome::None);
-    let is_none_stored = answers.iter().all(is_refused);
-    let acks: Result<Vec<Ack>, Error> = answers.into_iter().collect();
-    acks.map_err(|error| if is_none_stored { error } else { Error { outcome: Outcome::Unknown, ..error } })
 }

@@ -1,10 +1,12 @@
 //! Copying a timeline into a room: messages and the parts of files, numbered by one producer.
 
+use std::marker::PhantomData;
+
 use bytes::Bytes;
 use futures::FutureExt;
 
 use crate::bus::{Unibus, subject};
-use crate::e2e::{AckFuture, Seals};
+use crate::e2e::{AckFuture, RoomSealer};
 use crate::{Error, Message, Platform, Publisher, TokioPlatform};
 
 /// Publishes the entries of another timeline, such as that of a backup, and continues where an earlier run stopped.
@@ -12,7 +14,7 @@ use crate::{Error, Message, Platform, Publisher, TokioPlatform};
 /// not wait for an importer, so await its answers.
 pub struct Importer<P: Platform = TokioPlatform> {
     publisher: Publisher,
-    seals: Seals<P>,
+    platform: PhantomData<P>,
 }
 
 impl<P: Platform> Unibus<P> {
@@ -32,9 +34,9 @@ impl<P: Platform> Unibus<P> {
     pub async fn importer(&self, room: &str, name: &str) -> Result<Importer<P>, Error> {
         let subject = subject(room)?;
         let room = self.client.room_to_publish((&subject).into()).await?;
-        let seals = Seals::of_room(self.keys(), &subject, &room).await?;
-        let publisher = self.client.publisher(&subject).in_room(room).named(name).go_on().open().await?;
-        Ok(Importer { publisher, seals })
+        let sealer = RoomSealer::resolve(self.keys(), &subject, &room).await?;
+        let publisher = self.client.publisher(&subject).in_room(room).named(name).go_on().open_with(sealer).await?;
+        Ok(Importer { publisher, platform: PhantomData })
     }
 }
 
@@ -64,7 +66,7 @@ impl<P: Platform> Importer<P> {
     /// # }
     /// ```
     pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
-        self.seals.enqueue(&self.publisher, messages).await
+        self.publisher.enqueue_in_order(self.publisher.sealing.as_ref(), messages).await
     }
 
     /// Sends a part of a file exactly as it was stored, and returns its pending answer.

@@ -11,8 +11,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use unibus_proto::v1::OutgoingMessage;
 
-use super::publisher::{Ack, closed};
+use super::publisher::closed;
 use crate::Error;
+use crate::message::ack::Ack;
 
 /// A command of a [`Publisher`](super::publisher::Publisher).
 pub(super) enum Command {

@@ -1,18 +1,33 @@
-//! Publishing.
+//! Publishing: in order, pipelined, and never twice.
+//!
+//! Every message passes through one pipeline, which its publisher owns:
+//!
+//! | Stage | File | Job |
+//! |---|---|---|
+//! | queue | `queue.rs` | In an encrypted room, keeps the plaintext until it is stored. |
+//! | sealing | `sealing.rs` | In an encrypted room, encrypts in order, and again if the readers have changed. |
+//! | window | `feed.rs`, `window.rs` | Numbers the messages, and limits how many are in flight. |
+//! | stream | `actor.rs`, `stream.rs` | Sends batches to the node that leads the room's shard, and fails over. |
+//!
+//! When an answer is lost, a node dies or the leader changes, the same numbers are sent again in order, from the first
+//! that has no answer. The room stores each number once. In an ephemeral room, `ephemeral.rs` replaces the last stage:
+//! it sends a message once to the current subscribers, and fails it if its answer is lost.
 
-pub(crate) mod actor;
+mod actor;
 pub(crate) mod compare;
-pub(crate) mod earlier;
-pub(crate) mod ephemeral;
-pub(crate) mod feed;
-pub(crate) mod ids;
+mod earlier;
+mod ephemeral;
+mod feed;
+mod ids;
 pub(crate) mod import;
-pub(crate) mod inbox;
-pub(crate) mod lookup;
+mod inbox;
+mod lookup;
+pub(crate) mod pending;
 pub(crate) mod publisher;
 pub(crate) mod queue;
 pub(crate) mod resume;
 pub(crate) mod room_publisher;
-pub(crate) mod signer;
+mod sealing;
+mod signer;
 pub(crate) mod stream;
-pub(crate) mod window;
+mod window;

@@ -1,28 +1,17 @@
-//! Publishing: ordered, pipelined, never twice.
-//!
-//! A [`Publisher`] numbers the messages of one producer for one room. Up to
-//! [`PRODUCER_WINDOW`](unibus_proto::limits::PRODUCER_WINDOW) of them are in flight at a time, in batches, on the one
-//! publish stream to the node that leads the room's shard. When an answer is lost, a node dies or the leader changes,
-//! the same numbers are sent again in order from the first that has no answer; the room stores each number once.
-//! `window` decides what to send and how to treat an answer, `actor` does it, `lane` is the stream to a node.
-//!
-//! Rooms whose policy has `persist = false` are ephemeral: a message is sent once to the current subscribers
-//! (`ephemeral`), and fails if its answer is lost.
+//! Opens a publisher, and hands its messages to the first stage of the [pipeline](super).
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{join_all, ready};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 use unibus_machine::IDS_LEVEL;
+use unibus_proto::code::Outcome;
 use unibus_proto::id::{GroupId, ProducerId, RoomId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
-use unibus_proto::position::Sequence;
-use unibus_proto::signed::sha256;
 use unibus_proto::v1;
 
 use super::actor::{Actor, Producer};
@@ -30,48 +19,15 @@ use super::earlier::{AHEAD, Earlier};
 use super::ephemeral::EphemeralActor;
 use super::feed::Feed;
 use super::inbox::inbox;
-use super::queue::Unsealed;
-use super::resume::ResumePoint;
+use super::queue::{Queue, SealingStage, Series};
 use super::signer::Signer;
-use crate::message::Message;
-use crate::message::id::Outgoing;
-use crate::read::look_back::Seen;
-use crate::rpc::rooms::RoomKey;
+use crate::e2e::RoomSealer;
+use crate::message::ack::AckFuture;
+use crate::message::outgoing::Outgoing;
 use crate::transport::platform::{Platform, random};
+use crate::transport::singletons::Singletons;
 use crate::transport::trace;
-use crate::{Client, Error, ErrorCode};
-
-/// The answer to a message: it was stored, fsynced on a majority of the shard's voters, or sent if the room is
-/// ephemeral.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ack {
-    /// Its place on the room's timeline; 0 for a duplicate so old that its place is not kept.
-    pub sequence: Sequence,
-    /// It was stored by an earlier attempt, or by an earlier run of a named producer.
-    pub duplicate: bool,
-    /// Log time of the answer, milliseconds since the Unix epoch.
-    pub time_ms: u64,
-    /// Number of voters in the room's shard; 0 for an ephemeral room.
-    pub voters: u32,
-    /// For an ephemeral room, which stores nothing and whose sequence is always 0: the number of nodes with
-    /// subscribers that it was sent to.
-    pub sent_to: Option<u32>,
-}
-
-/// The pending answer to an enqueued message. The answers of a publisher resolve in order.
-#[derive(Debug)]
-pub struct Receipt {
-    pub(super) answer: oneshot::Receiver<Result<Ack, Error>>,
-}
-
-impl Future for Receipt {
-    type Output = Result<Ack, Error>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let gone = |_| Err(Error::lost("the publisher was dropped before the message was answered"));
-        Pin::new(&mut self.answer).poll(context).map(|answer| answer.unwrap_or_else(gone))
-    }
-}
+use crate::{Ack, Client, Error, ErrorCode, Message, Receipt, ResumePoint, RoomKey, Seen};
 
 /// Opens a [`Publisher`].
 pub struct PublisherBuilder<P: Platform> {
@@ -110,12 +66,6 @@ impl<P: Platform> Client<P> {
             patience,
             ttl: None,
         }
-    }
-
-    /// The producer of a [name](PublisherBuilder::named) on this device.
-    pub fn producer_named(&self, name: &str) -> ProducerId {
-        let hash = sha256(&[name.as_bytes(), &self.identity().device_id().0].concat());
-        ProducerId(*hash.first_chunk().expect("a hash is longer"))
     }
 }
 
@@ -264,8 +214,19 @@ impl<P: Platform> PublisherBuilder<P> {
             point: shared,
             no_space,
             feed: Feed::new(commands, self.ttl),
-            unsealed: Unsealed::default(),
+            queue: Queue::default(),
+            sealing: None,
+            series: Series::default(),
+            attachments: Singletons::default(),
         })
+    }
+
+    /// Like [`open`](Self::open), with a sealing stage if there is a sealer. Every message of the publisher then passes
+    /// through that stage.
+    pub(crate) async fn open_with(self, sealer: Option<RoomSealer<P>>) -> Result<Publisher, Error> {
+        let mut publisher = self.open().await?;
+        publisher.sealing = sealer.map(|sealer| SealingStage::start(sealer, &publisher));
+        Ok(publisher)
     }
 }
 
@@ -285,8 +246,14 @@ pub struct Publisher {
     no_space: Arc<Mutex<Option<Error>>>,
     published_before: u64,
     last_before: Option<Seen>,
-    pub(crate) feed: Feed,
-    pub(crate) unsealed: Unsealed,
+    pub(super) feed: Feed,
+    queue: Queue,
+    /// The stage that encrypts the messages; `None` if they are sent as they are.
+    pub(super) sealing: Option<SealingStage>,
+    /// The series of all messages whose callers do not wait for each answer.
+    pub(crate) series: Series,
+    /// State that callers of earlier versions' methods keep with the publisher.
+    pub(crate) attachments: Singletons,
 }
 
 impl Publisher {
@@ -334,15 +301,60 @@ impl Publisher {
     /// Sends a message and returns the future of its answer. Waits only while the window is full. Messages are
     /// stored, or sent, in the order of these calls.
     pub async fn enqueue(&self, message: impl Into<Message>) -> Result<Receipt, Error> {
-        self.enqueue_outgoing(message.into().into()).await
+        let message = Outgoing::from(message.into());
+        match &self.sealing {
+            Some(stage) => Ok(self.queue.push(stage, vec![message], &Series::default()).await?.swap_remove(0)),
+            None => self.enter_window(message).await,
+        }
     }
 
-    pub(crate) async fn enqueue_outgoing(&self, mut outgoing: Outgoing) -> Result<Receipt, Error> {
+    /// Sends messages that fail together with those of `series`, and returns their pending answers. Waits only while too
+    /// many messages are in flight.
+    pub(crate) async fn submit(&self, messages: Vec<Outgoing>, series: &Series) -> Result<Vec<AckFuture>, Error> {
+        self.submit_through(self.sealing.as_ref(), messages, series).await
+    }
+
+    /// Like [`submit`](Self::submit), through the given sealing stage instead of the publisher's own.
+    pub(crate) async fn submit_through(
+        &self,
+        sealing: Option<&SealingStage>,
+        messages: Vec<Outgoing>,
+        series: &Series,
+    ) -> Result<Vec<AckFuture>, Error> {
+        if let Some(stage) = sealing {
+            let receipts = self.queue.push(stage, messages, series).await?;
+            return Ok(receipts.into_iter().map(FutureExt::boxed).collect());
+        }
+        let mut answers = Vec::with_capacity(messages.len());
+        for message in messages {
+            answers.push(self.enter_window(message).await?.boxed());
+        }
+        Ok(answers)
+    }
+
+    /// Sends messages, and returns once nothing can overtake them. Sealed messages may have to be sealed again, so they
+    /// are already stored by then.
+    pub(crate) async fn enqueue_in_order(
+        &self,
+        sealing: Option<&SealingStage>,
+        messages: Vec<Message>,
+    ) -> Result<Vec<AckFuture>, Error> {
+        let messages = messages.into_iter().map(Outgoing::from).collect();
+        let answers = self.submit_through(sealing, messages, &Series::default()).await?;
+        if sealing.is_none() {
+            return Ok(answers);
+        }
+        Ok(all_stored(answers).await?.into_iter().map(|ack| ready(Ok(ack)).boxed()).collect())
+    }
+
+    /// Passes a message that needs no sealing to the window.
+    async fn enter_window(&self, mut outgoing: Outgoing) -> Result<Receipt, Error> {
         if let Some(signer) = &self.signer {
             signer.sign(&mut outgoing.message);
         }
         outgoing.check()?;
-        self.feed.enqueue(outgoing, trace::current()).await
+        outgoing.traceparent = trace::current();
+        self.feed.enqueue(outgoing).await
     }
 
     pub(crate) fn room_id(&self) -> RoomId {
@@ -384,7 +396,8 @@ impl Publisher {
 
     /// Waits until every message enqueued so far has its answer; fails if the publisher has failed.
     pub async fn flush(&self) -> Result<(), Error> {
-        self.unsealed.flush().await?;
+        self.queue.flush().await;
+        self.series.error().map_or(Ok(()), Err)?;
         self.feed.flush().await
     }
 
@@ -392,6 +405,15 @@ impl Publisher {
     pub async fn close(self) -> Result<(), Error> {
         self.flush().await
     }
+}
+
+/// Waits for the answers to a batch. The outcome of its first error is unknown if some of its messages may be stored.
+pub(crate) async fn all_stored(answers: Vec<impl Future<Output = Result<Ack, Error>>>) -> Result<Vec<Ack>, Error> {
+    let answers = join_all(answers).await;
+    let is_refused = |answer: &Result<Ack, Error>| answer.as_ref().is_err_and(|error| error.outcome == Outcome::None);
+    let is_none_stored = answers.iter().all(is_refused);
+    let acks: Result<Vec<Ack>, Error> = answers.into_iter().collect();
+    acks.map_err(|error| if is_none_stored { error } else { Error { outcome: Outcome::Unknown, ..error } })
 }
 
 fn not_resumable(room: &v1::Room) -> Error {

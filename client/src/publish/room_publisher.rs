@@ -1,4 +1,4 @@
-//! Publishing through the front door: encrypted and plaintext rooms take the same calls.
+//! The publisher that applications use. Encrypted and plaintext rooms take the same calls.
 
 use std::slice;
 use std::sync::Arc;
@@ -7,8 +7,12 @@ use tokio::sync::RwLockReadGuard;
 use unibus_proto::v1;
 
 use super::compare::StoredMessages;
-use crate::close::Pending;
-use crate::e2e::{AckFuture, Seals};
+use super::pending::Pending;
+use crate::bus::{Unibus, subject};
+use crate::e2e::RoomSealer;
+use crate::e2e::digest::Digester;
+use crate::message::ack::AckFuture;
+use crate::message::outgoing::Outgoing;
 use crate::{
     Ack, Client, Comparison, Error, ErrorCode, Message, Platform, Publisher, PublisherBuilder, ResumePoint, Seen,
     TokioPlatform,
@@ -20,27 +24,74 @@ use crate::{
 /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
 /// let publisher = bus.publisher("ops.log").await?;
 /// println!("{} has {} earlier messages", publisher.room().subject, publisher.published_before());
-/// let batch_size = if publisher.likes_many() { 256 } else { 1 };
+/// let batch_size = if publisher.is_encrypted() { 256 } else { 1 };
 /// publisher.send("started").await?;
 /// println!("resume at {}", publisher.resume_point());
 /// # Ok(())
 /// # }
 /// ```
 pub struct RoomPublisher<P: Platform = TokioPlatform> {
-    pub(super) client: Client<P>,
+    pub(crate) client: Client<P>,
     pub(crate) publisher: Publisher,
-    pub(crate) seals: Seals<P>,
+    /// The sealer that the sealing stage uses; `None` in a plaintext room.
+    pub(super) sealer: Option<RoomSealer<P>>,
     pub(super) pending: Arc<Pending>,
 }
 
-impl<P: Platform> RoomPublisher<P> {
-    pub(crate) async fn open(client: Client<P>, seals: Seals<P>, builder: PublisherBuilder<P>) -> Result<Self, Error> {
+impl<P: Platform> Unibus<P> {
+    /// Opens a publisher. It seals its messages if the room is encrypted, and keeps their order.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = bus.publisher("team.secrets").await?;
+    /// publisher.send("hello").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn publisher(&self, room: &str) -> Result<RoomPublisher<P>, Error> {
+        self.publisher_with(room, |publisher| publisher).await
+    }
+
+    /// Opens a publisher with settings: a name, an earlier run to continue, a time limit. If earlier runs have
+    /// published, the caller leaves out the first [`RoomPublisher::published_before`] messages.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let publisher = bus.publisher_with("ops.log", |publisher| publisher.named("import")).await?;
+    /// println!("skip {} messages", publisher.published_before());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn publisher_with(
+        &self,
+        room: &str,
+        set: impl FnOnce(PublisherBuilder<P>) -> PublisherBuilder<P>,
+    ) -> Result<RoomPublisher<P>, Error> {
+        let subject = subject(room)?;
+        let room = self.client.room_to_publish((&subject).into()).await?;
+        let sealer = RoomSealer::resolve(self.keys(), &subject, &room).await?;
+        let builder = set(self.client.publisher(&subject).in_room(room));
+
         // A sealed message has other bytes each time, so nodes recognize the messages of an earlier run only by their
         // number.
-        let goes_on = seals.likes_many() && builder.is_chosen();
-        let publisher = if goes_on { builder.go_on() } else { builder }.open().await?;
-        let pending = client.core.shared();
-        Ok(Self { client, publisher, seals, pending })
+        let goes_on = sealer.is_some() && builder.is_chosen();
+        let builder = if goes_on { builder.go_on() } else { builder };
+        let publisher = builder.open_with(sealer.clone()).await?;
+        Ok(RoomPublisher { client: self.client.clone(), publisher, sealer, pending: self.client.core.shared() })
+    }
+}
+
+impl<P: Platform> RoomPublisher<P> {
+    /// The digester for the ids of this publisher's messages.
+    pub(crate) async fn digester(&self) -> Digester {
+        match &self.sealer {
+            Some(sealer) => sealer.digester(self.room()).await,
+            None => Digester::Public,
+        }
     }
 
     /// Counts the messages of a call, for which `close` waits until the guard is dropped.
@@ -52,7 +103,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// Like [`send`](Self::send), for a step of a request, which the counters leave out.
     pub(crate) async fn send_uncounted(&self, message: Message) -> Result<Ack, Error> {
         let _running = self.pending.call().await;
-        self.seals.send(&self.publisher, message).await
+        self.publisher.send(message).await
     }
 
     /// Publishes a message and waits until a majority of the nodes has fsynced it, or until it is sent if the room
@@ -68,7 +119,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// ```
     pub async fn send(&self, message: impl Into<Message>) -> Result<Ack, Error> {
         let _running = self.begin_call(1).await;
-        self.seals.send(&self.publisher, message.into()).await
+        self.publisher.send(message.into()).await
     }
 
     /// Sends messages in order and returns their pending answers; waits while too many are in flight. Those of an
@@ -86,7 +137,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// ```
     pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         let _running = self.begin_call(messages.len()).await;
-        let answers = self.seals.enqueue(&self.publisher, messages).await?;
+        let answers = self.publisher.enqueue_in_order(self.publisher.sealing.as_ref(), messages).await?;
         Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 
@@ -105,7 +156,8 @@ impl<P: Platform> RoomPublisher<P> {
     /// ```
     pub async fn submit(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         let _running = self.begin_call(messages.len()).await;
-        let answers = self.seals.submit(&self.publisher, messages).await?;
+        let messages = messages.into_iter().map(Outgoing::from).collect();
+        let answers = self.publisher.submit(messages, &self.publisher.series).await?;
         Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 
@@ -141,10 +193,10 @@ impl<P: Platform> RoomPublisher<P> {
     /// # }
     /// ```
     pub async fn check_earlier(&self, count: u64, message: &Message) -> Result<bool, Error> {
-        let (Some(_), Some(mut later)) = (self.seals.sealer(), self.published_before().checked_sub(count)) else {
+        let (Some(_), Some(mut later)) = (&self.sealer, self.published_before().checked_sub(count)) else {
             return Ok(false);
         };
-        let subject = crate::bus::subject(&self.room().subject)?;
+        let subject = subject(&self.room().subject)?;
         let producer = self.publisher.producer_id();
         let is_wanted = |seen: &Seen| {
             let is_it = seen.producer == producer && later == 0;
@@ -164,11 +216,17 @@ impl<P: Platform> RoomPublisher<P> {
         Err(Error::new(ErrorCode::IdReused, why))
     }
 
-    /// Returns whether many messages in one call take little longer than one, as in encrypted rooms.
+    /// Returns whether the room is end-to-end encrypted.
     ///
     /// See the example of [`RoomPublisher`].
+    pub fn is_encrypted(&self) -> bool {
+        self.sealer.is_some()
+    }
+
+    /// Former name of [`is_encrypted`](Self::is_encrypted).
+    #[doc(hidden)]
     pub fn likes_many(&self) -> bool {
-        self.seals.likes_many()
+        self.is_encrypted()
     }
 
     /// The room, as it was when the publisher was opened.

@@ -10,7 +10,7 @@ use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::{OutgoingMessage, PublishResponse, Reject};
 
 use super::inbox::{FlushThreshold, Push};
-use super::publisher::Ack;
+use crate::message::ack::Ack;
 use crate::transport::flight::FlightLimit;
 use crate::transport::trace;
 use crate::{Error, ErrorCode};

@@ -5,7 +5,6 @@
 
 pub(crate) mod look_back;
 pub(crate) mod page;
-pub(crate) mod position;
 pub(crate) mod reader;
 pub(crate) mod subscribe;
 pub(crate) mod subscription;

@@ -15,7 +15,7 @@ const COUNTER_MAX: u64 = 1 << 40;
 
 /// The highest forgotten counter of each recent requester.
 #[derive(Default)]
-pub(super) struct Forgotten {
+pub(crate) struct Forgotten {
     current: BTreeMap<RequesterId, u64>,
     previous: BTreeMap<RequesterId, u64>,
 }

@@ -133,7 +133,7 @@ impl<P: Platform> Unibus<P> {
         let core = &self.client.core;
         core.vitals.requests.add(1);
 
-        let mut reused = self.lines.find(&subject);
+        let mut reused = self.lines().find(&subject);
         let mut first_ends = None;
         loop {
             let is_reused = reused.is_some();
@@ -156,7 +156,8 @@ impl<P: Platform> Unibus<P> {
     /// Opens a line, or waits for the one that another request is opening.
     async fn open_line(&self, subject: &Subject) -> Result<Arc<Line<P>>, Error> {
         let opened = {
-            let mut opening = self.lines.opening.lock();
+            let lines = self.lines();
+            let mut opening = lines.opening.lock();
             opening.retain(|_, lookup| lookup.upgrade().is_some_and(|lookup| lookup.peek().is_none()));
             let running = opening.get(subject).and_then(WeakShared::upgrade);
             let opened = running.unwrap_or_else(|| Line::open(self.clone(), subject.clone()).boxed().shared());
@@ -164,6 +165,11 @@ impl<P: Platform> Unibus<P> {
             opened
         };
         opened.await
+    }
+
+    /// The lines of this bus and its clones.
+    pub(crate) fn lines(&self) -> Arc<Lines<P>> {
+        self.features.get()
     }
 }
 
@@ -214,7 +220,7 @@ impl<P: Platform> Line<P> {
 
         let mut listener = Listener::open(&bus, &line.subject, id, Selector::Requester(requester)).await?;
         listener.invitations = Some(line.invitations.clone());
-        bus.lines.insert(&line);
+        bus.lines().insert(&line);
         bus.client.core.platform.spawn(line.clone().run(listener).boxed());
         Ok(line)
     }

@@ -24,24 +24,19 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
 use parking_lot::Mutex;
 use unibus_proto::code::Outcome;
-use unibus_proto::id::{DeviceId, ProducerId, RequestId, RequesterId};
-use unibus_proto::request::{
-    ASK, BUSY, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, Selector, TO, is_marked, kind,
-};
+use unibus_proto::id::{DeviceId, ProducerId, RequestId};
+use unibus_proto::request::{ASK, BUSY, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, TO, is_marked, kind};
 use unibus_proto::subject::Subject;
 
 use super::forgotten::Forgotten;
-use crate::e2e::{Opener, Sealer, Seals};
 use crate::headers::FAILED;
-use crate::transport::platform::{Platform, random, timeout};
-use crate::{Ack, Client, Error, ErrorCode, Item, Message, Publisher, Received, Subscription, TokioPlatform};
+use crate::transport::platform::{Platform, timeout};
+use crate::{Ack, Client, Error, ErrorCode, Message, Received};
 
 /// First and longest pause before a message is repeated; each pause is twice the one before. The time that an
 /// answer needs to travel is added.
@@ -106,14 +101,6 @@ impl fmt::Display for ServiceError {
 
 impl std::error::Error for ServiceError {}
 
-/// A request that a replier has to answer.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Asked {
-    /// The question, with its sender.
-    pub message: Received,
-    id: RequestId,
-}
-
 /// The answers that a replier has given.
 #[derive(Default)]
 pub(crate) struct Answers {
@@ -122,7 +109,7 @@ pub(crate) struct Answers {
     order: VecDeque<RequestId>,
     /// Number of answers that are kept in addition to [`ANSWERS_KEPT`].
     extra: usize,
-    pub(super) forgotten: Forgotten,
+    pub forgotten: Forgotten,
 }
 
 impl Answers {
@@ -201,6 +188,10 @@ impl Invitations {
         std::iter::from_fn(|| invitations.pop_back()).find(|(_, ends)| now < *ends).map(|(replier, _)| replier)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
     /// Drops all invitations, because a replier may have lost its access.
     pub fn clear(&self) {
         self.0.lock().clear();
@@ -227,99 +218,6 @@ pub(crate) trait Exchange {
     fn is_downloading(&self) -> bool;
     /// The refusal of a full room or disk, if that holds the requester's messages back.
     fn no_space(&self) -> Option<Error>;
-}
-
-/// Both directions of a room.
-struct Talk<P: Platform> {
-    platform: P,
-    publisher: Publisher,
-    seals: Seals<P>,
-    subscription: Subscription<P>,
-    opener: Opener<P>,
-}
-
-impl<P: Platform> Talk<P> {
-    /// Opens the room for a requester, or without one for a replier.
-    async fn open(
-        client: &Client<P>,
-        room: &Subject,
-        keys: &Path,
-        requester: Option<RequesterId>,
-    ) -> Result<Self, Error> {
-        let filter = room.as_str().parse().expect("a subject is a filter that selects itself");
-        let sealer = || Sealer::new(client.clone(), keys);
-        let found = client.room_to_publish(room.into()).await?;
-        let seals = Seals::of_room(sealer(), room, &found).await?;
-        let publisher = client.publisher(room).in_room(found).open().await?;
-        let selector = requester.map_or(Selector::Replier(publisher.producer_id()), Selector::Requester);
-        let subscription = client.subscribe_as(&filter, selector).await?;
-        let (platform, opener) = (client.core.platform.clone(), Opener::new(sealer()));
-        Ok(Self { platform, publisher, seals, subscription, opener })
-    }
-
-    /// Publishes a message of a request. One that may not have arrived is repeated, or asked for again.
-    async fn say(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
-        let message = message.header(kind, id.to_string());
-        unless_repeatable(self.seals.send(&self.publisher, message).await)
-    }
-
-    /// The next message that belongs to a request, with its kind and request id. `None` if none arrives by `until`.
-    async fn hear(&mut self, until: Option<Duration>) -> Result<Option<Heard>, Error> {
-        loop {
-            let next = self.subscription.next();
-            let next = match until {
-                Some(until) => timeout(&self.platform, until.saturating_sub(self.platform.now()), next).await,
-                None => Some(next.await),
-            };
-            let Some(next) = next else { return Ok(None) };
-            let ended = || Error::new(ErrorCode::Invalid, "the subscription has ended; open a new one");
-            if matches!(&next, Some(Err(error)) if error.is_cut_of_kept_room()) {
-                continue;
-            }
-            let item = next.ok_or_else(ended)??;
-            if self.subscription.excludes(&item) {
-                continue;
-            }
-            // A message that was taken is handled, however long its key takes.
-            let (Item::Message(message), None) = self.opener.open(item).await? else { continue };
-            if let Some(heard) = heard(message) {
-                return Ok(Some(heard));
-            }
-        }
-    }
-}
-
-impl<P: Platform> Exchange for Requester<P> {
-    type Platform = P;
-
-    fn platform(&self) -> &P {
-        &self.talk.platform
-    }
-
-    fn invitations(&self) -> &Invitations {
-        &self.invitations
-    }
-
-    fn begin(&mut self) -> RequestId {
-        self.counter += 1;
-        self.id.request(self.counter.to_be_bytes())
-    }
-
-    async fn say(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
-        self.talk.say(kind, id, message).await
-    }
-
-    async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error> {
-        self.talk.hear(Some(until)).await
-    }
-
-    fn is_downloading(&self) -> bool {
-        self.talk.subscription.is_downloading()
-    }
-
-    fn no_space(&self) -> Option<Error> {
-        self.talk.publisher.no_space()
-    }
 }
 
 /// Repeats a message until a wanted answer to the same request arrives. `None` if none does by `ends`.
@@ -467,44 +365,7 @@ async fn put_question(
     Ok(Some(Reply { failed, message }))
 }
 
-/// Asks the repliers of a room, one question at a time.
-pub struct Requester<P: Platform = TokioPlatform> {
-    talk: Talk<P>,
-    id: RequesterId,
-    /// The counter in the latest request id.
-    counter: u64,
-    invitations: Invitations,
-}
-
-/// Answers the requests of a room, one at a time. Any number of repliers share the work.
-pub struct Replier<P: Platform = TokioPlatform> {
-    talk: Talk<P>,
-    me: String,
-    /// Requests that wait for an offer; the latest is last.
-    asked: Vec<RequestId>,
-    /// The request that was offered an answer, and the end of the offer.
-    offered: Option<(RequestId, Duration)>,
-    answers: Answers,
-}
-
 impl<P: Platform> Client<P> {
-    /// Opens a room to ask its repliers. `keys` is the directory for the keys of encrypted rooms. `INVALID`: the room
-    /// has consumers.
-    pub async fn requester(&self, room: &Subject, keys: &Path) -> Result<Requester<P>, Error> {
-        self.check_no_jobs(room).await?;
-        let id = RequesterId(random(&self.core.platform));
-        let talk = Talk::open(self, room, keys, Some(id)).await?;
-        Ok(Requester { talk, id, counter: 0, invitations: Invitations::default() })
-    }
-
-    /// Refuses a room whose messages are delivered as jobs.
-    async fn check_no_jobs(&self, room: &Subject) -> Result<(), Error> {
-        if !self.room(room).await?.policy.is_some_and(|policy| policy.persist) {
-            return Ok(());
-        }
-        self.check_no_consumers(room).await
-    }
-
     /// Refuses a stored room that has consumers.
     pub(crate) async fn check_no_consumers(&self, room: &Subject) -> Result<(), Error> {
         let (mine, others) = self.all_consumers(room).await?;
@@ -520,129 +381,6 @@ impl<P: Platform> Client<P> {
              were jobs, so the request was not sent. Use an ephemeral room, or a room without consumers"
         );
         Err(Error::new(ErrorCode::Invalid, message))
-    }
-
-    /// Opens a room to answer its requests. `keys` is the directory for the keys of encrypted rooms.
-    pub async fn replier(&self, room: &Subject, keys: &Path) -> Result<Replier<P>, Error> {
-        let talk = Talk::open(self, room, keys, None).await?;
-        let me = talk.publisher.producer_id().to_string();
-        Ok(Replier { talk, me, asked: Vec::new(), offered: None, answers: Answers::default() })
-    }
-}
-
-impl<P: Platform> Requester<P> {
-    /// Asks the first free replier, and waits for the answer for up to `patience`. `OVERLOADED`: no replier was free,
-    /// and nothing happened. `OUTCOME_UNKNOWN`: a replier was given the question, and may have done the work.
-    pub async fn request(&mut self, question: impl Into<Message>, patience: Duration) -> Result<Reply, Error> {
-        self.request_in_parts(question, patience, |_| {}).await
-    }
-
-    /// As [`request`](Self::request), and shows the answer while it grows, if the replier sends it so. All parts
-    /// together are the answer, whatever was lost on the way. A replier that fails may have shown some already.
-    pub async fn request_in_parts(
-        &mut self,
-        question: impl Into<Message>,
-        patience: Duration,
-        show: impl FnMut(&[u8]),
-    ) -> Result<Reply, Error> {
-        let question = question.into();
-        question.check()?;
-        let ends = self.talk.platform.now() + patience;
-        Box::pin(self.catch_up()).await?;
-        carry_out(self, question, ends, patience, show).await
-    }
-
-    /// Takes the items that have arrived since the last request, in order to notice a change of members.
-    async fn catch_up(&mut self) -> Result<(), Error> {
-        while !self.invitations.0.lock().is_empty() {
-            let Some(item) = self.talk.subscription.next().now_or_never().flatten() else { break };
-            let item = match item {
-                Err(error) if error.is_cut_of_kept_room() => continue,
-                item => item?,
-            };
-            if matches!(item, Item::Roster(_)) {
-                self.invitations.clear();
-            }
-            if !self.talk.subscription.excludes(&item) {
-                self.talk.opener.open(item).await?;
-            }
-        }
-        Ok(())
-    }
-}
-
-impl<P: Platform> Replier<P> {
-    /// The next request, for this replier alone. If it is neither answered nor refused, no other replier gets it.
-    pub async fn next(&mut self) -> Result<Asked, Error> {
-        loop {
-            let until = self.offer().await?;
-            let Some((kind, id, message)) = self.talk.hear(until).await? else {
-                self.offered = None;
-                continue;
-            };
-            let is_offered = self.offered.is_some_and(|(to, _)| to == id);
-            // A requester with an offer of another replier needs none.
-            self.asked.retain(|asked| *asked != id);
-            match kind {
-                ASK if !is_offered && !self.answers.forgotten.may_contain(id) => {
-                    self.asked.push(id);
-                    let surplus = self.asked.len().saturating_sub(ASKED_MAX);
-                    self.asked.drain(..surplus);
-                }
-                REQUEST => {
-                    if is_offered {
-                        self.offered = None;
-                    }
-                    if message.header(TO) != Some(&self.me) {
-                        continue;
-                    }
-                    if let Some(answer) = self.answers.get(id) {
-                        self.talk.say(REPLY, id, answer.clone()).await?;
-                        continue;
-                    }
-                    if self.answers.forgotten.may_contain(id) {
-                        continue;
-                    }
-                    self.answers.keep(id, failed("the replier gave up on the request"));
-                    return Ok(Asked { message, id });
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Answers a request.
-    pub async fn reply(&mut self, to: &Asked, answer: impl Into<Message>) -> Result<(), Error> {
-        let answer = answer.into().without_routing();
-        answer.check()?;
-        self.answers.keep(to.id, answer.clone());
-        self.talk.say(REPLY, to.id, answer).await
-    }
-
-    /// Shows the requester a part of the answer that is still to come; `offset` is the number of bytes before it. The
-    /// whole answer must follow with [`reply`](Self::reply): parts may be lost.
-    pub async fn show(&mut self, to: &Asked, offset: usize, part: impl Into<Message>) -> Result<(), Error> {
-        let part = part.into().without_routing().header(OFFSET, offset.to_string());
-        part.check()?;
-        self.talk.say(PART, to.id, part).await
-    }
-
-    /// Answers that a request cannot be carried out, with the reason.
-    pub async fn refuse(&mut self, to: &Asked, why: String) -> Result<(), Error> {
-        self.reply(to, failed(why)).await
-    }
-
-    /// Offers to answer the latest requester, who is most likely still waiting. Returns the end of the offer.
-    async fn offer(&mut self) -> Result<Option<Duration>, Error> {
-        if self.offered.is_none()
-            && let Some(id) = self.asked.pop()
-        {
-            let begun = self.talk.platform.now();
-            self.talk.say(OFFER, id, Message::default()).await?;
-            let now = self.talk.platform.now();
-            self.offered = Some((id, now + OFFER_STANDS + travel_time(now - begun)));
-        }
-        Ok(self.offered.map(|(_, until)| until))
     }
 }
 

@@ -26,6 +26,22 @@ pub struct AddedMember {
 }
 
 impl<P: Platform> Unibus<P> {
+    /// Creates an encrypted room that stores its messages, with the caller as its first admin. The error is
+    /// `ALREADY_EXISTS` if the subject is taken.
+    ///
+    /// Not cancel safe: a cancelled call may have created the room. [`ensure_room`](Self::ensure_room) can be repeated.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// bus.create_room("team.secrets").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn create_room(&self, room: &str) -> Result<CreatedRoom, Error> {
+        let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
+        self.client.create_room(&subject(room)?, policy).await
+    }
+
     /// Looks up a room. It never creates one: the error is `ROOM_NOT_FOUND` if the room does not exist or the caller
     /// may not read it.
     ///
@@ -306,7 +322,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn remove_member(&self, room: &str, user: &str) -> Result<Sequence, Error> {
-        self.lines.drop_invitations();
+        self.lines().drop_invitations();
         let removed = self.client.remove_member(subject(room)?, &handle(user)?).await?;
         Ok(Sequence(removed.sequence))
     }

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use unibus_proto::files::Identity;
-use unibus_proto::id::ClusterId;
+use unibus_proto::id::{ClusterId, ProducerId, RequestId};
+use unibus_proto::signed::sha256;
 use unibus_proto::v1;
 use unibus_proto::v1::auth_service_client::AuthServiceClient;
 
 use super::signing::{Chain, Pins};
 use crate::transport::core::{Core, unary};
 use crate::transport::nodes::Target;
-use crate::transport::platform::{Platform, TokioPlatform};
+use crate::transport::platform::{Platform, TokioPlatform, random};
 use crate::{ClientConfig, ClientEvent, Error};
 
 /// A signed-in client of a cluster. Cheap to clone; all clones share connections and token.
@@ -93,6 +94,17 @@ impl<P: Platform> Client<P> {
     /// The events of the SDK from now on. A watcher that does not keep up misses some.
     pub fn events(&self) -> mpsc::Receiver<ClientEvent> {
         self.core.events.watch()
+    }
+
+    /// A request id, used by all attempts of a change.
+    pub(crate) fn request_id(&self) -> bytes::Bytes {
+        RequestId(random(&self.core.platform)).to_bytes()
+    }
+
+    /// The producer of a [name](crate::PublisherBuilder::named) on this device.
+    pub fn producer_named(&self, name: &str) -> ProducerId {
+        let hash = sha256(&[name.as_bytes(), &self.identity().device_id().0].concat());
+        ProducerId(*hash.first_chunk().expect("a hash is longer"))
     }
 
     /// The user, device and role that the cluster sees in the caller.

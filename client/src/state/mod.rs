@@ -52,6 +52,7 @@ pub use when::When;
 pub use write::{Write, Written};
 pub use zone::time_zone;
 
+use crate::bus::{self, Unibus};
 use crate::e2e::{Bases, EntrySeals, Rank, Refusal, Sealer, SharedState};
 use crate::transport::core::Core;
 use crate::transport::nodes::Target;
@@ -83,6 +84,23 @@ struct Inner<P: Platform> {
     bases: Bases,
     /// The position that nodes stated last.
     position: AtomicU64,
+}
+
+impl<P: Platform> Unibus<P> {
+    /// Opens the keys, locks and schedules of a room. Keep the result for further calls.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
+    /// let config = bus.state("team.config").await?;
+    /// config.put("DB_HOST", "db1.internal").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn state(&self, room: &str) -> Result<RoomState<P>, Error> {
+        RoomState::open(self.keys(), &bus::subject(room)?).await
+    }
 }
 
 impl<P: Platform> RoomState<P> {

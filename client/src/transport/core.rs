@@ -22,6 +22,7 @@ use crate::transport::link::{Link, Watch, until};
 use crate::transport::nodes::{Node, NodeBook, Target};
 use crate::transport::platform::{Channel, Platform, random, timeout};
 use crate::transport::signin::{Authorization, Tokens};
+use crate::transport::singletons::Singletons;
 use crate::transport::trace;
 use crate::transport::vitals::Vitals;
 use crate::{ClientEvent, Error, ErrorCode};
@@ -48,7 +49,7 @@ pub(crate) struct Core<P: Platform> {
     /// A handle for background tasks, which must not keep a dropped client alive.
     pub(super) weak: Weak<Self>,
     /// The state of the layers above: one value of each type.
-    shared: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
+    shared: Singletons,
     /// The version of the caller's device list, with the time at which it was read.
     pub list_version: Mutex<Option<(Duration, u64)>>,
     nodes: Mutex<NodeBook>,
@@ -114,7 +115,7 @@ impl<P: Platform> Core<P> {
             tokens: Tokens::default(),
             events: Events::default(),
             vitals: Vitals::default(),
-            shared: Mutex::default(),
+            shared: Singletons::default(),
             list_version: Mutex::default(),
             nodes: Mutex::new(nodes),
             told: Mutex::default(),
@@ -123,13 +124,7 @@ impl<P: Platform> Core<P> {
 
     /// Returns the value of type `T` that all handles of the client share, and creates it on first use.
     pub fn shared<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
-        let mut shared = self.shared.lock();
-        let found = shared.iter().find_map(|value| value.clone().downcast().ok());
-        found.unwrap_or_else(|| {
-            let created = Arc::<T>::default();
-            shared.push(created.clone());
-            created
-        })
+        self.shared.get()
     }
 
     pub fn nodes(&self) -> MutexGuard<'_, NodeBook> {

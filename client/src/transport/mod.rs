@@ -12,6 +12,7 @@ pub(crate) mod link;
 pub(crate) mod nodes;
 pub(crate) mod platform;
 pub(crate) mod signin;
+pub(crate) mod singletons;
 mod task_group;
 pub(crate) mod tokio_platform;
 pub(crate) mod trace;

@@ -89,7 +89,7 @@ impl Room {
         }
         let publisher = self.writer(ttl).await?.0;
         // The hash of a short secret would betray it.
-        let digest = if publisher.likes_many() { 0 } else { digest(&messages) };
+        let digest = if publisher.is_encrypted() { 0 } else { digest(&messages) };
         let compare = |published: Published| published.compared(&publisher, key, &messages).boxed();
         let send = |kept| {
             let sent = self.send_once(key, kept, messages.clone(), ttl);

@@ -227,7 +227,7 @@ impl Flow {
         let submitted = match &self.input.id {
             Some(id) => {
                 let messages: Vec<_> = (first..).map(|line| self.input.id_of_line(id, line)).zip(messages).collect();
-                if self.publisher.likes_many() {
+                if self.publisher.is_encrypted() {
                     comparable = messages.clone().into_iter();
                 }
                 self.publisher.submit_with_ids(messages).await

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use prost::Message as _;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::RoomId;
@@ -18,6 +19,7 @@ use unibus_proto::v1::SealedBody;
 use super::history;
 use super::olm::Olm;
 use super::recipients::Recipient;
+use crate::e2e::RoomSealer;
 use crate::e2e::backup::room_keys;
 use crate::e2e::keyrings::writer::Writer;
 use crate::e2e::messages::attached::Body;
@@ -26,9 +28,7 @@ use crate::e2e::messages::outbound::{Given, OutboundSession};
 use crate::e2e::sealer::{Sealer, State};
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::Roster;
-use crate::message::id::Outgoing;
-use crate::publish::feed::Feed;
-use crate::publish::queue::Job;
+use crate::message::outgoing::Outgoing;
 use crate::transport::platform::{Platform, random};
 use crate::{Ack, Error, ErrorCode, Message, Receipt};
 
@@ -37,10 +37,20 @@ const SEALED_TOGETHER: usize = 128;
 /// A publisher looks for new members and devices at most this often.
 const FRESH: Duration = Duration::from_secs(1);
 /// Attempts to seal a message; members may change again during each.
-pub(in crate::e2e) const SEALS_MAX: u32 = 16;
+pub(crate) const SEALS_MAX: u32 = 16;
 /// Checks of the readers that an attempt repeats because another program began a session meanwhile. A busy program
 /// begins several a second, so without a limit it could starve this one.
 const RECHECKS_MAX: u32 = 3;
+
+/// The next stage of a publisher, which takes sealed messages and limits how many are in flight.
+pub(crate) trait SendWindow: Sync {
+    /// Sends a message, and waits only while the window is full.
+    fn enqueue(&self, message: Outgoing) -> BoxFuture<'_, Result<Receipt, Error>>;
+    /// Like [`enqueue`](Self::enqueue), but returns `None` instead of waiting.
+    fn try_enqueue(&self, message: &Outgoing) -> Result<Option<Receipt>, Error>;
+    /// Returns whether the messages have a time to live.
+    fn has_ttl(&self) -> bool;
+}
 
 /// This program's last look at the readers of a room.
 pub(in crate::e2e) struct Checked {
@@ -57,7 +67,7 @@ pub(in crate::e2e) struct Checked {
 /// One attempt to publish messages, in order.
 struct Attempt<'a> {
     room: RoomId,
-    feed: &'a Feed,
+    window: &'a dyn SendWindow,
     /// The key store is the one that receives the device's letters, and not that of a further replica.
     is_main: bool,
     /// Start of the publish. Freshness counts from here: at a distance, a check takes longer than it stays fresh.
@@ -65,9 +75,9 @@ struct Attempt<'a> {
     /// The height of the roster, if the attempt relies on a check from before the publish. The nodes refuse its messages
     /// if a member has joined since. The next attempt checks anew, so a series of joins cannot starve a publisher.
     roster_height: Option<u64>,
-    unsealed: &'a [&'a Job],
+    unsealed: &'a [&'a Outgoing],
     /// Sealed messages that wait for space in the publisher's window.
-    sealed: VecDeque<(Outgoing, &'a Job)>,
+    sealed: VecDeque<Outgoing>,
     receipts: Vec<Receipt>,
     rechecks: u32,
 }
@@ -85,8 +95,8 @@ struct Readers {
 impl Attempt<'_> {
     /// Sends the sealed messages as far as that needs no waiting.
     fn try_send(&mut self) -> Result<(), Error> {
-        while let Some((message, job)) = self.sealed.front() {
-            let Some(receipt) = self.feed.try_enqueue(message, job.traceparent.clone())? else { break };
+        while let Some(message) = self.sealed.front() {
+            let Some(receipt) = self.window.try_enqueue(message)? else { break };
             self.receipts.push(receipt);
             self.sealed.pop_front();
         }
@@ -94,21 +104,32 @@ impl Attempt<'_> {
     }
 
     async fn send(&mut self) -> Result<(), Error> {
-        while let Some((message, job)) = self.sealed.pop_front() {
-            self.receipts.push(self.feed.enqueue(message, job.traceparent.clone()).await?);
+        while let Some(message) = self.sealed.pop_front() {
+            self.receipts.push(self.window.enqueue(message).await?);
         }
         Ok(())
     }
 }
 
-impl<P: Platform> Sealer<P> {
+impl<P: Platform> RoomSealer<P> {
     /// Publishes messages in order, and fills in the answer of each that is stored. If members leave meanwhile, messages
     /// that were not stored yet are sealed again for the remaining ones.
-    pub(in crate::e2e) async fn publish_with_letters(
+    pub async fn publish_with_letters(
         &self,
-        feed: &Feed,
+        window: &dyn SendWindow,
+        messages: &[&Outgoing],
+        acks: &mut [Option<Ack>],
+    ) -> Result<(), Error> {
+        self.sealer.publish_with_letters(window, self.room, messages, acks).await
+    }
+}
+
+impl<P: Platform> Sealer<P> {
+    async fn publish_with_letters(
+        &self,
+        window: &dyn SendWindow,
         room: RoomId,
-        jobs: &[Job],
+        messages: &[&Outgoing],
         acks: &mut [Option<Ack>],
     ) -> Result<(), Error> {
         let handed_in = self.client.core.platform.now();
@@ -116,12 +137,12 @@ impl<P: Platform> Sealer<P> {
         let is_main = self.prepare_letters(&mut state, room).await?;
 
         for _ in 0..SEALS_MAX {
-            let left: Vec<usize> = (0..jobs.len()).filter(|at| acks[*at].is_none()).collect();
-            let unsealed: Vec<&Job> = left.iter().map(|at| &jobs[*at]).collect();
+            let left: Vec<usize> = (0..messages.len()).filter(|at| acks[*at].is_none()).collect();
+            let unsealed: Vec<&Outgoing> = left.iter().map(|at| messages[*at]).collect();
             let earlier_check = state.checked.get(&room).filter(|checked| handed_in < checked.at + FRESH);
             let mut attempt = Attempt {
                 room,
-                feed,
+                window,
                 is_main,
                 handed_in,
                 roster_height: earlier_check.map(|checked| checked.roster_height),
@@ -144,8 +165,8 @@ impl<P: Platform> Sealer<P> {
             if acks.iter().all(Option::is_some) {
                 // Later readers do not see a message whose time to live is over, so no other message may refer to it.
                 if let (Some((session, index)), Some(Some(ack))) = (state.sealed.remove(&room), acks.last())
-                    && feed.ttl.is_none()
-                    && !jobs.last().is_some_and(|job| job.is_repeated(ack))
+                    && !window.has_ttl()
+                    && !messages.last().is_some_and(|last| last.is_repeated(ack))
                 {
                     state.stored.insert(room, (session, index, ack.sequence.0));
                 }
@@ -362,8 +383,8 @@ impl<P: Platform> Sealer<P> {
         let in_memory = !attempt.is_main;
         let history = Some(sealing.history);
         let roster_height = attempt.roster_height;
-        attempt.sealed.extend(chunk.iter().map(|job| {
-            let Message { headers, body } = job.outgoing.message.clone();
+        attempt.sealed.extend(chunk.iter().map(|plaintext| {
+            let Message { headers, body } = plaintext.message.clone();
             let sealed = sealing.seal(&author, room, &headers, Body::of(platform, body), now_ms);
             let sealed = SealedBody {
                 keyring_id: keyring_id.clone(),
@@ -373,12 +394,12 @@ impl<P: Platform> Sealer<P> {
                 roster_height,
                 ..sealed
             };
-            let mut outgoing = job.outgoing.with_body(sealed.encode_to_vec());
+            let mut outgoing = plaintext.with_body(sealed.encode_to_vec());
             // The room may have become forward secret since the message was queued.
             if let Some(id) = outgoing.id.as_mut().filter(|_| keyring.is_none()) {
                 id.0.digest = None;
             }
-            (outgoing, *job)
+            outgoing
         }));
 
         state.sealed.insert(room, sealing.last());
@@ -426,7 +447,7 @@ fn generation(roster: &Roster) -> (u64, u64, Option<Bytes>) {
 }
 
 /// The error for a message that was sealed too often.
-pub(in crate::e2e) fn changed_too_often(room: RoomId) -> Error {
+pub(crate) fn changed_too_often(room: RoomId) -> Error {
     let message = format!(
         "room {room}: the message was not sent, because the room's members changed during each of {SEALS_MAX} attempts to \
          encrypt and send it; try again"

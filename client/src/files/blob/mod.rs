@@ -17,7 +17,8 @@ use unibus_proto::code::Outcome;
 use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::v1::{Blob, Header, PartRun, RoomPolicy};
 
-use crate::publish::publisher::Receipt;
+use crate::message::ack::Receipt;
+use crate::message::forwarding::TYPE;
 use crate::rpc::rooms::RoomKey;
 use crate::transport::platform::{Platform, random};
 use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
@@ -26,8 +27,6 @@ use spool::Spool;
 
 /// Maximum number of parts that wait for their receipts: 8 MiB. The publisher decides how many of them are in flight.
 const UNSETTLED_MAX: usize = 32;
-/// The header that marks messages that name a blob.
-pub(crate) const TYPE: (&str, &str) = ("unibus-type", "blob");
 
 /// Seals and opens the parts of a blob. The nonce of a part has its number, and whether it is the last.
 struct Parts {

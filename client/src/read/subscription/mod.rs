@@ -31,25 +31,21 @@ use unibus_proto::limits::DECODE_BYTES_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::request::Selector;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::auth_service_client::AuthServiceClient;
 use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::subscribe_response::Item as Wire;
 use unibus_proto::v1::{SubscribeResponse, start_from};
 use unibus_proto::{progress, v1};
 
-use crate::message::received::Item;
 pub(crate) use entry::{item_of, malformed, messages};
 
-use crate::transport::core::{CallFuture, Core, Rpc, unary};
+use crate::transport::core::{CallFuture, Core, Rpc};
 use crate::transport::failover::Failover;
 use crate::transport::link::{Watch, until};
 use crate::transport::nodes::{Node, Seat, Target};
 use crate::transport::platform::Platform;
-use crate::{Client, ClientEvent, Error, ErrorCode, Position};
+use crate::{Client, ClientEvent, Error, ErrorCode, Item, Position};
 use demand::Demand;
 use track::{Queue, Track};
-
-unary!(read node_clock, AuthServiceClient, challenge, v1::ChallengeRequest, v1::ChallengeResponse);
 
 /// Connections in a row with a gap. More than all voters (at most five) show one, so it is not the fault of one node.
 const GAPS_MAX: u32 = 6;
@@ -211,12 +207,6 @@ impl<P: Platform> Client<P> {
             subscription.advance(patience).await?;
         }
         Ok(subscription)
-    }
-
-    /// The wall clock of a node, in milliseconds since the Unix epoch. Calculate [`Start::TimeMs`] from it, as the
-    /// clock of this machine may differ.
-    pub async fn node_time_ms(&self) -> Result<u64, Error> {
-        Ok(self.core.node_clock(&self.core.target(Target::Any), v1::ChallengeRequest {}).await?.now_ms)
     }
 
     async fn readable_rooms(&self, filter: &SubjectFilter) -> Result<BTreeMap<RoomId, v1::Room>, Error> {

@@ -338,19 +338,6 @@ impl<P: Platform> Client<P> {
         .await
     }
 
-    /// Checks that all nodes have a feature level: an older one would ignore the fields that ask for `what`.
-    pub(crate) async fn check_level(&self, step: &str, level: u32, what: &str) -> Result<(), Error> {
-        let nodes = self.status(None).await?.nodes;
-        let old = nodes.iter().find(|node| node.reachable && node.feature_level < level);
-        old.map_or(Ok(()), |node| {
-            let message = format!(
-                "{step}: node {} has version {}, which cannot {what}; nothing was changed; upgrade the node first",
-                node.name, node.version
-            );
-            Err(Error::new(ErrorCode::VersionSkew, message))
-        })
-    }
-
     /// The caller's consumers of a room, by name.
     pub async fn consumers(&self, room: impl Into<RoomKey>) -> Result<Vec<v1::Consumer>, Error> {
         let mut found = self.list_consumers(Some(room.into()), self.consumers_of.is_some()).await?.consumers;

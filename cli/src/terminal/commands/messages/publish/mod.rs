@@ -143,7 +143,7 @@ async fn publish_lines(flow: &mut Flow, args: &PubArgs) -> Ended {
         };
         let mut ended = None;
         let are_due = |count| pace.as_ref().is_none_or(|pace| pace.are_due(count));
-        while flow.publisher.likes_many() && are_due(some.len() + 1) && some.len() < TOGETHER_MAX && ended.is_none() {
+        while flow.publisher.is_encrypted() && are_due(some.len() + 1) && some.len() < TOGETHER_MAX && ended.is_none() {
             match lines.next().now_or_never() {
                 Some(Ok(Some(line))) => some.push(line),
                 Some(Ok(None)) => ended = Some(Ended::Input),

@@ -1,0 +1,104 @@
+//! Sealing for a publisher that was opened without a sealer, and that gets one with each call.
+
+use parking_lot::Mutex;
+use unibus_proto::id::RoomId;
+use unibus_proto::subject::Subject;
+
+use crate::e2e::{RoomSealer, Sealer};
+use crate::message::ack::AckFuture;
+use crate::message::outgoing::Outgoing;
+use crate::publish::publisher::all_stored;
+use crate::publish::queue::{SealingStage, Series};
+use crate::{Ack, Client, Error, Message, MessageId, Platform, Publisher, TokioPlatform};
+
+/// Former name of [`AckFuture`].
+#[deprecated(note = "renamed to `AckFuture`")]
+pub type Answer = AckFuture;
+
+/// Publishes to one room, and seals the messages if the room is encrypted.
+pub struct Seals<P: Platform = TokioPlatform>(Option<RoomSealer<P>>);
+
+impl<P: Platform> Seals<P> {
+    /// Looks a room up. Nothing is published yet.
+    pub async fn of(sealer: Sealer<P>, subject: &Subject) -> Result<Self, Error> {
+        let room = sealer.client().room(subject).await?;
+        Ok(Self(RoomSealer::resolve(sealer, subject, &room).await?))
+    }
+
+    /// For a room that is known to be plaintext.
+    pub fn plaintext() -> Self {
+        Self(None)
+    }
+
+    /// Returns whether the room is encrypted, so that [`enqueue`](Self::enqueue) waits for the answers, and a batch takes
+    /// little longer than one message.
+    pub fn likes_many(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Publishes a message and waits until it is stored, or sent if the room stores nothing.
+    pub async fn send(&self, publisher: &Publisher, message: Message) -> Result<Ack, Error> {
+        self.enqueue(publisher, vec![message]).await?.swap_remove(0).await
+    }
+
+    /// Sends messages and returns their pending answers. Members may change with each message, so those of an
+    /// encrypted room are already stored when this returns.
+    pub async fn enqueue(&self, publisher: &Publisher, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
+        publisher.enqueue_in_order(self.stage(publisher).as_ref(), messages).await
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. In
+    /// an encrypted room, messages that are submitted after one that has failed fail too.
+    pub async fn submit(&self, publisher: &Publisher, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
+        let messages = messages.into_iter().map(Outgoing::from).collect();
+        publisher.submit_through(self.stage(publisher).as_ref(), messages, &publisher.series).await
+    }
+
+    /// Like [`send`](Self::send), for a message with an id.
+    pub async fn send_with_id(
+        &self,
+        client: &Client<P>,
+        publisher: &Publisher,
+        id: MessageId,
+        message: Message,
+    ) -> Result<Ack, Error> {
+        publisher.require_ids(client).await?;
+        let stage = self.stage(publisher);
+        publisher
+            .submit_through(stage.as_ref(), vec![(id, message).into()], &Series::default())
+            .await?
+            .swap_remove(0)
+            .await
+    }
+
+    fn stage(&self, publisher: &Publisher) -> Option<SealingStage> {
+        self.0.as_ref().map(|sealer| attached_stage(publisher, sealer))
+    }
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Publishes messages to an encrypted room, in order; returns once all are stored. If the readers change meanwhile,
+    /// messages that were not stored yet are sealed again for the new ones. Concurrent calls travel together.
+    ///
+    /// If the future is dropped, the messages may still be stored.
+    #[doc(hidden)]
+    pub async fn publish(&self, publisher: &Publisher, room: RoomId, messages: &[Message]) -> Result<Vec<Ack>, Error> {
+        let stage = attached_stage(publisher, &RoomSealer::new(self, room));
+        let messages = messages.iter().cloned().map(Outgoing::from).collect();
+        all_stored(publisher.submit_through(Some(&stage), messages, &Series::default()).await?).await
+    }
+}
+
+/// The stage that the last call has attached to a publisher, with the address of its sealer's state and its room.
+type Attached = Mutex<Option<((usize, RoomId), SealingStage)>>;
+
+/// Returns the stage of `sealer` in front of `publisher`. Successive calls share it, so that their messages keep their
+/// order and their session.
+fn attached_stage<P: Platform>(publisher: &Publisher, sealer: &RoomSealer<P>) -> SealingStage {
+    // The stage keeps its sealer's state alive, so no other state can have that address.
+    let owner = (sealer.state_address(), sealer.room);
+    let attached = publisher.attachments.get::<Attached>();
+    let mut attached = attached.lock();
+    attached.take_if(|(known, _)| *known != owner);
+    attached.get_or_insert_with(|| (owner, SealingStage::start(sealer.clone(), publisher))).1.clone()
+}

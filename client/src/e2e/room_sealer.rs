@@ -1,0 +1,55 @@
+//! The encryption that a publisher uses for one room.
+
+use std::sync::Arc;
+
+use unibus_proto::id::RoomId;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1;
+
+use super::Sealer;
+use super::digest::Digester;
+use super::sealer::Purpose;
+use crate::{Error, Platform};
+
+/// A sealer with the encrypted room for which it seals. Clones share all state.
+///
+/// It seals with a [`KeyringSession`](super::KeyringSession) where it can, and otherwise
+/// [with letters](Self::publish_with_letters).
+pub(crate) struct RoomSealer<P: Platform> {
+    pub sealer: Sealer<P>,
+    pub room: RoomId,
+}
+
+impl<P: Platform> Clone for RoomSealer<P> {
+    fn clone(&self) -> Self {
+        Self::new(&self.sealer, self.room)
+    }
+}
+
+impl<P: Platform> RoomSealer<P> {
+    /// Seals for a room with the state of `sealer`, which has resolved that room.
+    pub fn new(sealer: &Sealer<P>, room: RoomId) -> Self {
+        let Sealer { client, shared, state } = sealer;
+        Self { sealer: Sealer { client: client.clone(), shared: shared.clone(), state: state.clone() }, room }
+    }
+
+    /// Verifies the room that a node has just named for a subject. Returns `None` if it is a plaintext room.
+    pub async fn resolve(sealer: Sealer<P>, subject: &Subject, room: &v1::Room) -> Result<Option<Self>, Error> {
+        let encrypted = sealer.resolve_for(subject, room, Purpose::Publish).await?;
+        Ok(encrypted.map(|room| Self { sealer, room }))
+    }
+
+    /// A number that no other sealer's state has while this one exists.
+    pub fn state_address(&self) -> usize {
+        Arc::as_ptr(&self.sealer.state).addr()
+    }
+
+    /// The digester for message ids. `room` is the room as the nodes describe it.
+    pub async fn digester(&self, room: &v1::Room) -> Digester {
+        if room.keyrings && self.sealer.has_keyrings(self.room).await {
+            Digester::secret(self.sealer.client(), self.room)
+        } else {
+            Digester::Disabled
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! A message inside the publishing pipeline.
+
+use std::sync::Arc;
+
+use unibus_proto::v1;
+
+use crate::{Ack, Error, Message, MessageId};
+
+/// A message on its way to a room, with its id if it has one.
+#[derive(Clone, Debug)]
+pub(crate) struct Outgoing {
+    pub message: Message,
+    pub id: Option<MessageId>,
+    /// The trace of the call that published it.
+    pub traceparent: Option<Arc<str>>,
+    /// The message that it answers, for the nodes to check.
+    reply_to: Option<Box<v1::Position>>,
+}
+
+impl From<Message> for Outgoing {
+    fn from(mut message: Message) -> Self {
+        let reply_to = message.take_reply_position().map(|position| Box::new(position.wire()));
+        Self { message, id: None, traceparent: None, reply_to }
+    }
+}
+
+impl From<(MessageId, Message)> for Outgoing {
+    fn from((id, message): (MessageId, Message)) -> Self {
+        Self { id: Some(id), ..message.into() }
+    }
+}
+
+impl Outgoing {
+    /// Refuses what a node would refuse, before the message takes a number.
+    pub fn check(&self) -> Result<(), Error> {
+        self.id.as_ref().map_or(Ok(()), MessageId::check)?;
+        self.message.check()
+    }
+
+    /// The largest number of bytes that it takes in a request.
+    pub fn size(&self) -> usize {
+        let reply_to = self.reply_to.as_deref().map_or(0, prost::Message::encoded_len);
+        self.message.size() + reply_to + self.id.as_ref().map_or(0, |id| prost::Message::encoded_len(&*id.0))
+    }
+
+    /// The same message with its sealed body.
+    pub fn with_body(&self, body: Vec<u8>) -> Self {
+        Self {
+            message: Message { headers: self.message.headers.clone(), body: body.into() },
+            id: self.id.clone(),
+            traceparent: self.traceparent.clone(),
+            reply_to: self.reply_to.clone(),
+        }
+    }
+
+    /// Returns whether `ack` may name the sequence of another message: the first one with the same id.
+    pub fn is_repeated(&self, ack: &Ack) -> bool {
+        ack.duplicate && self.id.is_some()
+    }
+
+    pub fn into_wire(self) -> v1::OutgoingMessage {
+        v1::OutgoingMessage { id: self.id.map(|id| id.0), reply_to: self.reply_to, ..self.message.into_wire() }
+    }
+}

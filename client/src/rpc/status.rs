@@ -1,0 +1,110 @@
+//! What the nodes report about themselves: their state, their feature level and their time.
+
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt};
+use unibus_proto::id::RoomId;
+use unibus_proto::v1;
+use unibus_proto::v1::auth_service_client::AuthServiceClient;
+use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
+
+use crate::transport::core::{CallFuture, Rpc, unary};
+use crate::transport::nodes::Target;
+use crate::{Client, Error, ErrorCode, Platform};
+
+unary!(read status_get, ClusterServiceClient, get_status, v1::GetStatusRequest, v1::GetStatusResponse);
+unary!(read node_clock, AuthServiceClient, challenge, v1::ChallengeRequest, v1::ChallengeResponse);
+
+/// Time limit for another node's status: enough to connect and ask at a round trip of 300 ms.
+const VIEW_PATIENCE: Duration = Duration::from_secs(3);
+/// Interval and number of the lookups that wait for a feature level: a cluster raises it within 8 s.
+const LEVEL_LOOK: Duration = Duration::from_millis(250);
+const LEVEL_LOOKS_MAX: u32 = 32;
+
+impl<P: Platform> Client<P> {
+    /// The state of nodes and groups, as `node` (name or address) sees it. Without `node`, any node answers; if that
+    /// one is cut off from nodes that are running, the answer comes from a node that reaches more of them.
+    pub async fn status(&self, node: Option<&str>) -> Result<v1::GetStatusResponse, Error> {
+        let target = self.one(node);
+        let first = self.core.status_get(&target, v1::GetStatusRequest {}).await?;
+        if matches!(target, Target::Only(_)) {
+            return Ok(first);
+        }
+
+        let mut views: FuturesUnordered<_> = better_placed(&first).into_iter().map(|it| self.view_of(it)).collect();
+        while let Some(view) = views.next().await {
+            if let Some(wider) = view.ok().filter(|view| reached(view) > reached(&first)) {
+                return Ok(wider);
+            }
+        }
+        Ok(first)
+    }
+
+    /// Asks the node at `address` for its status, once.
+    async fn view_of(&self, address: String) -> Result<v1::GetStatusResponse, Error> {
+        let attempt = |rpc: Rpc| -> CallFuture<_> {
+            let request = rpc.request(v1::GetStatusRequest {});
+            Box::pin(async move { ClusterServiceClient::new(rpc.channel).get_status(request).await })
+        };
+        self.core.probe(VIEW_PATIENCE, &Target::Only(address), attempt).await
+    }
+
+    /// The target of a call for the node with this name or address, or else for any node.
+    pub(crate) fn one(&self, node: Option<&str>) -> Target {
+        node.map_or_else(|| self.core.target(Target::Any), |node| Target::Only(node.into()))
+    }
+
+    /// Checks that all nodes have a feature level: an older one would ignore the fields that ask for `what`.
+    pub(crate) async fn check_level(&self, step: &str, level: u32, what: &str) -> Result<(), Error> {
+        let nodes = self.status(None).await?.nodes;
+        let old = nodes.iter().find(|node| node.reachable && node.feature_level < level);
+        old.map_or(Ok(()), |node| {
+            let message = format!(
+                "{step}: node {} has version {}, which cannot {what}; nothing was changed; upgrade the node first",
+                node.name, node.version
+            );
+            Err(Error::new(ErrorCode::VersionSkew, message))
+        })
+    }
+
+    /// Returns the cluster's feature level, and fails if it is below `level`, which `ids` need. Waits for a cluster that
+    /// is about to raise it.
+    pub(crate) async fn require_id_level(&self, room: RoomId, level: u32, ids: &str) -> Result<u32, Error> {
+        for _ in 0..LEVEL_LOOKS_MAX {
+            let found = self.room(room).await?.feature_level;
+            if found >= level {
+                return Ok(found);
+            }
+            self.check_level("message id", level, &format!("remember {ids}")).await?;
+            self.core.platform.sleep(LEVEL_LOOK).await;
+        }
+        let message = format!(
+            "{ids} stay off until every node runs a version that knows them; nothing was stored; start or upgrade the \
+             nodes that `unibusctl status` shows as missing"
+        );
+        Err(Error::new(ErrorCode::VersionSkew, message))
+    }
+
+    /// The wall clock of a node, in milliseconds since the Unix epoch. Calculate [`Start::TimeMs`](crate::Start::TimeMs) from it, as the
+    /// clock of this machine may differ.
+    pub async fn node_time_ms(&self) -> Result<u64, Error> {
+        Ok(self.core.node_clock(&self.core.target(Target::Any), v1::ChallengeRequest {}).await?.now_ms)
+    }
+}
+
+/// The number of nodes that the answering node reaches, itself included.
+fn reached(status: &v1::GetStatusResponse) -> usize {
+    status.nodes.iter().filter(|node| node.reachable).count()
+}
+
+/// Client addresses of the nodes that may reach more nodes than the one that answered: all that it misses if they are
+/// a majority, or else those that hear one of them.
+fn better_placed(status: &v1::GetStatusResponse) -> Vec<String> {
+    let has_majority = 2 * reached(status) > status.nodes.len();
+    let is_missed = |id: u64| status.nodes.iter().any(|node| node.node_id == id && !node.reachable);
+    let hears_more =
+        |node: &v1::NodeStatus| node.links.iter().any(|link| link.silent_seconds == 0 && is_missed(link.node_id));
+    let is_better = |node: &&v1::NodeStatus| if node.reachable { hears_more(node) } else { !has_majority };
+    let others = status.nodes.iter().filter(|node| node.node_id != status.node_id);
+    others.filter(is_better).map(|node| node.client_address.clone()).collect()
+}
