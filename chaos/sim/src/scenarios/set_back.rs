@@ -1,6 +1,6 @@
 //! Devices whose keys were set back or lost. A machine that is restored from a copy encrypts no two messages with the
-//! same key, and a sender gives each device the key of a session only once, because a thief of the identity file could
-//! ask for it too.
+//! same key, and a sender gives the key of a session to only one key store of each device, because a thief of the
+//! identity file could ask for it too.
 
 use std::path::{Path, PathBuf};
 
@@ -32,6 +32,7 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
     let scene =
         Scene::set(run, plan, dir.path(), INVARIANT).await.map_err(|error| broken(format!("at first: {error}")))?;
     scene.play().await.map_err(|error| broken(error.to_string()))??;
+    scene.use_second_store().await.map_err(|error| broken(format!("a second key store: {error}")))??;
     scene.begin_twice(plan).await.map_err(|error| broken(format!("one identity on two machines: {error}")))??;
     stolen::play(run, plan, dir.path()).await?;
     run.publish(rooms[0], "after").await;
@@ -126,6 +127,36 @@ impl Scene<'_> {
         self.say(ALICE, &alice, "seven").await?;
         let found = self.read(BOB, &bob).await?;
         Ok(self.expect("key-withheld", &found, &withheld(7, "seven")))
+    }
+
+    /// Lets a second key store of a device take the letters that wait for the first one, which still reads everything.
+    async fn use_second_store(&self) -> Result<Result<(), Violation>, Error> {
+        let alice = self.program(ALICE, &self.dir.join("empty")).await?;
+        let last_two = async |store: &str| {
+            let carol = self.program(CAROL, &self.dir.join(store)).await?;
+            let mut found = self.read(CAROL, &carol).await?;
+            Ok::<_, Error>(found.split_off(found.len() - 2))
+        };
+
+        // The letter for "seven" begins an Olm session. The one for "nine" continues a session that Carol has used.
+        for (second_store, before, after) in [("carol-sudo", "seven", "eight"), ("carol-backup", "nine", "ten")] {
+            if before == "nine" {
+                // Bob's request ends the running session, so that "nine" needs a new letter.
+                self.read(BOB, &self.program(BOB, &self.dir.join("fourth")).await?).await?;
+                SimRuntime::sleep(A_WHILE).await;
+                self.say(ALICE, &alice, before).await?;
+            }
+            last_two(second_store).await?;
+            last_two("carol-empty").await?;
+            SimRuntime::sleep(A_WHILE).await;
+            self.say(ALICE, &alice, after).await?;
+
+            let expected = [before, after].map(|text| Ok(text.to_owned()));
+            if let Err(violation) = self.expect("key-repeated", &last_two("carol-empty").await?, &expected) {
+                return Ok(Err(violation));
+            }
+        }
+        Ok(Ok(()))
     }
 
     /// Uses one identity file on two machines, for the first time on both at once: both publish.

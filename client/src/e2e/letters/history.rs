@@ -9,7 +9,7 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, SharedKeys, device_letter::Content};
 
-use super::olm::Olm;
+use super::sessions;
 use crate::e2e::backup::room_keys;
 use crate::e2e::keyrings::giving::Walk;
 use crate::e2e::messages::inbound::{Hex, InboundSession};
@@ -173,7 +173,7 @@ impl<P: Platform> Sealer<P> {
         blob.write(&keys.encode_to_vec()).await?;
         let history = RoomHistory { room_id: room.to_bytes(), keys: Some(blob.finish().await?) };
         for device in devices {
-            let is_stranger = !self.read(Olm::partners).await?.contains(&device.device);
+            let is_stranger = !self.read(sessions::partners).await?.contains(&device.device);
             let content = Content::RoomHistory(history.clone());
             match self.write(&device, content, is_stranger).await {
                 Ok(true) => given.devices += 1,

@@ -6,5 +6,6 @@ pub(super) mod olm;
 pub(super) mod publishing;
 pub(super) mod questions;
 pub(super) mod recipients;
+mod sessions;
 pub(super) mod sharing;
 pub(super) mod upkeep;

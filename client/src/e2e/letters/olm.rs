@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use unibus_machine::verify_bundle;
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId};
+use unibus_proto::v1::device_letter::Content;
 use unibus_proto::v1::{DeviceLetter, DeviceName, Mail, OneTimeKey, PublishKeysRequest, PublishKeysResponse, Signed};
 use vodozemac::Curve25519PublicKey;
-use vodozemac::olm::{Account, AccountPickle, OlmMessage, Session, SessionConfig, SessionPickle};
+use vodozemac::olm::{Account, AccountPickle, OlmMessage, SessionConfig};
 
+use super::sessions::Sessions;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
@@ -20,8 +22,8 @@ use crate::{Error, ErrorCode};
 /// One-time keys that nodes should hold for this device, and the number below which more are made.
 const KEYS_WANTED: u32 = 50;
 const KEYS_LOW: u32 = 25;
-/// Olm sessions kept with one device; the oldest is dropped.
-const SESSIONS_MAX: usize = 4;
+/// Number of earlier one-time keys that a renewed account keeps: those of four uploads. Each slows every load.
+const KEYS_INHERITED_MAX: usize = 4 * KEYS_WANTED as usize;
 const ACCOUNT: &str = "account";
 
 /// The Olm account, and how far the mailbox was read.
@@ -29,7 +31,7 @@ pub(in crate::e2e) struct Olm {
     account: Account,
     /// Sequence of the last letter that was read.
     pub read: u64,
-    /// Nodes must forget the keys that they hold: their secret halves are lost.
+    /// Nodes must forget the keys that they hold, because this store may lack their secret halves.
     replaces: bool,
 }
 
@@ -41,6 +43,33 @@ pub(in crate::e2e) struct Stock {
     unpublished: BTreeSet<[u8; 32]>,
 }
 
+/// Selects the Olm session in which a letter is sealed.
+#[derive(Clone, Copy)]
+pub(in crate::e2e) enum Route<'a> {
+    /// A new session that starts from this one-time key of the recipient.
+    NewSession(&'a [u8]),
+    NewestSession,
+    /// The session with this id. Only the key store at its other end can open the letter.
+    Session(&'a str),
+}
+
+impl<'a> Route<'a> {
+    /// A new session if there is a one-time key, and otherwise the newest one.
+    pub fn with(one_time_key: Option<&'a [u8]>) -> Self {
+        one_time_key.map_or(Self::NewestSession, Self::NewSession)
+    }
+}
+
+/// An encrypted letter.
+#[derive(Debug)]
+pub(in crate::e2e) struct SealedLetter {
+    /// Olm's message type.
+    pub kind: u32,
+    pub ciphertext: Bytes,
+    /// Id of the Olm session in which it was sealed.
+    pub session_id: String,
+}
+
 #[derive(Serialize, Deserialize)]
 struct AccountRecord {
     account: AccountPickle,
@@ -50,25 +79,34 @@ struct AccountRecord {
 }
 
 impl Olm {
-    /// Prefix of the records of Olm sessions with other devices.
-    pub const PLACES: &str = "olm/";
-
     /// Loads this device's account, or creates one with the keys of its identity.
     pub fn load<P: Platform>(records: &Records<'_, P>, identity: &Identity) -> Result<Self, Error> {
         Ok(match records.get(ACCOUNT)? {
             Some(AccountRecord { account, read, replaces }) => {
                 Self { account: Account::from_pickle(account), read, replaces }
             }
-            None => Self { account: account(identity, 0), read: 0, replaces: false },
+            None => Self { account: account(identity), read: 0, replaces: false },
         })
     }
 
-    /// A new account for a device whose store was set back: its key ids continue after the highest one that nodes
-    /// remember.
-    pub fn anew(identity: &Identity, pool: &PublishKeysResponse) -> Self {
+    /// Renews the account of a store that is out of date: its key ids continue after the highest one that nodes
+    /// remember. The secret halves of its earlier keys stay, because letters under them may still arrive.
+    pub fn anew(self, identity: &Identity, pool: &PublishKeysResponse) -> Self {
         // vodozemac counts on from this id, so a false one must not make it overflow.
         let next_key_id = pool.highest_id.min(u64::MAX / 2);
-        Self { account: account(identity, next_key_id), read: pool.letters_taken, replaces: true }
+
+        let earlier = serde_json::to_value(self.account.pickle()).expect("a pickle is data");
+        let mut one_time_keys = earlier["one_time_keys"]["private_keys"].as_object().cloned().unwrap_or_default();
+        let mut ids: Vec<String> = one_time_keys.keys().cloned().collect();
+        ids.sort_by_key(|id| id.parse::<u64>().ok());
+        for id in ids.iter().rev().skip(KEYS_INHERITED_MAX) {
+            one_time_keys.remove(id);
+        }
+        let fallback_keys = ["fallback_key", "previous_fallback_key"].map(|name| &earlier["fallback_keys"][name]);
+        let fallback_key = fallback_keys.into_iter().find(|key| key["published"] == true).cloned().unwrap_or_default();
+
+        let account = restore(identity, identity.curve25519_secret(), next_key_id, one_time_keys, fallback_key);
+        Self { account, read: pool.letters_taken, replaces: true }
     }
 
     /// Returns whether nodes remember more of this device than its own store does. State is saved before it is sent,
@@ -141,41 +179,42 @@ impl Olm {
         (!request.one_time_keys.is_empty() || request.fallback_key.is_some()).then_some(request)
     }
 
-    /// The devices with which this one has an Olm session.
-    pub fn partners<P: Platform>(records: &Records<'_, P>) -> Result<BTreeSet<DeviceId>, Error> {
-        let names = records.names(Self::PLACES)?;
-        Ok(names.iter().filter_map(|name| name.strip_prefix(Self::PLACES)?.parse().ok()).collect())
-    }
-
     /// Marks the keys as published: nodes have them.
     pub fn published(&mut self) {
         self.account.mark_keys_as_published();
         self.replaces = false;
     }
 
-    /// Seals a letter to a device, in a new session that starts from `one_time_key`, or in the newest existing one.
-    /// `None` if there is neither.
+    /// Seals a letter to a device, which is given with its Curve25519 key. `None` if the route has no session.
     pub fn seal<P: Platform>(
         &self,
         records: &mut Records<'_, P>,
         to: (DeviceId, &[u8]),
-        one_time_key: Option<&[u8]>,
+        route: Route<'_>,
         letter: &DeviceLetter,
-    ) -> Result<Option<(u32, Bytes)>, Error> {
+    ) -> Result<Option<SealedLetter>, Error> {
         let broken =
             |what: &dyn std::fmt::Display| Error::new(ErrorCode::Invalid, format!("letter to device {}: {what}", to.0));
-        let mut sessions = sessions(records, to.0)?;
-        if let Some(one_time_key) = one_time_key {
+        let mut sessions = Sessions::load(records, to.0)?;
+        if let Route::NewSession(one_time_key) = route {
             let [identity, one_time] =
                 [to.1, one_time_key].map(|key| Curve25519PublicKey::from_slice(key).map_err(|error| broken(&error)));
             let session = self.account.create_outbound_session(SessionConfig::version_1(), identity?, one_time?);
-            sessions.push(session.map_err(|error| broken(&error))?);
+            sessions.live.push(session.map_err(|error| broken(&error))?);
         }
-        let Some(session) = sessions.last_mut() else { return Ok(None) };
-        let sealed = session.encrypt(letter.encode_to_vec()).map_err(|error| broken(&error))?;
-        keep(records, to.0, sessions);
-        let (kind, bytes) = sealed.to_parts();
-        Ok(Some((kind as u32, bytes.into())))
+        let session = match route {
+            Route::NewSession(_) | Route::NewestSession => sessions.live.last_mut(),
+            Route::Session(id) => sessions.live.iter_mut().find(|session| session.session_id() == id),
+        };
+        let Some(session) = session else { return Ok(None) };
+
+        let (kind, bytes) = session.encrypt(letter.encode_to_vec()).map_err(|error| broken(&error))?.to_parts();
+        let session_id = session.session_id();
+        if carries_key(letter) {
+            sessions.mark_carrier(session_id.clone());
+        }
+        sessions.save(records);
+        Ok(Some(SealedLetter { kind: kind as u32, ciphertext: bytes.into(), session_id }))
     }
 
     /// Opens a letter and checks its sender and recipient. `None` if it is not for this device or its sender cannot
@@ -190,41 +229,35 @@ impl Olm {
         let from = mail.from.clone().unwrap_or_default();
         let Ok(device) = DeviceId::from_bytes(&from.device_id) else { return Ok(None) };
         let Ok(message) = OlmMessage::from_parts(mail.kind as usize, &mail.ciphertext) else { return Ok(None) };
-        let mut sessions = sessions(records, device)?;
-        let Some((plaintext, begun_by)) = self.decrypt(&mut sessions, &message) else { return Ok(None) };
+        let mut sessions = Sessions::load(records, device)?;
+
+        let (session_id, plaintext, begun_by) = match (sessions.decrypt(&message), &message) {
+            (Some((session_id, plaintext)), _) => (session_id, plaintext, None),
+            // A fallback key is not used up: the same letter would begin the same session again.
+            (None, OlmMessage::PreKey(first)) if !sessions.contains(&first.session_id()) => {
+                let begun =
+                    self.account.create_inbound_session(SessionConfig::version_1(), first.identity_key(), first);
+                let Ok(begun) = begun else { return Ok(None) };
+                sessions.live.push(begun.session);
+                (first.session_id(), begun.plaintext, Some(first.identity_key()))
+            }
+            (None, _) => return Ok(None),
+        };
         let Ok(letter) = DeviceLetter::decode(&*plaintext) else { return Ok(None) };
         if !is_sound(&letter, &from, identity, cluster, begun_by) {
             return Ok(None);
         }
-        keep(records, device, sessions);
+
+        if carries_key(&letter) {
+            sessions.mark_carrier(session_id);
+        }
+        sessions.save(records);
         Ok(Some(letter))
     }
+}
 
-    /// The plaintext, and the account that began the session if this letter began it.
-    fn decrypt(
-        &mut self,
-        sessions: &mut Vec<Session>,
-        message: &OlmMessage,
-    ) -> Option<(Vec<u8>, Option<Curve25519PublicKey>)> {
-        let known = |session: &Session| match message {
-            OlmMessage::PreKey(first) => session.session_id() == first.session_id(),
-            OlmMessage::Normal(_) => true,
-        };
-        for session in sessions.iter_mut().rev().filter(|session| known(session)) {
-            if let Ok(plaintext) = session.decrypt(message) {
-                return Some((plaintext, None));
-            }
-        }
-        let OlmMessage::PreKey(first) = message else { return None };
-        // A fallback key is not used up: the same letter would begin the same session again.
-        if sessions.iter().any(|session| session.session_id() == first.session_id()) {
-            return None;
-        }
-        let identity_key = first.identity_key();
-        let begun = self.account.create_inbound_session(SessionConfig::version_1(), identity_key, first).ok()?;
-        sessions.push(begun.session);
-        Some((begun.plaintext, Some(identity_key)))
-    }
+fn carries_key(letter: &DeviceLetter) -> bool {
+    matches!(letter.content, Some(Content::SessionKey(_)))
 }
 
 /// Returns whether a letter comes from the stated sender, by a device that its user vouches for, and is addressed to
@@ -246,40 +279,31 @@ fn is_sound(
         && begun_by.is_none_or(|key| key.as_bytes()[..] == device.bundle.curve25519_key[..])
 }
 
-/// An account with the keys of the device's identity; new one-time keys are numbered from `next_key_id`.
-fn account(identity: &Identity, next_key_id: u64) -> Account {
-    restore(identity, identity.curve25519_secret(), next_key_id, Value::Null)
+/// An account with the keys of the device's identity.
+fn account(identity: &Identity) -> Account {
+    restore(identity, identity.curve25519_secret(), 0, Map::new(), Value::Null)
 }
 
 /// An account whose Curve25519 key is also its fallback key, which is never used up. The account for letters has no
 /// such key, so a wrap never opens as a letter, nor a letter as a wrap.
 pub(in crate::e2e) fn account_for_wraps(identity: &Identity, secret: &[u8; 32]) -> Account {
-    restore(identity, secret, 1, json!({ "key_id": 0, "key": secret, "published": true }))
+    restore(identity, secret, 1, Map::new(), json!({ "key_id": 0, "key": secret, "published": true }))
 }
 
 /// vodozemac takes given keys only through its pickle.
-fn restore(identity: &Identity, secret: &[u8; 32], next_key_id: u64, fallback_key: Value) -> Account {
+fn restore(
+    identity: &Identity,
+    secret: &[u8; 32],
+    next_key_id: u64,
+    one_time_keys: Map<String, Value>,
+    fallback_key: Value,
+) -> Account {
     let pickle = json!({
         "signing_key": { "Normal": identity.device_key.as_bytes() },
         "diffie_hellman_key": secret,
-        "one_time_keys": { "next_key_id": next_key_id, "public_keys": {}, "private_keys": {} },
+        "one_time_keys": { "next_key_id": next_key_id, "public_keys": {}, "private_keys": one_time_keys },
         "fallback_keys": { "key_id": next_key_id, "fallback_key": fallback_key, "previous_fallback_key": null },
     });
     let pickle: AccountPickle = serde_json::from_value(pickle).expect("the format of vodozemac 0.11");
     Account::from_pickle(pickle)
-}
-
-fn place(device: DeviceId) -> String {
-    format!("{}{device}", Olm::PLACES)
-}
-
-fn sessions<P: Platform>(records: &Records<'_, P>, device: DeviceId) -> Result<Vec<Session>, Error> {
-    let pickles: Vec<SessionPickle> = records.get(&place(device))?.unwrap_or_default();
-    Ok(pickles.into_iter().map(Session::from_pickle).collect())
-}
-
-fn keep<P: Platform>(records: &mut Records<'_, P>, device: DeviceId, sessions: Vec<Session>) {
-    let newest = sessions.len().saturating_sub(SESSIONS_MAX);
-    let pickles: Vec<SessionPickle> = sessions[newest..].iter().map(Session::pickle).collect();
-    records.put(&place(device), &pickles);
 }

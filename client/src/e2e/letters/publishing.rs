@@ -17,8 +17,8 @@ use unibus_proto::id::RoomId;
 use unibus_proto::v1::SealedBody;
 
 use super::history;
-use super::olm::Olm;
 use super::recipients::Recipient;
+use super::sessions;
 use crate::e2e::RoomSealer;
 use crate::e2e::backup::room_keys;
 use crate::e2e::keyrings::writer::Writer;
@@ -337,7 +337,7 @@ impl<P: Platform> Sealer<P> {
         if is_own && self.usable_session(records, &state.rosters[&room], room, live)?.is_some() {
             return Ok(());
         }
-        records.names(Olm::PLACES)?.iter().for_each(|place| records.remove(place));
+        sessions::delete_all(records)?;
         records.remove(&OutboundSession::place(room));
         session.iter().filter(|_| is_own).for_each(|session| records.remove(&Given::place(session)));
         Ok(())

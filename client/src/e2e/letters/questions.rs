@@ -1,8 +1,9 @@
 //! Requests for keys that did not arrive: a device that lacks a key asks the device that seals with it. A request
 //! begins a new Olm session, so that a broken one does not matter.
 //!
-//! A request proves only the device's identity, which a thief of the identity file has too. Each device is therefore
-//! given the key of a session once, unless the room shares its history.
+//! A request proves only the device's identity, which a thief of the identity file has too. A key that was sent is
+//! therefore repeated only in the Olm session of its first letter, which no other key store can decrypt. Only the keys of
+//! a shared history go to any store that asks.
 //!
 //! Only one program of a device gets a letter, and it may end at any moment. So a request stays in the store until
 //! some program has answered it.
@@ -12,8 +13,9 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use serde::{Deserialize, Serialize};
 use unibus_proto::id::RoomId;
-use unibus_proto::v1::{DeviceName, KeyRequest, KeyWithheld, SessionKey, WithheldReason, device_letter::Content};
+use unibus_proto::v1::{DeviceName, KeyRequest, KeyWithheld, OutgoingMail, WithheldReason, device_letter::Content};
 
+use super::olm::{Olm, Route};
 use super::recipients::Recipient;
 use crate::e2e::Refusal;
 use crate::e2e::messages::inbound::{Hex, InboundSession};
@@ -51,6 +53,13 @@ struct Question {
     session_id: [u8; SESSION_ID_BYTES],
     /// Time of the last failed attempt to answer, in milliseconds since the Unix epoch; 0 if there was none.
     failed_ms: u64,
+}
+
+/// The answer to a request. A repeated key comes with a refusal, for a store that cannot open it.
+struct Answer {
+    /// The sealed letter with the key.
+    key: Option<OutgoingMail>,
+    withheld: Option<WithheldReason>,
 }
 
 /// Saves the requests that came with letters; [`answer`](Sealer::answer) takes them up. Malformed ones are dropped.
@@ -212,39 +221,54 @@ impl<P: Platform> Sealer<P> {
         let asker = DeviceName { user: question.user.clone(), device_id: question.device.clone().into() };
         let Some(asker) = self.member_device(state, room, &asker).await? else { return Ok(()) };
         let session_id = &question.session_id;
-        match self.read(|records| Self::owed_key(records, &state.rosters[&room], &asker, session_id)).await? {
-            Ok(key) => {
-                if self.write(&asker, Content::SessionKey(key), false).await? {
-                    self.change(|records| confirm_answer(records, &asker, session_id)).await?;
-                }
-                Ok(())
-            }
-            Err(reason) => {
-                self.change(|records| end_lost_session(records, &asker, session_id)).await?;
-                let withheld = KeyWithheld { session_id: session_id.to_vec().into(), reason: reason.into() };
-                self.write(&asker, Content::KeyWithheld(withheld), false).await.map(drop)
-            }
+        let roster = &state.rosters[&room];
+        let answer = self.change(|records| self.seal_answer(records, roster, &asker, session_id)).await?;
+
+        if let Some(mail) = answer.key
+            && self.client.send_mail(room, vec![mail]).await?.is_empty()
+        {
+            self.change(|records| confirm_answer(records, &asker, session_id)).await?;
         }
+        let Some(reason) = answer.withheld else { return Ok(()) };
+        self.change(|records| end_lost_session(records, &asker, session_id)).await?;
+        let withheld = KeyWithheld { session_id: session_id.to_vec().into(), reason: reason.into() };
+        self.write(&asker, Content::KeyWithheld(withheld), false).await.map(drop)
     }
 
-    /// The key from the first message on that the device may read; else the reason why it is withheld.
-    fn owed_key(
-        records: &Records<'_, P>,
+    /// Decides a request, and seals the key from the first message on that the device may read.
+    fn seal_answer(
+        &self,
+        records: &mut Records<'_, P>,
         roster: &Roster,
         to: &Recipient,
         session_id: &[u8],
-    ) -> Result<Result<SessionKey, WithheldReason>, Error> {
+    ) -> Result<Answer, Error> {
+        let withhold = |reason| Ok(Answer { key: None, withheld: Some(reason) });
         let given: Option<Given> = records.get(&Given::place(session_id))?;
         let opening: Option<InboundSession> = records.get(&InboundSession::place(session_id))?;
         // The asking device was found among the members of this room only.
         let opening = opening.filter(|opening| opening.is_of(to.room));
-        let (Some(given), Some(mut opening)) = (given, opening) else { return Ok(Err(WithheldReason::Lost)) };
-        let from = match given.due.get(&to.device.to_string()) {
-            _ if opening.is_shared(roster) => opening.first_index(),
-            Some(from) => *from,
-            None => return Ok(Err(WithheldReason::NotShared)),
+        let (Some(mut given), Some(mut opening)) = (given, opening) else { return withhold(WithheldReason::Lost) };
+
+        let device = to.device.to_string();
+        let carrier = given.carriers.get(&device).cloned();
+        let (from, route) = match (given.due.get(&device), given.to.get(&device), &carrier) {
+            _ if opening.is_shared(roster) => (opening.first_index(), Route::NewestSession),
+            (Some(from), ..) => (*from, Route::NewestSession),
+            (None, Some(from), Some(carrier)) => (*from, Route::Session(carrier)),
+            _ => return withhold(WithheldReason::NotShared),
         };
-        Ok(opening.key_from(given.cert(), from).ok_or(WithheldReason::Lost))
+        let Some(key) = opening.key_from(given.cert(), from) else { return withhold(WithheldReason::Lost) };
+        let olm = Olm::load(records, self.client.identity())?;
+        let sealed = self.seal_letter(records, &olm, to, route, Content::SessionKey(key))?;
+
+        if let Some((_, carrier)) = sealed.as_ref().filter(|_| given.due.contains_key(&device)) {
+            given.carriers.insert(device, carrier.clone());
+            records.put(&Given::place(session_id), &given);
+        }
+        // Nothing shows whether the store that asks is the one that can open a repeated key.
+        let withheld = matches!(route, Route::Session(_)).then_some(WithheldReason::NotShared);
+        Ok(Answer { key: sealed.map(|(mail, _)| mail), withheld })
     }
 }
 
@@ -261,8 +285,8 @@ fn confirm_answer<P: Platform>(records: &mut Records<'_, P>, to: &Recipient, ses
     Ok(())
 }
 
-/// Ends the room's running session if a device asks for a key that it was sent. That device has lost its keys, and can
-/// read later messages only under a new one.
+/// Ends the room's running session if a device asks for a key that it was sent. That device may have lost its keys, and
+/// could then read later messages only under a new one.
 fn end_lost_session<P: Platform>(
     records: &mut Records<'_, P>,
     asker: &Recipient,

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::v1::{DeviceLetter, DeviceName, OneTimeKey, OutgoingMail, SessionKey, device_letter::Content};
 
-use super::olm::Olm;
+use super::olm::{Olm, Route};
 use super::recipients::Recipient;
+use super::sessions;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::{Given, OutboundSession};
 use crate::e2e::sealer::Sealer;
@@ -45,39 +46,36 @@ impl<P: Platform> Sealer<P> {
 
     /// Sends one letter, in a new Olm session or in the newest one. Returns whether it was sealed and lies in the
     /// mailbox.
-    pub(in crate::e2e) async fn write(
-        &self,
-        to: &Recipient,
-        content: Content,
-        in_new_session: bool,
-    ) -> Result<bool, Error> {
+    pub(super) async fn write(&self, to: &Recipient, content: Content, in_new_session: bool) -> Result<bool, Error> {
         let key = if in_new_session { self.claim(&[to]).await?.remove(&to.device) } else { None };
         let seal = |records: &mut Records<'_, P>| {
             let olm = Olm::load(records, self.client.identity())?;
-            self.seal_letter(records, &olm, to, key.as_deref(), content)
+            self.seal_letter(records, &olm, to, Route::with(key.as_deref()), content)
         };
-        let Some(mail) = self.change(seal).await? else { return Ok(false) };
+        let Some((mail, _)) = self.change(seal).await? else { return Ok(false) };
         Ok(self.client.send_mail(to.room, vec![mail]).await?.is_empty())
     }
 
-    /// Seals a letter, which may be sent once the records are committed: a ratchet is never used twice.
-    fn seal_letter(
+    /// Seals a letter, which may be sent once the records are committed: a ratchet is never used twice. Also returns the
+    /// id of its Olm session.
+    pub(super) fn seal_letter(
         &self,
         records: &mut Records<'_, P>,
         olm: &Olm,
         to: &Recipient,
-        one_time_key: Option<&[u8]>,
+        route: Route<'_>,
         content: Content,
-    ) -> Result<Option<OutgoingMail>, Error> {
+    ) -> Result<Option<(OutgoingMail, String)>, Error> {
         let letter = DeviceLetter { content: Some(content), ..self.letter(Some(to)) };
-        let sealed = olm.seal(records, (to.device, &to.bundle.curve25519_key), one_time_key, &letter)?;
-        Ok(sealed.map(|(kind, ciphertext)| OutgoingMail { to: Some(to.name()), kind, ciphertext }))
+        let sealed = olm.seal(records, (to.device, &to.bundle.curve25519_key), route, &letter)?;
+        Ok(sealed
+            .map(|it| (OutgoingMail { to: Some(to.name()), kind: it.kind, ciphertext: it.ciphertext }, it.session_id)))
     }
 
     /// Claims a one-time key of each recipient with which this device has no Olm session yet.
     pub(in crate::e2e) async fn claim_for_strangers(&self, recipients: &[Recipient]) -> Result<OneTimeKeys, Error> {
         let own = self.client.identity().device_id();
-        let partners = self.read(Olm::partners).await?;
+        let partners = self.read(sessions::partners).await?;
         let is_stranger = |to: &&Recipient| to.device != own && !partners.contains(&to.device);
         let strangers: Vec<&Recipient> = recipients.iter().filter(is_stranger).collect();
 
@@ -105,7 +103,7 @@ impl<P: Platform> Sealer<P> {
         }
 
         let olm = Olm::load(records, self.client.identity())?;
-        let partners = Olm::partners(records)?;
+        let partners = sessions::partners(records)?;
         let session_key = sealing.key();
         for to in missing {
             let due_from = *sealing.given.due.entry(to.device.to_string()).or_insert(letters.from);
@@ -120,9 +118,13 @@ impl<P: Platform> Sealer<P> {
             // Another program may have begun an Olm session since the claim, and the recipient keeps only a few.
             let one_time_key = one_time_keys.get(&to.device).filter(|_| !partners.contains(&to.device));
             let content = Content::SessionKey(key);
-            match self.seal_letter(records, &olm, to, one_time_key.map(Vec::as_slice), content) {
+            match self.seal_letter(records, &olm, to, Route::with(one_time_key.map(Vec::as_slice)), content) {
+                Ok(Some((mail, carrier))) => {
+                    letters.mail.push(mail);
+                    sealing.given.carriers.insert(to.device.to_string(), carrier);
+                }
                 // A device without a one-time key is sent the key once it has published some.
-                Ok(mail) => letters.mail.extend(mail),
+                Ok(None) => {}
                 // A member whose device publishes malformed keys does not hold up the others.
                 Err(error) if error.code == ErrorCode::Invalid => {
                     tracing::debug!(user = %to.user, device = %to.device, %error, "a device is given no key");

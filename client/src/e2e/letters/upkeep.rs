@@ -7,6 +7,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::v1::{PublishKeysRequest, PublishKeysResponse};
 
 use super::olm::{Olm, Stock};
+use super::sessions;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::sealer::{Sealer, State};
@@ -170,10 +171,10 @@ impl<P: Platform> Sealer<P> {
 
         let is_spoilt = olm.is_behind(pool) || matches!(doubt, Doubt::Refused(stock) if stock == before);
         if is_spoilt || *doubt == Doubt::SetBack {
-            self.forget_ratchets(records)?;
+            self.retire_ratchets(records)?;
             // If another program has just made a new account, a second one would reuse the ids of its keys.
             if is_spoilt || !olm.is_replacing() {
-                olm = Olm::anew(identity, pool);
+                olm = olm.anew(identity, pool);
             }
         }
 
@@ -199,10 +200,11 @@ impl<P: Platform> Sealer<P> {
         Error::new(ErrorCode::AlreadyExists, message)
     }
 
-    /// Forgets every ratchet that may have advanced elsewhere: with an old one, two messages would be sealed alike.
-    /// Inbound sessions stay.
-    fn forget_ratchets(&self, records: &mut Records<'_, P>) -> Result<(), Error> {
-        for place in [records.names(Olm::PLACES)?, records.names(OutboundSession::PLACES)?].concat() {
+    /// Stops sending with every ratchet that may have advanced elsewhere: with an old one, two messages would be sealed
+    /// alike. All that decrypts stays.
+    fn retire_ratchets(&self, records: &mut Records<'_, P>) -> Result<(), Error> {
+        sessions::retire_all(records)?;
+        for place in records.names(OutboundSession::PLACES)? {
             records.remove(&place);
         }
         self.client.core.events.emit(ClientEvent::KeysSetBack);

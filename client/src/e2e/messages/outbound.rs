@@ -37,6 +37,9 @@ pub(in crate::e2e) struct Given {
     /// be sent.
     #[serde(default)]
     pub due: BTreeMap<String, u32>,
+    /// For each device, the id of the Olm session in which it was last sent the key. The key is repeated in no other.
+    #[serde(default)]
+    pub carriers: BTreeMap<String, String>,
 }
 
 impl Given {

@@ -10,7 +10,7 @@ use unibus_proto::v1::{
 };
 
 use super::identity;
-use crate::e2e::letters::olm::Olm;
+use crate::e2e::letters::olm::{Olm, Route, SealedLetter};
 use crate::e2e::store::{Records, Store};
 use crate::{ErrorCode, Situation, TokioPlatform};
 
@@ -54,8 +54,10 @@ fn letter(from: &Identity, to: &Identity, text: &str) -> DeviceLetter {
 
 async fn seal(dir: &Path, from: &Identity, to: &Identity, key: Option<&[u8]>, letter: &DeviceLetter) -> Mail {
     let curve = to.curve25519_key();
-    let sealed = with_account(dir, from, |olm, records| olm.seal(records, (to.device_id(), &curve), key, letter)).await;
-    let (kind, ciphertext) = sealed.expect("sealed").expect("there is a session, or a key for one");
+    let sealed =
+        with_account(dir, from, |olm, records| olm.seal(records, (to.device_id(), &curve), Route::with(key), letter))
+            .await;
+    let SealedLetter { kind, ciphertext, .. } = sealed.expect("sealed").expect("there is a session, or a key for one");
     Mail { sequence: 1, from: Some(from.device_name()), kind, ciphertext, time_ms: 1 }
 }
 
@@ -116,7 +118,9 @@ async fn p7_a_one_time_key_of_low_order_is_refused() {
     let [alice, bob] = ["alice", "bob"].map(identity);
     let to = (bob.device_id(), &bob.curve25519_key()[..]);
     let letter = letter(&alice, &bob, "one");
-    let sealed = with_account(dir.path(), &alice, |olm, records| olm.seal(records, to, Some(&[0; 32]), &letter)).await;
+    let sealed =
+        with_account(dir.path(), &alice, |olm, records| olm.seal(records, to, Route::NewSession(&[0; 32]), &letter))
+            .await;
     assert!(sealed.is_err(), "a node would know the resulting secret");
 }
 
