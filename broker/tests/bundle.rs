@@ -220,6 +220,49 @@ fn an_outdated_copy_of_the_plan_does_not_bring_back_a_retired_authority() {
 }
 
 #[test]
+fn a_restore_with_an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
+    let site = Site::plan();
+    fs::write(site.at("hosts.toml"), "shards = 8\n[[node]]\nname = \"n1\"\nhost = \"127.0.0.1\"\n").unwrap();
+    let restore = |options: &str| {
+        let backup = fs::File::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/tests/kept/0.1.0/backup.tar"));
+        site.command(&format!("restore - --hosts hosts.toml {options}")).stdin(backup.unwrap()).output().unwrap()
+    };
+    let restores = |options: &str| {
+        let output = restore(options);
+        assert!(output.status.success(), "{options}: {output:?}");
+    };
+    let authority = |bundle: &str| site.unpack(bundle).remove("n1/client-ca.crt").unwrap();
+    // This makes a plan of the backup's cluster.
+    restores("--out live --bundle live.bundle");
+    let retired = authority("live.bundle");
+    site.copy("live/ca", "old-ca");
+
+    for (step, words) in [
+        ("authorities", "later changes"),
+        ("certificates", "newer certificate authorities"),
+        ("retire", "newer certificate authorities"),
+    ] {
+        site.ok(&format!("plan --out live --renew {step} --bundle live.bundle"));
+        let before = site.read("live.bundle");
+
+        let why = failure(&restore("--ca old-ca --out new --bundle live.bundle"));
+
+        assert!(why.contains(&format!("it has {words}, which the plan in old-ca lacks")), "{why}");
+        assert!(why.contains("pass a new file to --bundle") && why.contains("leave out --ca"), "{why}");
+        assert!(site.read("live.bundle") == before && !site.at("new").exists());
+    }
+
+    // Each way that the refusal names works.
+    let current = authority("live.bundle");
+    restores("--ca old-ca --out from-old --bundle from-old.bundle");
+    assert_eq!(authority("from-old.bundle"), retired);
+    restores("--out fresh --bundle fresh.bundle");
+    assert!(![&retired, &current].contains(&&authority("fresh.bundle")));
+    restores("--ca live/ca --out new --bundle live.bundle");
+    assert_eq!(authority("live.bundle"), current);
+}
+
+#[test]
 fn a_node_keeps_its_data_if_its_bundle_is_from_an_outdated_plan() {
     let mut site = Site::plan();
     site.copy("plan", "old");

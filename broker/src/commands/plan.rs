@@ -11,7 +11,8 @@ use unibus_proto::limits::SPARES_MAX;
 use unibus_proto::v1::NodeApplication;
 
 use super::args::{Admit, HostPlace, PlanArgs, PlanOptions};
-use super::{send, write_bundle};
+use super::send;
+use super::write_bundle::{self, Source};
 use crate::env::SystemRng;
 use crate::setup::plan::{self, ClusterFile, Ledger, Packing, Plan, PlanNode, Renewal, Tuning};
 
@@ -58,12 +59,11 @@ fn packing(args: &PlanArgs, options: &PlanOptions, list: Option<&ClusterFile>) -
     names.extend(list.iter().flat_map(|list| &list.node).map(|host| host.name.clone()));
     if list.is_none() || plan::is_plan(out) {
         let ledger = Ledger::load(out).map_err(|error| error.to_string())?;
-        write_bundle::check(bundle, out, Some(ledger.cluster_id(out).map_err(|error| error.to_string())?))?;
-        write_bundle::check_current(bundle, out, &ledger)?;
+        write_bundle::check(bundle, out, Source::Plan(&ledger))?;
         spares_max += ledger.hosts().map(|(name, ..)| ledger.spares_of(name).count()).max().unwrap_or(0);
         names.extend(plan::folders(out).map_err(|error| error.to_string())?.into_iter().map(|folder| folder.name));
     } else {
-        write_bundle::check(bundle, out, None)?;
+        write_bundle::check(bundle, out, Source::New)?;
     }
     names.retain(|name| Some(name) != args.replaces.as_ref());
 

@@ -16,7 +16,7 @@ use unibus_raft_store::store::restore::SavedSnapshot;
 
 use super::args::Restore;
 use super::unpacked::Unpacked;
-use super::write_bundle;
+use super::write_bundle::{self, Source};
 use crate::cluster::members::{id_of, state};
 use crate::cluster::restore::{self, Place};
 use crate::env::{OfflineEnv, SystemRng};
@@ -50,7 +50,9 @@ pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<()
     let Some(hosts) = &args.hosts else {
         return Err("pass the list of the new hosts with --hosts cluster.toml".into());
     };
-    bundle.map_or(Ok(()), |bundle| write_bundle::check(bundle, &args.out, Some(cluster)))?;
+    if let Some(bundle) = bundle {
+        write_bundle::check(bundle, &args.out, Source::Restore { cluster, ca: args.ca.as_deref() })?;
+    }
     let (hosts, aliases) = plan::read_with_aliases(hosts).map_err(|error| error.to_string())?;
     hosts.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
     let shards = content.cluster.shards;

@@ -10,9 +10,43 @@ use unibus_proto::id::ClusterId;
 use crate::env::SystemRng;
 use crate::setup::plan::{self, Ledger, Packing};
 
-/// Checks that the bundle of the plan in `out` can be written to `path`, which may hold nothing but an earlier bundle
-/// of `cluster`.
-pub(super) fn check(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Result<(), String> {
+/// The source of a bundle's keys and authorities.
+#[derive(Clone, Copy)]
+pub(super) enum Source<'a> {
+    /// A new cluster.
+    New,
+    /// The existing plan in the output folder, with its ledger.
+    Plan(&'a Ledger),
+    /// A restore of `cluster`, which keeps the client authority in the folder `ca`, if that is given.
+    Restore { cluster: ClusterId, ca: Option<&'a Path> },
+}
+
+/// Checks that the bundle of the plan in `out` can be written to `path`, which may hold nothing but a bundle of the
+/// same cluster that is not newer than `source`. Every command calls this before it changes anything.
+pub(super) fn check(path: &Path, out: &Path, source: Source<'_>) -> Result<(), String> {
+    match source {
+        Source::New => check_file(path, out, None),
+        Source::Plan(ledger) => {
+            check_file(path, out, Some(ledger.cluster_id(out).map_err(|error| error.to_string())?))?;
+            let remedy = "Pass the newest plan with --out: after a restore, that is the folder that `restore` wrote. \
+                          If that plan is lost, or no node runs from this bundle, remove the file";
+            check_current(path, out, &out.join("ca"), ledger, remedy)
+        }
+        Source::Restore { cluster, ca } => {
+            check_file(path, out, Some(cluster))?;
+            let Some(ca) = ca else { return Ok(()) };
+            let ledger = Ledger::of_authorities(ca).map_err(|error| error.to_string())?;
+            let remedy = "Pass the folder `ca` of the newest plan with --ca: after an earlier restore, that is in the \
+                          folder that `restore` wrote. If that plan is lost, pass a new file to --bundle; and if the \
+                          certificate authorities were replaced since this copy was made, also leave out --ca, which \
+                          would bring back the old one";
+            check_current(path, ca, ca, &ledger, remedy)
+        }
+    }
+}
+
+/// Checks that `path` can be written, and holds nothing but a bundle of `cluster`.
+fn check_file(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Result<(), String> {
     let refused = |why: &str| Err(format!("--bundle {}: {why}", path.display()));
     let folder = path.with_file_name(".");
     if let Err(error) = rustix::fs::access(&folder, Access::WRITE_OK)
@@ -29,22 +63,21 @@ pub(super) fn check(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Resu
     Exposure::of(path).filter(Exposure::is_refused).map_or(Ok(()), |exposure| Err(format!("--bundle {exposure}")))
 }
 
-/// Checks that the plan in `out`, whose ledger is `plan`, is not older than a bundle at `path`. Nodes would not start
-/// from a bundle that lacks their identities, and an older one brings back retired keys and authorities.
-pub(super) fn check_current(path: &Path, out: &Path, plan: &Ledger) -> Result<(), String> {
+/// Checks that the plan in `folder`, with its authorities in `ca`, is not older than a bundle at `path`. Nodes would
+/// not start from a bundle that lacks their identities, and an older one brings back retired keys and authorities.
+fn check_current(path: &Path, folder: &Path, ca: &Path, plan: &Ledger, remedy: &str) -> Result<(), String> {
     let Some(bundled) = Ledger::load(path).ok().filter(|bundled| !plan.is_restored_from(bundled)) else {
         return Ok(());
     };
-    let is_unknown = plan::has_unknown_edition(path, out).map_err(|error| error.to_string())?;
+    let is_unknown = plan::has_unknown_edition(path, ca).map_err(|error| error.to_string())?;
     let Some(missing) = plan.lacks(&bundled).or_else(|| is_unknown.then(|| "later changes".into())) else {
         return Ok(());
     };
     Err(format!(
         "--bundle {}: it has {missing}, which the plan in {} lacks; expected the plan that wrote this bundle, or a \
-         later one. Nothing was changed. Pass the newest plan with --out: after a restore, that is the folder that \
-         `restore` wrote. If that plan is lost, or no node runs from this bundle, remove the file",
+         later one. Nothing was changed. {remedy}",
         path.display(),
-        out.display()
+        folder.display()
     ))
 }
 
