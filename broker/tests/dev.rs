@@ -10,6 +10,9 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 use unibus_broker::commands::dev::loopback;
 use unibus_broker::setup::config;
+use unibus_machine::FEATURE_LEVEL;
+
+use crate::program::program;
 
 /// Longer than the time that `dev` itself waits for its nodes.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -85,6 +88,25 @@ async fn the_ready_line_describes_a_cluster_that_ends_with_standard_input() {
 
     dev.close().await;
     assert!(!exists(node));
+}
+
+#[tokio::test]
+async fn every_node_of_a_ready_cluster_uses_the_newest_feature_level() {
+    for nodes in ["1", "3"] {
+        let home = tempfile::tempdir().unwrap();
+        let mut dev = Dev::spawn(home.path(), nodes);
+
+        let cluster = dev.read().await;
+
+        for node in cluster["nodes"].as_array().unwrap() {
+            let config = Path::new(text(&node["dir"])).join("node.toml");
+            let probed = program(home.path()).args(["probe", "metrics", "--config"]).arg(config).output().unwrap();
+            let metrics = String::from_utf8(probed.stdout).unwrap();
+            let level = metrics.lines().find_map(|line| line.strip_prefix("unibus_cluster_feature_level "));
+            assert_eq!(level, Some(FEATURE_LEVEL.to_string().as_str()), "{node}");
+        }
+        dev.close().await;
+    }
 }
 
 #[tokio::test]

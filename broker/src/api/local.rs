@@ -11,6 +11,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::http::StatusCode;
+use axum::routing::get;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
@@ -18,7 +20,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, Router};
 
 use super::LocalCaller;
+use crate::env::ProductionEnv;
 use crate::env::listen::SOCKET_NAME;
+use crate::service::Service;
+
+/// The page that answers once the node has applied the newest feature level that all nodes know, for `dev`.
+pub(crate) const LEVEL_PAGE: &str = "/feature-level";
 
 /// Most accepted connections that wait to be served.
 const ACCEPTED_MAX: usize = 16;
@@ -75,6 +82,14 @@ impl LocalSocket {
         accept.abort();
         served
     }
+}
+
+/// The pages that the local socket serves in addition to those of the admin port.
+pub(crate) fn pages(service: Service<ProductionEnv>) -> axum::Router {
+    let settle_level = move || async move {
+        service.settle_level().await.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.to_string()))
+    };
+    axum::Router::new().route(LEVEL_PAGE, get(settle_level))
 }
 
 fn check_peer(stream: &UnixStream) -> Result<(), String> {

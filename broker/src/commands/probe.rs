@@ -18,6 +18,7 @@ use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
 use super::args::{Probe, Question};
+use crate::api::local::LEVEL_PAGE;
 use crate::env::listen::SOCKET_NAME;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::tls;
@@ -86,6 +87,17 @@ pub(super) async fn run_with(what: Question, config: Result<PathBuf, String>) ->
 pub(super) async fn ready(file: &NodeFile, base: &Path) -> Result<(), String> {
     let path = Question::Readyz.path();
     let answer = in_time(&format!("node {}", file.name), path, ask_port(file, base, path)).await?;
+    if answer.status == 200 { Ok(()) } else { Err(answer.body) }
+}
+
+/// Has the node with this configuration, whose folder is `base`, apply the newest feature level that all nodes know.
+///
+/// # Errors
+/// The reason why it has not.
+pub(super) async fn settle_level(file: &NodeFile, base: &Path) -> Result<(), String> {
+    let data_dir = base.join(&file.data_dir);
+    let asked = async { ask_socket(&data_dir, LEVEL_PAGE).await.map_err(|error| format!("{LEVEL_PAGE}: {error}")) };
+    let answer = in_time(&format!("node {}", file.name), LEVEL_PAGE, asked).await?;
     if answer.status == 200 { Ok(()) } else { Err(answer.body) }
 }
 

@@ -76,16 +76,17 @@ impl Child {
         self.folder.join(&self.file.data_dir).join(SOCKET_NAME)
     }
 
-    /// Returns the members of the cluster, once the node is ready and knows that all members run by `dev` are too.
-    /// The error is the reason why not.
+    /// Returns the members of the cluster, once the node is ready, knows that all members run by `dev` are too, and
+    /// has enabled the features that all members support. The error is the reason why not.
     pub async fn ready(&self, of_dev: &[String]) -> Result<Vec<String>, String> {
         probe::ready(&self.file, &self.folder).await?;
         let nodes = admin_add::status(&self.socket()).await?.nodes;
         let mut expected = nodes.iter().filter(|node| of_dev.contains(&node.name));
-        match expected.find(|node| !node.reachable || !node.not_ready.is_empty()) {
-            Some(node) => Err(format!("the cluster does not yet report {} as ready", node.name)),
-            None => Ok(nodes.into_iter().map(|node| node.name).collect()),
+        if let Some(node) = expected.find(|node| !node.reachable || !node.not_ready.is_empty()) {
+            return Err(format!("the cluster does not yet report {} as ready", node.name));
         }
+        probe::settle_level(&self.file, &self.folder).await?;
+        Ok(nodes.into_iter().map(|node| node.name).collect())
     }
 
     /// Kills the process if it still runs, and waits for its end. The node stays down until [`Self::restart`].

@@ -64,6 +64,15 @@ impl<E: Env> Service<E> {
         try_join_all(behind.map(raise)).await.map(drop)
     }
 
+    /// Raises all groups to the newest level that every node knows, without waiting for the next round of meta's
+    /// leader. Returns when this node has applied that level.
+    #[doc(hidden)]
+    pub async fn settle_level(&self) -> Outcome<()> {
+        self.shards().barrier(GroupId::META).await?;
+        let known = known_to_all(&self.status().nodes);
+        self.enable_level("raise the feature level", known).await
+    }
+
     /// Returns whether keyrings can be used, after enabling them in all groups if every node supports them. Callers
     /// fall back to letters otherwise, so that a cluster keeps working during its upgrade.
     pub(in crate::service) async fn enable_keyrings(&self) -> Outcome<bool> {
