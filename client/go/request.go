@@ -370,7 +370,7 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 		late := fault.New(fault.OutcomeUnknown, "request to %s: %s did not answer in time", r.Subject(), c.to.user)
 		return nil, fault.Advise(fault.Because(late, err), "check whether the work was done, or allow more time")
 	case err != nil && wasSent:
-		return nil, fault.Uncertain(err)
+		return nil, fault.Unanswered(err)
 	case err != nil:
 		return nil, err
 	}

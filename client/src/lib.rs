@@ -37,6 +37,8 @@ mod credentials;
 pub mod e2e;
 mod error;
 mod files;
+#[doc(hidden)]
+pub mod internal;
 mod message;
 mod publish;
 mod read;

@@ -9,7 +9,7 @@ use futures::future::LocalBoxFuture;
 use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
 use unibus_client::e2e::KeyStore;
-use unibus_client::{Client, ClientConfig, Error, ErrorCode, Unibus};
+use unibus_client::{Client, ClientConfig, Error, ErrorCode, Unibus, internal};
 use unibus_machine::Limits;
 use unibus_proto::code::{Outcome, Retry};
 use unibus_proto::files::Identity;
@@ -130,6 +130,9 @@ impl Site {
 
     /// Returns whether a fault explains the error of a call that began at this time.
     pub fn explains(&self, error: &Error, began: Duration) -> bool {
+        let is_consistent = error.outcome == Outcome::None || internal::allows_unknown_outcome(error.code);
+        assert!(is_consistent, "an unknown outcome has a code that means that nothing happened: {error}");
+
         // By the code, because a failed upload is never transient.
         let is_passing = matches!(error.code.retry(), Retry::Safe | Retry::SameId);
         self.was_disturbed(began) && (is_passing || error.outcome == Outcome::Unknown)

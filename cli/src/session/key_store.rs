@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use unibus_client::{Client, Error, ErrorCode};
+use unibus_client::{Client, Error, ErrorCode, internal};
 use unibus_proto::code::Outcome;
 use unibus_proto::files::data_dir;
 use unibus_proto::subject::Subject;
@@ -43,7 +43,7 @@ pub fn failure(error: &Error) -> Option<Failure> {
             )
         }
         Some(_) => format!("make {dir} a writable folder, or set XDG_DATA_HOME to another place"),
-        None if error.code == ErrorCode::Overloaded => format!(
+        None if internal::last_code(error) == ErrorCode::Overloaded => format!(
             "the key store is intact; resume or end the program that holds it (it may be stopped by Ctrl-Z or a \
              debugger), then run the same command again; to find that program, run: fuser -v '{}'",
             path.display()
@@ -59,7 +59,7 @@ pub fn failure(error: &Error) -> Option<Failure> {
     };
     // A lock passes, so scripts may retry.
     let failure = match error.code {
-        ErrorCode::Overloaded => Failure::of_code(error.code, error.message.clone()),
+        ErrorCode::Overloaded | ErrorCode::OutcomeUnknown => Failure::of_code(error.code, error.message.clone()),
         _ => Failure::local(error.message.clone()),
     };
     let failure = if error.outcome == Outcome::Unknown { failure.in_doubt() } else { failure };

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use unibus_client::internal::allows_unknown_outcome;
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
 
 use crate::{assert_current, introduction};
@@ -18,6 +19,7 @@ fn table() -> String {
             Retry::SameId => "with the same ids",
         };
         let happened = match code.outcome() {
+            Outcome::None if allows_unknown_outcome(code) => "[not this step](#unknown-outcomes)",
             Outcome::None => "no",
             Outcome::Unknown => "perhaps",
         };

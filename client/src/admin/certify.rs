@@ -3,7 +3,6 @@
 use std::slice;
 
 use unibus_machine::CERTIFICATES_LEVEL;
-use unibus_proto::code::Outcome;
 use unibus_proto::files::{Identity, PublicCard, Root};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::limits::CERTIFICATE_LINKS_MAX;
@@ -170,7 +169,7 @@ impl<P: Platform> Client<P> {
                  complete it",
                 error.message
             );
-            Error { message, outcome: Outcome::Unknown, ..error }
+            Error { message, ..error }.after_partial_effect()
         })
     }
 

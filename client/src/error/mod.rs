@@ -1,6 +1,7 @@
 //! The SDK's error type: the cause, whether the call may have had an effect, and whether to repeat it.
 
 pub(crate) mod cause;
+pub(crate) mod doubt;
 pub(crate) mod reason;
 pub(crate) mod refusal;
 pub(crate) mod remedy;
@@ -109,19 +110,6 @@ impl Error {
         Self { message: format!("{}; gave up after {:.1} s of attempts", self.message, waited.as_secs_f64()), ..self }
     }
 
-    /// Adds that an earlier attempt may have had an effect.
-    pub(crate) fn after_lost_attempt(self) -> Self {
-        if self.outcome == Outcome::Unknown {
-            return self;
-        }
-        let message = format!(
-            "the request may have been carried out, because an earlier attempt got no answer; the retry failed with: \
-             {}",
-            self.message
-        );
-        Self { message, outcome: Outcome::Unknown, ..self }
-    }
-
     /// Parses a node's status. One without unibus details (from a proxy, a broken stream or a deadline) does not say
     /// whether the call was carried out.
     pub(crate) fn from_status(status: &Status) -> Self {
@@ -139,30 +127,29 @@ impl Error {
             Some(_) => Outcome::Unknown,
             None => code.outcome(),
         };
-        Self {
-            code,
-            message: status.message().into(),
+        let error = Self {
             retry_after: details.retry_info().and_then(|info| info.retry_delay),
             leader: number("leader").filter(|&id| id != 0).map(NodeId),
-            outcome,
             expected: number("expected"),
             range: number("floor").zip(number("head")),
             situation: info.metadata.get("situation").map_or(Situation::Plain, |found| {
                 let named = Situation::NAMED.into_iter().find(|(_, name)| name == found);
                 named.map_or(Situation::Plain, |(situation, _)| situation)
             }),
-        }
+            ..Self::new(code, status.message())
+        };
+        error.with_outcome(outcome)
     }
 
     /// Parses the failure of a request on a publish stream.
     pub(crate) fn from_failure(failure: &v1::Failure, leader: u64) -> Self {
         let code = failure.code.parse().unwrap_or(ErrorCode::VersionSkew);
-        Self {
+        let error = Self {
             retry_after: (failure.retry_after_ms != 0).then(|| Duration::from_millis(failure.retry_after_ms)),
             leader: (leader != 0).then_some(NodeId(leader)),
-            outcome: if failure.outcome == "none" { Outcome::None } else { Outcome::Unknown },
             ..Self::new(code, failure.message.clone())
-        }
+        };
+        error.with_outcome(if failure.outcome == "none" { Outcome::None } else { Outcome::Unknown })
     }
 
     /// Parses a deterministic refusal.

@@ -35,7 +35,7 @@ pub enum Reason {
     TooManyRooms,
     /// A file exceeds the quota of its room, even if the room is empty.
     FileTooLarge,
-    /// The call was refused, but an earlier attempt got no answer and may have taken effect.
+    /// The last attempt has failed, but an earlier one got no answer and may have taken effect.
     AnswerLost,
     /// A worker warns of jobs that no handler gets, and goes on. The message includes the remedy.
     WorkerGoesOn,
@@ -127,8 +127,15 @@ pub(super) const REFUSALS: [Refusal; 11] = [
 /// The end of the message of an upload that has failed after it took bytes from its source.
 const SOURCE_CONSUMED: &str = "; the source is consumed, so repeating the call with it would store a truncated file";
 
-/// The end of the message of a reply to a message that a restore has lost.
-const MESSAGE_LOST: &str = ", so that sequence may name another message now; nothing was published";
+/// The phrase of [`Reason::MessageLost`].
+const MESSAGE_LOST: &str = ", so that sequence may name another message now";
+
+/// The beginning of the error of a call with a lost answer, whose last failure follows.
+pub(super) const ANSWER_LOST: &str =
+    "the request may have been carried out, because an earlier attempt got no answer; the last failure was: ";
+
+/// Precedes the code that `OUTCOME_UNKNOWN` has replaced. A closing parenthesis follows that code.
+const LAST_CODE: &str = " (last error: ";
 
 /// Returns the end of the error message for an unreadable message.
 fn ending(refusal: Refusal) -> String {
@@ -147,6 +154,35 @@ impl Error {
     /// Returns whether the error has this cause.
     pub fn has(&self, reason: Reason) -> bool {
         reason.is_in(&self.message)
+    }
+
+    /// Replaces the code with `OUTCOME_UNKNOWN`, and keeps the former one in the text.
+    pub(super) fn into_unknown_code(self) -> Self {
+        Self { code: ErrorCode::OutcomeUnknown, message: format!("{}{LAST_CODE}{})", self.message, self.code), ..self }
+    }
+
+    /// The code of the last failure, also if `OUTCOME_UNKNOWN` has replaced it.
+    pub(crate) fn last_code(&self) -> ErrorCode {
+        let named = self.message.rsplit_once(LAST_CODE).filter(|_| self.code == ErrorCode::OutcomeUnknown);
+        named.and_then(|(_, rest)| rest.split_once(')')?.0.parse().ok()).unwrap_or(self.code)
+    }
+
+    /// Restores the code of the last failure, and removes the mention of a lost answer.
+    pub(super) fn into_last_failure(self) -> Self {
+        let code = self.last_code();
+        let message = self.message.replace(ANSWER_LOST, "").replace(&format!("{LAST_CODE}{code})"), "");
+        Self { code, message, ..self }
+    }
+
+    /// Removes the assurances that nothing has happened, which hold only for the last attempt or step of a call.
+    pub(super) fn without_denials(self) -> Self {
+        let mut message = self.message.replace(" to this group's log, so it is safe to retry", "");
+        for lead in ["; nothing", ", so nothing", ". Nothing"] {
+            for verb in ["changed", "published", "sent", "signed", "stored", "written"] {
+                message = message.replace(&format!("{lead} was {verb}"), "");
+            }
+        }
+        Self { message, ..self }
     }
 
     /// Removes the advice to open a new publisher, for a program that replaces failed publishers on behalf of its users.
@@ -212,14 +248,14 @@ impl Error {
     pub(crate) fn of_lost_message(sequence: Sequence, cut: Sequence) -> Self {
         let message = format!(
             "reply to message {sequence}: the cluster was restored, and has lost the room's entries from sequence \
-             {cut} on{MESSAGE_LOST}"
+             {cut} on{MESSAGE_LOST}; nothing was published"
         );
         Self::new(ErrorCode::OutOfRange, message)
     }
 
     /// Turns the nodes' refusal of a reply into the error with [`Reason::MessageLost`].
     pub(crate) fn into_lost_message(self) -> Self {
-        Self::new(ErrorCode::OutOfRange, self.message + MESSAGE_LOST)
+        Self::new(ErrorCode::OutOfRange, format!("{}{MESSAGE_LOST}; nothing was published", self.message))
     }
 
     /// Adds that the call has taken bytes from a source that it cannot rewind.

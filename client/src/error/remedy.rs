@@ -50,7 +50,7 @@ impl Error {
                  FILE` or name the new client-ca.crt in UNIBUS_CA_FILE, and restart the program",
             ),
             (Situation::OtherServer, _) => Some("check the addresses of the nodes and the certificate authority"),
-            (Situation::KeyStore, _) => Some(match self.code {
+            (Situation::KeyStore, _) => Some(match self.last_code() {
                 ErrorCode::Overloaded => "the key store is intact; resume or end the program that holds it, then retry",
                 ErrorCode::VersionSkew => "the key store is intact; use the newest version that has run on this device",
                 _ => "check that the directory of the key store is writable and that its disk has free space",

@@ -10,7 +10,6 @@ use futures::{Stream, stream};
 use ring::digest;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use unibus_machine::BATCH_IDS_LEVEL;
-use unibus_proto::code::Outcome;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{Blob, Header, Room};
 
@@ -83,8 +82,8 @@ impl<P: Platform> Upload<P> {
 
     /// Names the restore if that is why the nodes have refused a part.
     async fn explain<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
-        if result.as_ref().is_err_and(|error| matches!(error.code, ErrorCode::OutOfOrder | ErrorCode::UnknownProducer))
-        {
+        let code = result.as_ref().err().map(Error::last_code);
+        if matches!(code, Some(ErrorCode::OutOfOrder | ErrorCode::UnknownProducer)) {
             self.check_unrestored().await?;
         }
         result
@@ -401,7 +400,7 @@ impl<P: Platform> FileWriter<'_, P> {
                 // Without digests, a plaintext room takes even a copy of the same file for other content.
                 Err(error) if error.code == ErrorCode::IdReused => {
                     let first = publisher.sequence_of(&id).await;
-                    first.map_err(|error| Error { outcome: Outcome::Unknown, ..error })?.unwrap_or(Sequence(0))
+                    first.map_err(Error::after_partial_effect)?.unwrap_or(Sequence(0))
                 }
                 stored => return stored,
             },
@@ -415,9 +414,9 @@ impl<P: Platform> FileWriter<'_, P> {
                  file an id of its own",
                 upload.name
             );
+            let error = Error::new(ErrorCode::IdReused, message);
             // Parts that were sent may have pushed out older messages.
-            let outcome = if first.is_some() { Outcome::None } else { Outcome::Unknown };
-            return Err(Error { outcome, ..Error::new(ErrorCode::IdReused, message) });
+            return Err(if first.is_some() { error } else { error.after_partial_effect() });
         }
         Ok(StoredFile { sequence, size, duplicate: Some(comparison) })
     }
@@ -432,14 +431,13 @@ impl<P: Platform> FileWriter<'_, P> {
             Some((id, hash)) => Box::pin(publisher.send_file(id, hash, message)).await,
             None => publisher.send(message).await,
         };
-        let ack = upload.explain(sent).await.map_err(|error| Error {
-            message: format!("{}; the file's parts were stored, and may have pushed out older messages", error.message),
-            outcome: Outcome::Unknown,
-            ..error
+        let ack = upload.explain(sent).await.map_err(|error| {
+            let effect = "the file's parts were stored, and may have pushed out older messages";
+            Error { message: format!("{}; {effect}", error.message), ..error }.after_partial_effect()
         })?;
 
         // The message may have waited out a restore.
-        upload.check_unrestored().await.map_err(|error| Error { outcome: Outcome::Unknown, ..error })?;
+        upload.check_unrestored().await.map_err(Error::after_partial_effect)?;
 
         // Only the nodes know how many bytes the entries take, and others may have published meanwhile.
         if room.policy.is_some_and(|policy| policy.retention.is_some()) {
@@ -518,7 +516,7 @@ fn check_kept(blob: &Blob, floor: u64) -> Result<(), Error> {
         blob.name
     );
     // The parts are stored, and may have pushed out older messages.
-    Err(Error { outcome: Outcome::Unknown, ..Error::new(ErrorCode::QuotaExceeded, message) })
+    Err(Error::new(ErrorCode::QuotaExceeded, message).after_partial_effect())
 }
 
 impl<P: Platform> FileReader<P> {

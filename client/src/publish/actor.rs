@@ -74,6 +74,8 @@ pub(super) struct Actor<P: Platform> {
     answers: mpsc::UnboundedReceiver<LaneReply>,
     flushes: VecDeque<(u64, oneshot::Sender<Result<(), Error>>)>,
     failed: Option<Error>,
+    /// A message may be stored although the publisher has failed.
+    is_in_doubt: bool,
     failover: Failover,
     last_error: Option<Error>,
     paused_until: Duration,
@@ -116,6 +118,7 @@ impl<P: Platform> Actor<P> {
             answers,
             flushes: VecDeque::new(),
             failed: None,
+            is_in_doubt: false,
             failover: Failover::default(),
             last_error: None,
             paused_until: Duration::ZERO,
@@ -212,7 +215,8 @@ impl<P: Platform> Actor<P> {
     fn answer_flushes(&mut self) {
         let resolved = |window: &Window, end: u64| window.is_empty() || window.first() >= end;
         while let Some((_, done)) = self.flushes.pop_front_if(|(end, _)| resolved(&self.window, *end)) {
-            let _ = done.send(self.failed.clone().map_or(Ok(()), Err));
+            let failed = self.failed.clone().map(|error| if self.is_in_doubt { error.unanswered() } else { error });
+            let _ = done.send(failed.map_or(Ok(()), Err));
         }
     }
 
@@ -492,7 +496,7 @@ impl<P: Platform> Actor<P> {
     }
 
     fn fail(&mut self, error: Error) {
-        self.window.fail_all(&error);
+        self.is_in_doubt |= self.window.fail_all(&error);
         self.failed = Some(error);
     }
 }

@@ -116,7 +116,7 @@ impl<P: Platform> EphemeralActor<P> {
             Err((generation, error)) => {
                 failover.leave(&self.core, &node.address, &error);
                 // The stream is not open, so nothing was sent on it.
-                return Err((generation, Error { outcome: Outcome::None, ..error }));
+                return Err((generation, error.without_effect()));
             }
         };
         failover.arrive(&self.core, &node.address);

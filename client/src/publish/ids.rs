@@ -4,12 +4,11 @@ use std::slice;
 use std::time::Duration;
 
 use unibus_machine::{BATCH_IDS_LEVEL, IDS_LEVEL, line_id};
-use unibus_proto::code::Outcome;
 use unibus_proto::id::ProducerId;
 use unibus_proto::limits::{MESSAGE_ID_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_proto::signed::sha256;
 
-use super::publisher::all_stored;
+use super::publisher::{all_stored, partly_stored};
 use super::queue::Series;
 use crate::e2e::AckFuture;
 use crate::e2e::digest::{ContentHash, hash_of};
@@ -102,7 +101,7 @@ impl<P: Platform> RoomPublisher<P> {
         };
         let messages = ids.into_iter().zip(messages).map(Outgoing::from).collect();
         let answers = self.publisher.submit(messages, &Series::default()).await;
-        all_stored(answers.map_err(|error| Error { outcome: Outcome::Unknown, ..error })?).await
+        all_stored(answers.map_err(partly_stored)?).await
     }
 
     /// Publishes the message that names a file. Its body has a random key, so the nodes compare `content` instead.
@@ -208,9 +207,7 @@ impl<P: Platform> RoomPublisher<P> {
                 true => self.send_one(self.id_of_key(&name), message).await,
                 false => self.send_as(self.client.producer_named(&name), kept, message).await,
             };
-            acks.push(
-                sent.map_err(|error| if index > 0 { Error { outcome: Outcome::Unknown, ..error } } else { error })?,
-            );
+            acks.push(sent.map_err(|error| if index > 0 { partly_stored(error) } else { error })?);
         }
         Ok(acks)
     }

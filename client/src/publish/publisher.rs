@@ -413,7 +413,16 @@ pub(crate) async fn all_stored(answers: Vec<impl Future<Output = Result<Ack, Err
     let is_refused = |answer: &Result<Ack, Error>| answer.as_ref().is_err_and(|error| error.outcome == Outcome::None);
     let is_none_stored = answers.iter().all(is_refused);
     let acks: Result<Vec<Ack>, Error> = answers.into_iter().collect();
-    acks.map_err(|error| if is_none_stored { error } else { Error { outcome: Outcome::Unknown, ..error } })
+    acks.map_err(|error| if is_none_stored { error } else { partly_stored(error) })
+}
+
+/// The error of a batch of which one message has failed with `error`, while others may be stored.
+pub(super) fn partly_stored(error: Error) -> Error {
+    if error.outcome == Outcome::Unknown {
+        return error;
+    }
+    Error { message: format!("{}; other messages of the call may be stored", error.message), ..error }
+        .after_partial_effect()
 }
 
 fn not_resumable(room: &v1::Room) -> Error {

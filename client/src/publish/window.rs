@@ -440,15 +440,18 @@ impl Window {
         self.next = self.next.max(self.first);
     }
 
-    /// Answers all messages with `error`; those with an attempt without an answer may have been stored.
-    pub fn fail_all(&mut self, error: &Error) {
+    /// Answers all messages with `error`; those with an attempt without an answer may have been stored. Returns whether
+    /// there is such a message.
+    pub fn fail_all(&mut self, error: &Error) -> bool {
         self.lose_connection();
+        let is_in_doubt = self.slots.iter().any(|slot| slot.doubtful && slot.result.is_none());
+        let certain = error.clone().without_effect();
+        let doubtful = certain.clone().unanswered();
         for slot in &mut self.slots {
-            let certain = || Error { outcome: Outcome::None, ..error.clone() };
-            slot.result
-                .get_or_insert_with(|| Err(if slot.doubtful { certain().after_lost_attempt() } else { certain() }));
+            slot.result.get_or_insert_with(|| Err(if slot.doubtful { doubtful.clone() } else { certain.clone() }));
         }
         self.resolve();
+        is_in_doubt
     }
 }
 

@@ -231,9 +231,7 @@ async fn ask(
     let platform = exchange.platform().clone();
     let mut is_due = true;
     let mut may_have_run = false;
-    let failure = |error: Error, may_have_run: bool| {
-        if may_have_run { Error { outcome: Outcome::Unknown, ..error } } else { error }
-    };
+    let failure = |error: Error, may_have_run: bool| if may_have_run { error.unanswered() } else { error };
     while platform.now() < ends {
         let begun = platform.now();
         if is_due {

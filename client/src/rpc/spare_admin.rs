@@ -1,6 +1,5 @@
 //! The spare admin: the root as a second admin of rooms, so that a room outlives the loss of its creator's key.
 
-use unibus_proto::code::Outcome;
 use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
@@ -70,7 +69,7 @@ impl<P: Platform> Client<P> {
                  repeat `unibusctl room create`",
                 error.message
             );
-            Error { message, outcome: Outcome::Unknown, ..error }
+            Error { message, ..error }.after_partial_effect()
         })?;
         Ok(added.and_then(|added| added.room))
     }

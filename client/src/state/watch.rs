@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use unibus_proto::code::Outcome;
 use unibus_proto::limits::ROOM_STATE_ENTRIES_MAX;
 use unibus_proto::v1::{ListStateRequest, StateEntry, StateKind, WatchStateRequest, WatchStateResponse};
 
@@ -275,7 +274,7 @@ impl<P: Platform> RoomState<P> {
             wait_ms: wait.as_millis() as u32,
         };
         let answer = self.core().watch_state(&self.target(), request).await;
-        let answer = answer.map_err(|error| Error { outcome: Outcome::None, ..error })?;
+        let answer = answer.map_err(Error::without_effect)?;
         check_selected(&answer.changes, kind, prefix)?;
         self.note_position(answer.position);
         Ok(answer)

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use unibus_machine::{BATCH_IDS_LEVEL, check_write};
-use unibus_proto::code::Outcome;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
     Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest, WriteStateResponse,
@@ -203,7 +202,7 @@ impl<P: Platform> Write<P> {
             let renewals = seals.renewals();
             let attempt = async {
                 let sealed = Box::pin(seals.seal(kind, &request.name, terms.clone(), body.clone())).await;
-                let content = sealed.map_err(|error| Error { outcome: Outcome::None, ..error })?;
+                let content = sealed.map_err(Error::without_effect)?;
                 let rank = Rank::of(&content);
                 Ok::<_, Error>((
                     state.send(WriteStateRequest { content: Some(content), ..request.clone() }).await?,
@@ -214,7 +213,7 @@ impl<P: Platform> Write<P> {
                 // Only the log gives this refusal, and remembers it, so an earlier attempt has not been applied either.
                 Err(error) if error.code == ErrorCode::EpochStale => match seals.renew(renewals).await {
                     Err(error) if error.code != ErrorCode::EpochStale => {
-                        return Err(Error { outcome: Outcome::None, ..error });
+                        return Err(error.without_effect());
                     }
                     _ => {}
                 },

@@ -314,7 +314,7 @@ impl<P: Platform> Core<P> {
                 let error = if said.is_some() { error.or_said(said).after_retries(now - called_at) } else { error };
                 return Err(match kind {
                     // A read changes nothing, whatever became of its answer.
-                    Kind::Read | Kind::Probe => Error { outcome: Outcome::None, ..error },
+                    Kind::Read | Kind::Probe => error.without_effect(),
                     _ if lost => error.after_lost_attempt(),
                     _ => error,
                 });

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// From the bottom up.
-const LAYERS: [&str; 17] = [
+const LAYERS: [&str; 18] = [
     "error",
     "transport",
     "message",
@@ -22,6 +22,7 @@ const LAYERS: [&str; 17] = [
     "compat",
     "close",
     "credentials",
+    "internal",
 ];
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
 

@@ -262,7 +262,8 @@ async fn a_forgotten_producer_is_replaced_when_nothing_is_in_doubt() {
     cluster.lock().node(1).publish_faults.push_back(Fault::BreakBefore);
     cluster.lock().rooms.get_mut(&ROOM).unwrap().producers.clear();
     let doubtful = publisher.send("c").await.unwrap_err();
-    assert_eq!((doubtful.code, doubtful.outcome), (ErrorCode::UnknownProducer, Outcome::Unknown));
+    assert_eq!((doubtful.code, doubtful.outcome), (ErrorCode::OutcomeUnknown, Outcome::Unknown));
+    assert!(doubtful.message.contains("UNKNOWN_PRODUCER"), "{doubtful}");
     assert_eq!(publisher.send("d").await.unwrap_err().outcome, Outcome::None);
     assert_eq!(cluster.bodies(), ["a", "b"]);
 }
@@ -293,7 +294,9 @@ async fn a_lost_answer_is_reported_as_unknown() {
     tokio::time::sleep(Duration::from_millis(5)).await;
     (1..=3).for_each(|node| cluster.lock().kill(node));
     let error = receipt.await.unwrap_err();
-    assert_eq!((error.code, error.outcome), (ErrorCode::Unreachable, Outcome::Unknown));
+    assert_eq!((error.code, error.outcome), (ErrorCode::OutcomeUnknown, Outcome::Unknown));
+    assert!(error.message.contains("connection refused"), "{error}");
+    assert_eq!(publisher.flush().await.unwrap_err().code, ErrorCode::OutcomeUnknown);
 }
 
 #[tokio::test(start_paused = true)]

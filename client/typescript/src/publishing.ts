@@ -127,7 +127,10 @@ export class Outbox {
     if (this.#unseenError === undefined) {
       return;
     }
-    const { code, retry, remedy, message: reason } = this.#unseenError;
+    const { code: firstCode, retry: firstRetry, remedy, message: reason } = this.#unseenError;
+    // Other messages may be stored, so only a refusal keeps its code.
+    const code = firstRetry === "safe" && firstCode !== "DISK_FULL" ? "OUTCOME_UNKNOWN" : firstCode;
+    const retry = firstRetry === "safe" ? "same_id" : firstRetry;
     const message = `close: ${this.#unseenFailures} of the enqueued messages failed, for example with: ${reason}`;
     throw new UnibusError({ code, message, retry, happened: "unknown", remedy }, { cause: this.#unseenError });
   }

@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 use unibus_client::e2e::AckFuture;
-use unibus_client::{Ack, Comparison, Message, MessageId, PublisherBuilder, ResumePoint, RoomPublisher, TokioPlatform};
+use unibus_client::{
+    Ack, Comparison, Message, MessageId, PublisherBuilder, ResumePoint, RoomPublisher, TokioPlatform, internal,
+};
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, BODY_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_WINDOW};
 use unibus_proto::subject::Subject;
@@ -343,7 +345,7 @@ async fn collect(
                 }
             }
             Err(error) => {
-                tally.lock().fates.failed(line, error.code, error.outcome);
+                tally.lock().fates.failed(line, internal::last_code(&error), error.outcome);
                 receipts.close();
                 failure.get_or_insert(Failure::from(error));
             }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use unibus_client::proto::subject::SubjectFilter;
 use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_client::testing::Sandbox;
-use unibus_client::{Error, RoomSettings, Unibus};
+use unibus_client::{Error, RoomSettings, Unibus, internal};
 
 use super::consumers::{Listing, Selection};
 use super::destination::id_of;
@@ -140,8 +140,7 @@ async fn add_member(bus: &Unibus, room: &str, user: &str, role: RoomRole) -> Res
         "{user} is a member of {room} now, but was not given its history: {}; to try again, repeat the call",
         error.message
     );
-    error.outcome = unibus_client::proto::code::Outcome::Unknown;
-    Err(error)
+    Err(internal::after_partial_effect(error))
 }
 
 fn describe_room(room: &Room) -> Value {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"time"
 )
@@ -87,6 +88,8 @@ type Error struct {
 	RetryAfter time.Duration
 
 	cause error
+	// last is the failure that an unknown outcome stands in for.
+	last *Error
 }
 
 func (e *Error) Error() string { return fmt.Sprintf("%s [%s]; %s", e.Message, e.Code, e.Remedy) }
@@ -176,10 +179,32 @@ func Of(err error) *Error {
 	return Because(New(Internal, "%v", err), err)
 }
 
-// Uncertain returns a copy of err that says that the call may have taken effect.
+// Uncertain returns a copy of err for a call whose earlier steps may have taken effect. A refusal keeps its code, and
+// so does a lack of space. Any other code would invite a plain retry, and becomes OUTCOME_UNKNOWN.
 func Uncertain(err error) *Error {
-	e := *Of(err)
+	e := Of(err)
+	return inDoubt(e, advice[e.Code].retry != Safe || e.Code == DiskFull)
+}
+
+// Unanswered returns a copy of err, which has ended the wait for the answer to a request, as OUTCOME_UNKNOWN.
+func Unanswered(err error) *Error { return inDoubt(Of(err), false) }
+
+// denials matches the assurances that nothing has happened, which hold only for the last attempt or step of a call.
+var denials = regexp.MustCompile(`(;|, so) nothing was (changed|published|sent|signed or sent|signed|stored|written)` +
+	`( to this group's log, so it is safe to retry)?`)
+
+// inDoubt makes the outcome of an error unknown, so that its code, its advice and its text agree.
+func inDoubt(last *Error, keepsCode bool) *Error {
+	e := *last
 	e.Happened = Unknown
+	e.Message = denials.ReplaceAllString(e.Message, "")
+	if !keepsCode && e.Code != Cancelled && advice[e.Code].retry != SameID {
+		e.last = last
+		e.Code = OutcomeUnknown
+		e.Message = fmt.Sprintf("%s (last error: %s)", e.Message, last.Code)
+		e.Retry = SameID
+		e.Remedy = advice[OutcomeUnknown].remedy
+	}
 	if e.Retry == Safe {
 		e.Retry = SameID
 	}
@@ -189,6 +214,9 @@ func Uncertain(err error) *Error {
 // Harmless returns a copy of err for a call that has changed nothing, even if it has reached a node.
 func Harmless(err error) *Error {
 	e := *Of(err)
+	if e.last != nil {
+		e = *e.last
+	}
 	e.Happened = No
 	if e.Code == OutcomeUnknown {
 		e.Code = Unreachable

@@ -97,7 +97,7 @@ func (s *sender) failAll(err error) {
 	}
 	for _, m := range slices.Concat(s.stale, s.flight, s.waiting, s.take()) {
 		if m.isInDoubt {
-			s.finish(m, fault.New(fault.OutcomeUnknown, "publish to %s: %s", s.room.Subject, certain.Message))
+			s.finish(m, s.unanswered(err))
 		} else {
 			s.finish(m, &certain)
 		}
@@ -110,6 +110,11 @@ func (s *sender) failAll(err error) {
 	s.waiting = nil
 	s.writer = nil
 	s.backoff = transport.Backoff{}
+}
+
+// unanswered returns the error of a message that may be stored.
+func (s *sender) unanswered(err error) error {
+	return fault.New(fault.OutcomeUnknown, "publish to %s: %s", s.room.Subject, fault.Unanswered(err).Message)
 }
 
 func (s *sender) newProducer() {
@@ -202,7 +207,7 @@ func (s *sender) abandon(sent int, err error) {
 	// An ephemeral room recognises no repetition, so its messages are sent at most once.
 	if !s.room.Policy.Persist && sent > 0 {
 		for _, m := range s.advance(sent) {
-			s.finish(m, fault.New(fault.OutcomeUnknown, "publish to %s: %s", s.room.Subject, fault.Of(err).Message))
+			s.finish(m, s.unanswered(err))
 		}
 	}
 }

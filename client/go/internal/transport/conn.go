@@ -7,7 +7,9 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"math/rand/v2"
+	"path"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -241,10 +243,13 @@ func (c *Conn) retry(ctx context.Context, patience time.Duration, attempt func()
 				continue
 			}
 		}
-		if mayHaveHappened {
-			return fault.Uncertain(err)
+		switch {
+		case !mayHaveHappened:
+			return err
+		case fault.IsTransient(err):
+			return fault.Unanswered(err)
 		}
-		return err
+		return fault.Uncertain(err)
 	}
 }
 
@@ -270,7 +275,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, request, response any,
 			route = given
 		}
 	}
-	return c.retry(ctx, route.Patience, func() error {
+	err := c.retry(ctx, route.Patience, func() error {
 		n := c.pick(route.Leader)
 		held, err := c.authorize(ctx, n)
 		if err != nil {
@@ -280,6 +285,16 @@ func (c *Conn) Invoke(ctx context.Context, method string, request, response any,
 		c.noteRefusal(held, err)
 		return err
 	})
+	if err != nil && isRead(method) {
+		return fault.Harmless(err)
+	}
+	return err
+}
+
+// isRead reports whether a method changes nothing, whatever becomes of its answer.
+func isRead(method string) bool {
+	name := path.Base(method)
+	return strings.HasPrefix(name, "Get") || strings.HasPrefix(name, "List") || strings.HasPrefix(name, "Read")
 }
 
 // isRoutine reports whether a request is one that a worker or a watch repeats without end, which would flood a trace.

@@ -135,7 +135,11 @@ class Unseen:
         count = self._added - self._removed
         if self._reported is None and count > 0 and (first := self._first) is not None:
             message = f"close: {count} of the enqueued messages failed, for example with: {first.message}"
-            self._reported = Error(first.code, message, first.retry, "unknown", first.remedy)
+            # Other messages may be stored, so only a refusal keeps its code.
+            code = "OUTCOME_UNKNOWN" if first.retry == "safe" and first.code != "DISK_FULL" else first.code
+            self._reported = Error(code, message, first.retry, "unknown", first.remedy)
+            if first.retry == "safe":
+                self._reported.retry = "same_id"
         if self._reported is not None:
             raise copy.copy(self._reported)
 

@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use parking_lot::Mutex;
-use unibus_proto::code::Outcome;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ReadRosterResponse, Room, RosterEntry, RosterEvent, RosterOp};
@@ -167,5 +166,5 @@ where
 
 fn unrecorded(error: Error) -> Error {
     let message = format!("the nodes have stored the change, but this device could not pin it: {}", error.message);
-    Error { message, outcome: Outcome::Unknown, ..error }
+    Error { message, ..error }.after_partial_effect()
 }

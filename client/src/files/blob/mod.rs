@@ -13,7 +13,6 @@ use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use futures::future::try_join;
 use prost::Message as _;
 use ring::digest;
-use unibus_proto::code::Outcome;
 use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::v1::{Blob, Header, PartRun, RoomPolicy};
 
@@ -142,17 +141,17 @@ impl BlobWriter {
         if capacity::fits(self.policy, &self.blob.name, size) {
             return capacity::check_quota(self.publisher.room(), self.limit, &self.blob.name, size);
         }
-        let (effect, outcome) = match self.waiting.is_empty() {
-            true => ("nothing was stored", Outcome::None),
-            false => ("its first parts may have pushed out older messages", Outcome::Unknown),
-        };
+        let is_unsent = self.waiting.is_empty();
+        let effect =
+            if is_unsent { "nothing was stored" } else { "its first parts may have pushed out older messages" };
         let message = format!(
             "store the file {:?}: found at least {size} bytes, but the room's retention cannot keep all its parts and its \
              message within {}; {effect}; raise the limit with `unibusctl room update`",
             self.blob.name,
             capacity::in_words(self.policy)
         );
-        Err(Error { outcome, ..Error::new(ErrorCode::QuotaExceeded, message) })
+        let error = Error::new(ErrorCode::QuotaExceeded, message);
+        Err(if is_unsent { error } else { error.after_partial_effect() })
     }
 
     /// Adds bytes. Waits while too many are on their way.

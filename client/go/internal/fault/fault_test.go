@@ -1,0 +1,32 @@
+package fault
+
+import "testing"
+
+func TestNoUnknownOutcomeInvitesAPlainRetry(t *testing.T) {
+	for code, known := range advice {
+		if code == Cancelled {
+			continue
+		}
+		if e := Unanswered(New(code, "why")); advice[e.Code].retry != SameID || e.Happened != Unknown {
+			t.Errorf("an unanswered request after %s: found %+v", code, *e)
+		}
+		expected := code
+		if known.retry == Safe && code != DiskFull {
+			expected = OutcomeUnknown
+		}
+		if e := Uncertain(New(code, "why")); e.Code != expected || e.Retry == Safe || e.Happened != Unknown {
+			t.Errorf("a partial effect before %s: found %+v", code, *e)
+		}
+	}
+}
+
+func TestTheTextOfAnUnknownOutcomeDoesNotDenyTheEffect(t *testing.T) {
+	refusal := New(NoLeader, "no quorum; nothing was written to this group's log, so it is safe to retry")
+	doubtful := Unanswered(refusal)
+	if doubtful.Message != "no quorum (last error: NO_LEADER)" {
+		t.Errorf("found %q", doubtful.Message)
+	}
+	if found := Harmless(doubtful); *found != *refusal {
+		t.Errorf("found %v, expected %v", found, refusal)
+	}
+}
