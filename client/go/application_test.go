@@ -167,3 +167,13 @@ func TestAMessageFullOfHeadersStillTakesItsTraceToTheNodes(t *testing.T) {
 	}
 	same(t, "traces", strings.Join(found, " "), fixedSpan)
 }
+
+func TestATraceLeavesSpaceForASignature(t *testing.T) {
+	t.Parallel()
+	room := ok(connect(t, WithTracer(fixedTracer{})).EnsureRoom(limited(t), unique("trace.r"), Signed()))
+	var headers []PublishOption
+	for i := range headersMax - 1 {
+		headers = append(headers, WithHeader(fmt.Sprint("h", i), ""))
+	}
+	ok(room.Publish(limited(t), nil, headers...))
+}

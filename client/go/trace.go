@@ -3,7 +3,9 @@ package unibus
 import (
 	"context"
 	"slices"
+	"strings"
 
+	"unibus/internal/e2e"
 	v1 "unibus/v1"
 )
 
@@ -12,6 +14,9 @@ const (
 	traceparentHeader = "traceparent"
 	tracestateHeader  = "tracestate"
 )
+
+// longestSignature stands for the header that a signed room adds later. It holds a device's bundle of under 1 KiB.
+var longestSignature = &v1.Header{Name: "unibus-signature", Value: strings.Repeat("=", 2<<10)}
 
 // Tracer connects a bus to a tracing library. Package unibus/otelunibus has the one for OpenTelemetry.
 type Tracer interface {
@@ -62,7 +67,11 @@ func (r *Room) trace(ctx context.Context, o *publishOptions) {
 	}
 	traced = append(traced, slices.DeleteFunc(slices.Clone(o.headers), isTraceHeader)...)
 	// A message at the limit of headers goes without its trace instead of failing.
-	if checkHeaders("", traced) == nil {
+	sent := traced
+	if r.protection == e2e.Signed {
+		sent = append(slices.Clip(traced), longestSignature)
+	}
+	if checkHeaders("", sent) == nil {
 		o.headers = traced
 	}
 }

@@ -39,7 +39,8 @@ pub const TRACEPARENT: &str = "traceparent";
 pub const TRACESTATE: &str = "tracestate";
 
 impl Message {
-    /// Carries the [caller's trace](crate::in_trace), if there is one, to the handler of the message.
+    /// Carries the [caller's trace](crate::in_trace), if there is one, to the handler of the message. A message that
+    /// would exceed a limit on headers with its trace is published without it.
     ///
     /// Do not trace a message that is repeated under an id or a named producer in a plaintext room. The nodes compare its
     /// headers, so a repeat in another trace would fail with `ID_REUSED`.

@@ -20,6 +20,7 @@ pub(crate) struct Outgoing {
 impl From<Message> for Outgoing {
     fn from(mut message: Message) -> Self {
         let reply_to = message.take_reply_position().map(|position| Box::new(position.wire()));
+        message.drop_oversized_trace();
         Self { message, id: None, traceparent: None, reply_to }
     }
 }

@@ -351,6 +351,10 @@ impl Publisher {
     async fn enter_window(&self, mut outgoing: Outgoing) -> Result<Receipt, Error> {
         if let Some(signer) = &self.signer {
             signer.sign(&mut outgoing.message);
+            // The signature may leave no space for the trace, which it covers.
+            if outgoing.message.drop_oversized_trace() {
+                signer.sign(&mut outgoing.message);
+            }
         }
         outgoing.check()?;
         outgoing.traceparent = trace::current();

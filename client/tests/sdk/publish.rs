@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use unibus_client::proto::code::Outcome;
 use unibus_client::proto::limits::{BODY_BYTES_MAX, PRODUCER_WINDOW};
-use unibus_client::proto::v1::RoomPolicy;
+use unibus_client::proto::v1::{RoomPolicy, StoredMessage};
 use unibus_client::{ClientEvent, ErrorCode, Message, Publisher, ResumePoint, in_same_trace, in_trace};
 
 use crate::fake::{Cluster, Fault, ROOM};
@@ -315,6 +315,32 @@ async fn what_a_node_would_refuse_takes_no_number() {
     }
     publisher.send(Message::new(vec![0; BODY_BYTES_MAX]).header("a", "x")).await.unwrap();
     assert_eq!(cluster.lock().nodes[&1].requests, [(1, 1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trace_that_does_not_fit_is_dropped() {
+    const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let traced = |headers: usize, state: &str| {
+        let message = Message::new("").with_trace(TRACE, Some(state));
+        (0..headers).fold(message, |message, at| message.header(format!("h{at}"), ""))
+    };
+    for sign in [false, true] {
+        let cluster = Cluster::new();
+        cluster.lock().set_policy(ROOM, RoomPolicy { persist: true, sign, ..RoomPolicy::default() });
+        let publisher = publisher(&cluster).await;
+        let signatures = usize::from(sign);
+        let free = 64 - signatures;
+
+        for message in [traced(free - 1, ""), traced(free, ""), traced(0, &"x".repeat(5_000))] {
+            publisher.send(message).await.unwrap();
+        }
+
+        let is_traced = |message: &StoredMessage| message.headers.iter().any(|header| header.value == TRACE);
+        let stored: Vec<_> =
+            cluster.lock().rooms[&ROOM].messages().map(|message| (message.headers.len(), is_traced(message))).collect();
+        assert_eq!(stored, [(64, true), (64, false), (signatures, false)]);
+        assert_eq!(publisher.send(traced(free + 1, "")).await.unwrap_err().code, ErrorCode::Invalid);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,11 +5,13 @@ use serde_json::{Value, json};
 use super::jobs::{jobs_of, until_empty};
 use crate::check::{Checked, require, same};
 use crate::driver::{Call, Driver};
-use crate::ops::{self, Kind, text, texts, with};
+use crate::ops::{self, Kind, numbered, text, texts, with};
 use crate::suite::{Sdk, Trial};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const OTHER_TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
+/// Maximum number of headers of a message.
+const HEADERS_MAX: usize = 64;
 
 /// Begins a service that reports each request.
 async fn serve(driver: &Driver, room: &str) -> Checked<Call> {
@@ -91,5 +93,21 @@ pub async fn tracing(sdk: &Sdk<'_>) -> Checked {
         driver.call(with(once.clone(), parent(TRACE))).await?;
         same("duplicate", &driver.call(with(once, parent(OTHER_TRACE))).await?["duplicate"], true)?;
     }
-    Ok(())
+
+    // A trace fails nothing, even if only the headers that the SDK adds leave no space for it.
+    for (kind, count) in [(Kind::Plaintext, HEADERS_MAX), (Kind::Signed, HEADERS_MAX - 1)] {
+        let room = sdk.room(&driver, kind, &[]).await?;
+        driver.call(with(ops::publish(&room, "full"), traced_with_headers(count))).await?;
+        let stored = sdk.stored(&room).await?;
+        let full = stored.iter().find(|message| text(message) == "full").ok_or("the full message is not stored")?;
+        require(full["headers"]["traceparent"].is_null(), format!("found {full}, expected no trace"))?;
+    }
+    let reply = driver.call(with(ops::request(&requests, "full"), traced_with_headers(HEADERS_MAX - 2))).await?;
+    same("the answer to a request without space for its trace", text(&reply), "FULL")
+}
+
+/// Returns the fields of a call in a trace, with this many headers.
+fn traced_with_headers(count: usize) -> Value {
+    let headers: Value = numbered("name", count).into_iter().map(|name| (name, "value")).collect();
+    with(parent(TRACE), json!({ "headers": headers }))
 }
