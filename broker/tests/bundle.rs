@@ -287,6 +287,23 @@ fn a_node_keeps_its_data_if_its_bundle_is_from_an_outdated_plan() {
 }
 
 #[test]
+fn the_remedy_for_a_damaged_bundle_works_as_printed() {
+    let site = Site::plan();
+    let line = site.read("nodes.bundle");
+    fs::write(site.at("nodes.bundle"), &line[..line.len() / 2]).unwrap();
+    let why = failure(&site.run("plan cluster.toml --out new --bundle nodes.bundle"));
+    assert!(why.contains("not a node bundle of this cluster"), "a new cluster replaces no bundle: {why}");
+
+    let why = failure(&site.run("check-config --name n1"));
+    let remedy = why.split('`').find_map(|quoted| quoted.strip_prefix("unibus-node ")).expect(&why);
+    let repaired = site.run(&remedy.replace("FILE", "nodes.bundle"));
+
+    assert!(repaired.status.success(), "{repaired:?}");
+    assert!(String::from_utf8_lossy(&repaired.stderr).contains("cannot be compared with the plan"), "{repaired:?}");
+    assert!(site.read("nodes.bundle") == line);
+}
+
+#[test]
 fn mistakes_change_nothing_and_show_no_secret() {
     let site = Site::plan();
     let line = site.read("nodes.bundle");

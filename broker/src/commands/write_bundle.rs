@@ -8,6 +8,7 @@ use unibus_proto::files::{Exposure, warn_if_exposed};
 use unibus_proto::id::ClusterId;
 
 use crate::env::SystemRng;
+use crate::setup::bundle;
 use crate::setup::plan::{self, Ledger, Packing};
 
 /// The source of a bundle's keys and authorities.
@@ -45,7 +46,7 @@ pub(super) fn check(path: &Path, out: &Path, source: Source<'_>) -> Result<(), S
     }
 }
 
-/// Checks that `path` can be written, and holds nothing but a bundle of `cluster`.
+/// Checks that `path` can be written, and holds nothing but a bundle of `cluster` or a damaged one.
 fn check_file(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Result<(), String> {
     let refused = |why: &str| Err(format!("--bundle {}: {why}", path.display()));
     let folder = path.with_file_name(".");
@@ -55,8 +56,9 @@ fn check_file(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Result<(),
         return refused(&format!("{error}; expected a file in a folder that exists and that you can write to"));
     }
     let Ok(found) = fs::metadata(path) else { return Ok(()) };
-    let earlier = || Ledger::load(path).and_then(|ledger| ledger.cluster_id(path));
-    if !found.is_file() || (found.len() > 0 && !earlier().is_ok_and(|earlier| Some(earlier) == cluster)) {
+    // No node starts from a damaged bundle, and its error advises writing it again.
+    let is_replaceable = |cluster| bundle::cluster_id(path) == Some(cluster) || bundle::is_damaged(path);
+    if !found.is_file() || (found.len() > 0 && !cluster.is_some_and(is_replaceable)) {
         return refused("it exists and is not a node bundle of this cluster; choose another file, or remove this one");
     }
     // A file that is replaced keeps its mode.
@@ -66,6 +68,15 @@ fn check_file(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Result<(),
 /// Checks that the plan in `folder`, with its authorities in `ca`, is not older than a bundle at `path`. Nodes would
 /// not start from a bundle that lacks their identities, and an older one brings back retired keys and authorities.
 fn check_current(path: &Path, folder: &Path, ca: &Path, plan: &Ledger, remedy: &str) -> Result<(), String> {
+    if bundle::is_damaged(path) {
+        eprintln!(
+            "warning: {} is damaged, and cannot be compared with the plan in {}; deploy the new bundle only if that \
+             plan is the newest",
+            path.display(),
+            folder.display()
+        );
+        return Ok(());
+    }
     let Some(bundled) = Ledger::load(path).ok().filter(|bundled| !plan.is_restored_from(bundled)) else {
         return Ok(());
     };

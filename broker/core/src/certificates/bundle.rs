@@ -25,6 +25,9 @@ const FAMILY: &str = "unibus.nodes.";
 const PREFIX: &str = "unibus.nodes.v1.";
 /// Length of the checksum. It detects accidents, such as a line that was cut off, and is no signature.
 const CHECKSUM_BYTES: usize = 4;
+/// The error for a line that begins like a bundle, and cannot be decoded.
+const DAMAGED: &str = "the bundle is cut off or altered: its checksum does not match; copy it again, or write it \
+                       again from the newest plan with `unibus-node plan --out plan/ --bundle FILE`";
 
 /// The files of a bundle, by their paths in the plan.
 #[derive(Default)]
@@ -39,8 +42,7 @@ impl Drop for Bundle {
 impl Bundle {
     /// Reads a bundle, which may be in quotes or wrapped. Errors never quote its text.
     pub fn load(path: &Path) -> io::Result<Self> {
-        let text = text::decode(&Zeroizing::new(fs::read(path)?))?;
-        Self::parse(&text).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+        Self::parse(&read_text(path)?).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
     }
 
     fn parse(text: &str) -> Result<Self, String> {
@@ -59,11 +61,7 @@ impl Bundle {
                 "found {found}, expected a line that begins with {PREFIX:?}, from `unibus-node plan --bundle FILE`"
             ));
         };
-        Self::decode(encoded).ok_or_else(|| {
-            "the bundle is cut off or altered: its checksum does not match; copy it again, or write it again with \
-             `unibus-node plan --out plan/ --bundle FILE`"
-                .into()
-        })
+        Self::decode(encoded).ok_or_else(|| DAMAGED.into())
     }
 
     fn decode(encoded: &str) -> Option<Self> {
@@ -92,6 +90,16 @@ impl Bundle {
         let encoded = Zeroizing::new(URL_SAFE_NO_PAD.encode(&*bytes));
         Zeroizing::new([PREFIX, &encoded, "\n"].concat())
     }
+}
+
+/// Returns true if the file at `path` begins like a bundle, but is cut off or altered.
+pub fn is_damaged(path: &Path) -> bool {
+    let Ok(text) = read_text(path) else { return false };
+    Bundle::parse(&text).is_err_and(|why| why == DAMAGED)
+}
+
+fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
+    Ok(text::decode(&Zeroizing::new(fs::read(path)?))?)
 }
 
 /// The bundle that `path` leads into, if any.
