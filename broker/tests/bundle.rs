@@ -442,6 +442,35 @@ fn probes_pass_whatever_happens_to_the_secrets_of_a_running_node() {
 }
 
 #[test]
+fn a_probe_answers_only_for_the_node_that_it_names() {
+    let mut site = Site::plan();
+    site.form();
+    let probe = |options: &str| {
+        site.command(&format!("probe livez {options}")).env("UNIBUS_NODE_DATA_DIR", site.at("n1")).output().unwrap()
+    };
+
+    for is_damaged in [false, true] {
+        if is_damaged {
+            fs::write(site.at("nodes.bundle"), &site.read("nodes.bundle")[..2_000]).unwrap();
+        }
+        for right in ["", "--name n1", "--bundle nodes.bundle --name n1", "--config plan/n1/node.toml"] {
+            assert_eq!(probe(right).stdout, b"ok\n", "{right}");
+        }
+        for (wrong, words) in [
+            ("--name n2", "found node n1 running there, expected n2"),
+            ("--name n9", "found node n1 running there, expected n9"),
+            ("--config plan/n2/node.toml", "found node n1 running there, expected n2"),
+            ("--config missing.toml", "read missing.toml"),
+            ("--config cluster.toml", "cluster.toml"),
+            ("--bundle missing.bundle --name n1", "--bundle missing.bundle"),
+        ] {
+            let why = failure(&probe(wrong));
+            assert!(why.contains(words), "{wrong}: {why}");
+        }
+    }
+}
+
+#[test]
 fn a_blank_node_tells_a_foreign_bundle_from_a_lost_cluster() {
     let mut site = Site::plan();
     site.start(&["n1", "n2"], "");

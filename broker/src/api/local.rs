@@ -24,6 +24,8 @@ use crate::env::ProductionEnv;
 use crate::env::listen::SOCKET_NAME;
 use crate::service::Service;
 
+/// The page with the node's name, for `probe`.
+pub(crate) const NAME_PAGE: &str = "/name";
 /// The page that answers once the node has applied the newest feature level that all nodes know, for `dev`.
 pub(crate) const LEVEL_PAGE: &str = "/feature-level";
 
@@ -85,11 +87,11 @@ impl LocalSocket {
 }
 
 /// The pages that the local socket serves in addition to those of the admin port.
-pub(crate) fn pages(service: Service<ProductionEnv>) -> axum::Router {
+pub(crate) fn pages(name: String, service: Service<ProductionEnv>) -> axum::Router {
     let settle_level = move || async move {
         service.settle_level().await.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.to_string()))
     };
-    axum::Router::new().route(LEVEL_PAGE, get(settle_level))
+    axum::Router::new().route(NAME_PAGE, get(move || async move { name })).route(LEVEL_PAGE, get(settle_level))
 }
 
 fn check_peer(stream: &UnixStream) -> Result<(), String> {

@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
 use super::args::{Probe, Question};
-use crate::api::local::LEVEL_PAGE;
+use crate::api::local::{LEVEL_PAGE, NAME_PAGE};
 use crate::env::listen::SOCKET_NAME;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::tls;
@@ -39,25 +39,49 @@ pub struct Answer {
     pub body: String,
 }
 
-/// Runs `probe`: prints the answer, and fails if it is not 200.
-pub async fn run(args: &Probe) -> Result<(), String> {
-    run_with(args.what, Ok(args.config.clone())).await
+/// The node that `probe` asks.
+pub(super) enum Target {
+    /// The node of a `node.toml` that the command line names.
+    Config(PathBuf),
+    /// The node of a bundle or of the environment. It keeps running when its files are damaged, and so do its probes.
+    Deployed {
+        /// The path of `node.toml`, or the reason why the bundle cannot be used.
+        config: Result<PathBuf, String>,
+        /// The value of `--name`.
+        name: Option<String>,
+    },
 }
 
-/// Like [`run`]. `config` is the path of `node.toml`, or the reason why the node's bundle cannot be used.
-pub(super) async fn run_with(what: Question, config: Result<PathBuf, String>) -> Result<(), String> {
-    let node = config.and_then(|config| {
-        let file = config::own_overrides().and_then(|overrides| config::load(&config, &overrides));
-        Ok((file.map_err(|error| error.to_string())?, config.parent().unwrap_or(Path::new("")).to_owned()))
-    });
+/// Runs `probe`: prints the answer, and fails if it is not 200.
+pub async fn run(args: &Probe) -> Result<(), String> {
+    run_with(args.what, Target::Config(args.config.clone())).await
+}
+
+/// Like [`run`], also for a node of a bundle.
+pub(super) async fn run_with(what: Question, target: Target) -> Result<(), String> {
+    let (node, expected_name) = match target {
+        Target::Config(config) => {
+            let (file, base) = load(&config)?;
+            let name = file.name.clone();
+            (Ok((file, base)), Some(name))
+        }
+        Target::Deployed { config, name } => {
+            let node = config.and_then(|config| load(&config));
+            // `--name` selects a folder of the bundle, whose file may give the node another name.
+            let name = name.map(|name| node.as_ref().map_or(name, |(file, _)| file.name.clone()));
+            (node, name)
+        }
+    };
     let data_dir = match &node {
         Ok((file, base)) => Some(base.join(&file.data_dir)),
-        // A running node keeps its configuration when the file is damaged.
         Err(_) => std::env::var_os(DATA_DIR_VARIABLE).map(PathBuf::from).filter(|dir| dir.is_absolute()),
     };
 
     let path = what.path();
     let asked = async {
+        if let (Some(data_dir), Some(expected)) = (&data_dir, &expected_name) {
+            check_name(data_dir, expected).await?;
+        }
         if let Some(data_dir) = data_dir.filter(|_| what != Question::Metrics)
             && let Ok(answer) = ask_socket(&data_dir, path).await
         {
@@ -77,6 +101,24 @@ pub(super) async fn run_with(what: Question, config: Result<PathBuf, String>) ->
     match answer.status {
         200 => Ok(()),
         status => Err(format!("{path}: {name} answered {status}, expected 200")),
+    }
+}
+
+/// Returns a node's configuration, and the folder to which its paths are relative.
+fn load(path: &Path) -> Result<(NodeFile, PathBuf), String> {
+    let file = config::own_overrides().and_then(|overrides| config::load(path, &overrides));
+    Ok((file.map_err(|error| error.to_string())?, path.parent().unwrap_or(Path::new("")).to_owned()))
+}
+
+/// Fails if a node with another name than `expected` runs in `data_dir`.
+async fn check_name(data_dir: &Path, expected: &str) -> Result<(), String> {
+    match ask_socket(data_dir, NAME_PAGE).await {
+        Ok(Answer { status: 200, body: found }) if found != expected => Err(format!(
+            "data directory {}: found node {found} running there, expected {expected}; check --name or --config, and \
+             {DATA_DIR_VARIABLE}",
+            data_dir.display()
+        )),
+        _ => Ok(()),
     }
 }
 

@@ -105,10 +105,7 @@ fn execute(mut command: Command, matches: &ArgMatches) -> Result<(), String> {
         Command::CheckConfig(args) => check_node(&args),
         Command::CheckHost(args) => check_host::run(&args),
         Command::Run(args) => run_node(&args, options::<RunOptions>(matches).form_until),
-        Command::Probe(Probe { what, mut config }) => {
-            let chosen = choose_config(&mut config, matches).map(|()| config);
-            block_on(probe::run_with(what, chosen))
-        }
+        Command::Probe(args) => probe_node(args, matches),
         Command::Join(args) => join_cluster(&args),
         Command::Admit(args) => plan::admit_among(&args, &options::<AdmitOptions>(matches).healed),
         Command::Recover(args) => recover_node(&args),
@@ -190,6 +187,18 @@ fn run_node(args: &Run, form_until: Option<String>) -> Result<(), String> {
         Ok(()) => why,
         Err(foreign) => format!("{why}\n{foreign}"),
     })
+}
+
+fn probe_node(Probe { what, mut config }: Probe, matches: &ArgMatches) -> Result<(), String> {
+    let chosen = choose_config(&mut config, matches).map(|()| config);
+    let BundleOptions { bundle, name } = options(matches);
+    let is_mistyped = is_flag(matches, "bundle") && bundle.is_some_and(|bundle| !bundle.is_file());
+    let target = if is_flag(matches, "config") || is_mistyped {
+        probe::Target::Config(chosen?)
+    } else {
+        probe::Target::Deployed { config: chosen, name }
+    };
+    block_on(probe::run_with(what, target))
 }
 
 fn recover_node(args: &Recover) -> Result<(), String> {

@@ -136,7 +136,7 @@ pub(super) async fn run_with(
     });
     let router =
         server::limited().add_routes(api::with_reflection(api::routes(node.service()).add_service(health_service)));
-    let local_pages = admin::pages(probed).merge(api::local::pages(node.service()));
+    let local_pages = admin::pages(probed).merge(api::local::pages(name, node.service()));
     let local_routes = api::routes(node.service()).into_axum_router().merge(local_pages);
     let local_router = server::limited().accept_http1(true).add_routes(local_routes.into());
     let mut local = tokio::spawn(local.serve(local_router, until(stopped.clone())));
