@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use unibus_client::e2e::Joined;
-use unibus_client::{Client, ClientConfig, Credentials, TokioPlatform, Unibus};
+use unibus_client::{Client, ClientConfig, Credentials, Error, Situation, TokioPlatform, Unibus};
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::files::{FileError, Identity, InvitationToken, Profile, trust_path, warn_if_exposed};
 use unibus_proto::v1::DeviceKind;
@@ -23,8 +23,8 @@ use crate::base::time::now_ms;
 use crate::operations::people::root::save_beside;
 use crate::operations::people::trust;
 use crate::operations::rooms::role_name;
+use crate::session::passphrase;
 use crate::session::profile::{Store, absolute};
-use crate::session::{During, passphrase};
 use crate::terminal::args::{Global, JoinArgs};
 
 const STEP: &str = "join";
@@ -46,7 +46,7 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     accept(&client, &token, is_new.then_some(&path)).await?;
 
     let bus = Unibus::from_client(client).keys_in_memory().trusting(Credentials::trust_beside(&path)?);
-    let joined = bus.keys().join_rooms(&token).await.during(STEP).map_err(repeatable)?;
+    let joined = bus.keys().join_rooms(&token).await.map_err(failure_of)?;
     trust::write(&trust_path(&path), &joined.trust.to_text())?;
     // A repeated run keeps a root that was replaced since.
     save_beside(&path, bus.client().root().or(joined.root))?;
@@ -137,7 +137,7 @@ fn load_or_create(token: &InvitationToken, folder: &Path, path: &Path) -> Result
 async fn accept(client: &Client, token: &InvitationToken, created: Option<&PathBuf>) -> Result<()> {
     let Err(error) = client.accept_invitation(token).await else { return Ok(()) };
     if !matches!(error.code, ErrorCode::Forbidden | ErrorCode::AlreadyExists) {
-        return Err(repeatable(Failure::from(error).during(STEP)));
+        return Err(failure_of(error));
     }
     if let Some(path) = created.filter(|_| error.outcome == Outcome::None) {
         // A file that stays does no harm.
@@ -146,8 +146,12 @@ async fn accept(client: &Client, token: &InvitationToken, created: Option<&PathB
     Err(Failure::from(error).during(STEP).remedy("ask the admin who invited you for a new invitation"))
 }
 
-fn repeatable(failure: Failure) -> Failure {
-    if matches!(failure.exit, Exit::Unavailable | Exit::Unknown) { failure.remedy(AGAIN) } else { failure }
+/// Converts an error of the SDK, and advises another run if that alone can help.
+fn failure_of(error: Error) -> Failure {
+    let has_wrong_clock = error.situation == Situation::WrongTime;
+    let failure = Failure::from(error).during_once(STEP);
+    let may_pass = matches!(failure.exit, Exit::Unavailable | Exit::Unknown) && !has_wrong_clock;
+    if may_pass { failure.remedy(AGAIN) } else { failure }
 }
 
 /// Saves a profile without changing the one that commands use: as long as there is only one, it needs no selection.
@@ -198,4 +202,17 @@ fn report(joined: &Joined, identity: &Identity, name: &str, path: &Path, is_chos
     ));
     let is_complete = joined.rooms.iter().all(|(_, role)| role.is_ok());
     Ok(if is_complete { Exit::Done } else { Exit::Failed }.number())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_clock_is_named_in_the_remedy() {
+        let remedy =
+            |situation| failure_of(Error { situation, ..Error::new(ErrorCode::Unreachable, "x") }).remedy.unwrap();
+        assert!(remedy(Situation::WrongTime).starts_with("set the clock of this machine, which shows 2"));
+        assert_eq!(remedy(Situation::Plain), AGAIN);
+    }
 }
