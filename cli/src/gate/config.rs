@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,6 +18,7 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use zeroize::Zeroizing;
 
 use super::browser;
+use super::contents::Contents;
 use super::forward::Forward;
 use super::hook::Hook;
 use super::secret::Secret;
@@ -66,7 +66,7 @@ pub struct Config {
 pub struct Loaded {
     /// The settings. If a named file cannot be used, its hook has no secret, or its forward is left out.
     pub config: Config,
-    /// The errors of such files.
+    /// The errors of such files, and of those that have kept their last content.
     pub failures: Vec<Failure>,
 }
 
@@ -92,10 +92,11 @@ impl Tls {
         !self.chain.is_empty()
     }
 
-    fn read_files(&mut self) -> Result<()> {
-        let key = pem(&self.key).map_err(|error| Failure::local(format!("{}: {error}", self.key.display())))?;
+    fn read_files(&mut self, contents: &mut Contents) -> Result<()> {
+        let key =
+            pem(&self.key, contents).map_err(|error| Failure::local(format!("{}: {error}", self.key.display())))?;
         self.key_pem = key.as_str().into();
-        self.chain = certificates(&self.certificate)?;
+        self.chain = certificates(&self.certificate, contents)?;
         Ok(())
     }
 }
@@ -168,14 +169,15 @@ impl Token {
 
 impl Config {
     /// Reads the file and all files that it names, whose paths are relative to its directory.
-    pub fn load(path: &Path) -> Result<Self> {
-        let Loaded { config, failures } = Self::read(path)?;
+    pub fn load(path: &Path, contents: &mut Contents) -> Result<Self> {
+        let Loaded { config, failures } = Self::read(path, contents)?;
         failures.into_iter().next().map_or(Ok(config), Err)
     }
 
     /// Like [`load`](Self::load), but a named file that cannot be used affects only the table that names it.
-    pub fn read(path: &Path) -> Result<Loaded> {
-        let written = fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)).map_err(|error| {
+    pub fn read(path: &Path, contents: &mut Contents) -> Result<Loaded> {
+        contents.begin_round();
+        let written = contents.read(path).and_then(|bytes| Ok(text::decode(bytes)?)).map_err(|error| {
             let remedy = match error.kind() {
                 io::ErrorKind::PermissionDenied => "let the gate's user read the file: check its owner, group and mode",
                 _ => "to create the file with a first token, run: unibusctl gate token NAME --publish FILTER",
@@ -186,20 +188,21 @@ impl Config {
 
         let dir = path.parent().unwrap_or(Path::new(""));
         let mut failures = Vec::new();
-        if let Some(Err(failure)) = config.tls.as_mut().map(Tls::read_files) {
+        if let Some(Err(failure)) = config.tls.as_mut().map(|tls| tls.read_files(contents)) {
             failures.push(failure.during("tls"));
         }
         for hook in &mut config.hook {
-            match Secret::load(&dir.join(&hook.secret_file)) {
+            match Secret::load(&dir.join(&hook.secret_file), contents) {
                 Ok(secret) => hook.secret = Some(secret),
                 Err(failure) => failures.push(failure.during(format!("hook {:?} cannot work", hook.name))),
             }
         }
         for forward in &mut config.forward {
-            if let Err(failure) = forward.read_files(dir, &config.hook) {
+            if let Err(failure) = forward.read_files(dir, &config.hook, contents) {
                 failures.push(failure.during(format!("forward {:?} cannot work", forward.name)));
             }
         }
+        failures.extend(contents.failures());
         Ok(Loaded { config, failures })
     }
 
@@ -248,17 +251,17 @@ impl Config {
 }
 
 /// Reads the certificates of a PEM file, at least one.
-pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+pub fn certificates(path: &Path, contents: &mut Contents) -> Result<Vec<CertificateDer<'static>>> {
     let failed = |error: &dyn Display| Failure::local(format!("{}: {error}, expected PEM", path.display()));
-    let pem = pem(path).map_err(|error| failed(&error))?;
+    let pem = pem(path, contents).map_err(|error| failed(&error))?;
     let found = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<std::result::Result<Vec<_>, _>>();
     let found = found.map_err(|error| failed(&error))?;
     if found.is_empty() { Err(failed(&"found no certificate")) } else { Ok(found) }
 }
 
 /// Reads certificates or a key from a file, as people save PEM.
-fn pem(path: &Path) -> io::Result<Zeroizing<String>> {
-    Ok(text::pem(&text::decode(&fs::read(path)?)?))
+fn pem(path: &Path, contents: &mut Contents) -> io::Result<Zeroizing<String>> {
+    Ok(text::pem(&text::decode(contents.read(path)?)?))
 }
 
 fn address<'d, D: Deserializer<'d>>(deserializer: D) -> std::result::Result<SocketAddr, D::Error> {

@@ -30,6 +30,7 @@ use unibus_proto::v1::ConsumerSettings;
 use self::position::Position;
 use super::Gate;
 use super::config;
+use super::contents::Contents;
 use super::format::{Format, Post};
 use super::hook::Hook;
 use super::receiver::{Receiver, Refusal};
@@ -163,14 +164,15 @@ impl Forward {
     }
 
     /// Reads the files that it names, relative to `dir`. Those of the `hooks` have been read.
-    pub fn read_files(&mut self, dir: &Path, hooks: &[Hook]) -> Result<()> {
+    pub fn read_files(&mut self, dir: &Path, hooks: &[Hook], contents: &mut Contents) -> Result<()> {
         self.origin = hooks.iter().find(|hook| Some(&hook.name) == self.hook.as_ref()).cloned();
         if self.origin.as_ref().is_some_and(|hook| hook.secret.is_none()) {
             return Err(Failure::local("the secret_file of its hook cannot be used"));
         }
-        self.secret = self.secret_file.as_ref().map(|file| Secret::load(&dir.join(file))).transpose()?;
+        self.secret = self.secret_file.as_ref().map(|file| Secret::load(&dir.join(file), contents)).transpose()?;
         if let Some(file) = &self.ca {
-            self.authorities = config::certificates(&dir.join(file)).map_err(|failure| failure.during("ca"))?;
+            self.authorities =
+                config::certificates(&dir.join(file), contents).map_err(|failure| failure.during("ca"))?;
         }
         self.has_files = true;
         Ok(())

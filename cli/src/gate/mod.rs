@@ -1,7 +1,8 @@
 //! The gate: HTTP for programs without an SDK. It signs in with a device of its own, outside the nodes, so it reads
 //! and writes encrypted rooms while the nodes cannot.
 //!
-//! - [`config`] is its file and [`reload`] follows it, [`request`] checks requests, [`problem`] renders errors;
+//! - [`config`] is its file, [`reload`] follows it, and [`contents`] bridges transient errors in reading it;
+//! - [`request`] checks requests, and [`problem`] renders errors;
 //! - [`server`] has TLS and the limit of connections, [`routes`] lists the paths, [`browser`] adds CORS;
 //! - [`crate::operations::open_rooms`] has the state of each room that all requests share;
 //! - [`hook`] receives webhooks; [`forward`] sends them, in a [`mod@format`], to a [`receiver`];
@@ -11,6 +12,7 @@
 mod browser;
 mod condition;
 pub mod config;
+mod contents;
 mod file;
 mod format;
 mod forward;
@@ -50,6 +52,7 @@ use crate::session::Global;
 use crate::session::bus;
 use crate::session::waits::Waits;
 use config::{Config, Loaded};
+use contents::Contents;
 use forward::Forwarders;
 use metrics::{Metrics, Probe};
 use request::Memory;
@@ -97,7 +100,8 @@ impl Gate {
 
 /// Serves until the program should end.
 pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
-    let config = Config::load(&path)?;
+    let mut contents = Contents::default();
+    let config = Config::load(&path, &mut contents)?;
     let tls = config.tls.as_ref().map(server::acceptor).transpose()?;
     // A request is answered within the gate's `patience`, not the `--timeout` of other commands.
     let (client, _waits) = Waits::open(&Global { timeout: config.patience, ..global.clone() }, out)?;
@@ -132,8 +136,9 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     let forwarding = async {
         let mut forwarders = Forwarders::default();
         forwarders.update(&gate, &config.forward);
+        let first = Loaded { config, failures: Vec::new() };
         tokio::select! {
-            () = reload::follow(&gate, path, Loaded { config, failures: Vec::new() }, &mut forwarders) => {}
+            () = reload::follow(&gate, path, first, contents, &mut forwarders) => {}
             () = gate.stop.wanted() => {}
         }
         // A post that its receiver has accepted is sent again after a restart, unless its forwarder acknowledges it.

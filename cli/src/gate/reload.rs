@@ -1,13 +1,14 @@
 //! Applies changes of the gate's file, and of the files that it names, while the gate runs.
 //!
 //! A file that cannot be used may have been edited to withdraw a token or a secret, so its earlier content grants no
-//! access any more.
+//! access any more. Only a transient error, which no edit causes, leaves that content in force.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::config::{Config, Loaded};
+use super::contents::Contents;
 use super::forward::Forwarders;
 use super::{Gate, server};
 use crate::base::exit::{Failure, Result};
@@ -19,19 +20,25 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const SETTLE: Duration = Duration::from_millis(200);
 
 /// Follows the files, which had the content `first` when the gate started. Never returns.
-pub async fn follow(gate: &Arc<Gate>, path: PathBuf, first: Loaded, forwarders: &mut Forwarders) {
+pub async fn follow(
+    gate: &Arc<Gate>,
+    path: PathBuf,
+    first: Loaded,
+    mut contents: Contents,
+    forwarders: &mut Forwarders,
+) {
     let started = first.config.clone();
     started.warnings(&path).into_iter().for_each(|warning| gate.log(warning));
     let mut applied = Ok(first);
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let mut found = read(&path).await;
+        let mut found = read(&path, &mut contents).await;
         if found == applied {
             continue;
         }
         tokio::time::sleep(SETTLE).await;
         // A file that keeps changing must not put off a withdrawal, so the second reading counts in any case.
-        found = read(&path).await;
+        found = read(&path, &mut contents).await;
         if found == applied {
             continue;
         }
@@ -47,10 +54,13 @@ pub async fn follow(gate: &Arc<Gate>, path: PathBuf, first: Loaded, forwarders: 
     }
 }
 
-async fn read(path: &Path) -> Result<Loaded> {
+async fn read(path: &Path, contents: &mut Contents) -> Result<Loaded> {
     let path = path.to_owned();
-    let read = tokio::task::spawn_blocking(move || Config::read(&path)).await;
-    read.unwrap_or_else(|error| Err(Failure::local(format!("read the configuration: {error}"))))
+    let mut lent = std::mem::take(contents);
+    let read = tokio::task::spawn_blocking(move || (Config::read(&path, &mut lent), lent)).await;
+    let (found, returned) = read.map_err(|error| Failure::local(format!("read the configuration: {error}")))?;
+    *contents = returned;
+    found
 }
 
 fn apply(gate: &Gate, path: &Path, Loaded { config, failures }: &Loaded, started: &Config) {

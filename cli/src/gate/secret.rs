@@ -1,8 +1,6 @@
 //! Secrets that the gate shares with others, and signatures with them.
 
 use std::fmt;
-use std::fs;
-use std::io::BufReader;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,6 +11,7 @@ use unibus_proto::files::Exposure;
 use unibus_proto::input::text;
 use zeroize::Zeroizing;
 
+use super::contents::Contents;
 use crate::base::exit::{Failure, Result};
 
 /// Prefix of a Standard Webhooks secret, followed by its bytes in base64.
@@ -36,14 +35,14 @@ impl From<&str> for Secret {
 
 impl Secret {
     /// Reads the first line of a secret file.
-    pub fn load(path: &Path) -> Result<Self> {
+    pub fn load(path: &Path, contents: &mut Contents) -> Result<Self> {
         let failed = |problem: String| Failure::local(format!("secret_file {}: {problem}", path.display()));
         if let Some(exposure) = Exposure::of(path).filter(Exposure::is_refused) {
             let mode = exposure.mode();
             return Err(failed(format!("mode {mode:o} lets others read it, expected 600"))
                 .remedy(format!("chmod 600 {}", path.display())));
         }
-        let line = fs::File::open(path).and_then(|file| text::first_line(BufReader::new(file)));
+        let line = contents.read(path).and_then(text::first_line);
         let line = line.map_err(|error| failed(error.to_string()))?.unwrap_or_default();
         let line = line.trim();
         if line.len() < 8 {
@@ -94,6 +93,7 @@ pub fn standard_content(id: &str, seconds: &str, body: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
@@ -109,13 +109,14 @@ mod tests {
     fn a_file_that_others_read_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
+        let load = || Secret::load(&path, &mut Contents::default());
         fs::write(&path, "correct horse\n").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(Secret::load(&path).unwrap_err().remedy.is_some_and(|remedy| remedy.starts_with("chmod 600")));
+        assert!(load().unwrap_err().remedy.is_some_and(|remedy| remedy.starts_with("chmod 600")));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        assert!(Secret::load(&path).unwrap().is("correct horse"));
+        assert!(load().unwrap().is("correct horse"));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).unwrap();
-        assert!(Secret::load(&path).is_ok(), "a secret of Docker");
+        assert!(load().is_ok(), "a secret of Docker");
         assert!(Exposure::of(&path).unwrap().remedy().contains("chmod 600"));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o400)).unwrap();
         assert!(Exposure::of(&path).is_none());

@@ -82,6 +82,7 @@ fn mint() -> Zeroizing<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::gate::contents::Contents;
 
     #[test]
     fn commands_that_run_at_once_keep_each_others_tokens() {
@@ -95,7 +96,7 @@ mod tests {
                 });
             }
         });
-        assert_eq!(config::Config::load(path).unwrap().token.len(), 6);
+        assert_eq!(config::Config::load(path, &mut Contents::default()).unwrap().token.len(), 6);
     }
 
     #[test]
@@ -106,7 +107,7 @@ mod tests {
         let all = ["ops.>".parse().unwrap()];
         add_token(&path, "ci", &all, &[], &StateRights::default(), out).unwrap();
         add_token(&path, "board", &[], &all, &StateRights::default(), out).unwrap();
-        let config = config::Config::load(&path).unwrap();
+        let config = config::Config::load(&path, &mut Contents::default()).unwrap();
         let names: Vec<_> = config.token.iter().map(|token| &*token.name).collect();
         assert_eq!(names, ["ci", "board"]);
         let text = fs::read_to_string(&path).unwrap();

@@ -63,11 +63,17 @@ impl Gate {
     /// Sets or lifts the limit on the size of the gate's files. With 0, every write fails, as on a full disk.
     #[cfg(target_os = "linux")]
     pub fn limit_files(&self, bytes: Option<u64>) {
-        use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+        self.limit(rustix::process::Resource::Fsize, bytes);
+    }
 
-        let maximum = getrlimit(Resource::Fsize).maximum;
-        let limit = Rlimit { current: bytes.or(maximum), maximum };
-        prlimit(Some(Pid::from_child(&self.process)), Resource::Fsize, limit).unwrap();
+    /// Sets or lifts the gate's soft limit on a resource.
+    #[cfg(target_os = "linux")]
+    pub fn limit(&self, resource: rustix::process::Resource, current: Option<u64>) {
+        use rustix::process::{Pid, Rlimit, getrlimit, prlimit};
+
+        let maximum = getrlimit(resource).maximum;
+        let limit = Rlimit { current: current.or(maximum), maximum };
+        prlimit(Some(Pid::from_child(&self.process)), resource, limit).unwrap();
     }
 
     /// Memory use of the process, in MiB.

@@ -99,6 +99,32 @@ fn under_a_low_hard_limit_of_open_files_the_surplus_is_refused_and_the_others_go
     assert!((&mut streams[0]).lines().any(|line| line.unwrap().contains("hello")));
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_gate_without_file_descriptors_keeps_the_content_of_its_files() {
+    use rustix::process::Resource;
+
+    let node = Node::start();
+    node.ok("room create ops.log --plaintext");
+    secret(&node);
+    let gate = Gate::start(&node, &hook("in", "token", "ops.log"));
+    let (mut streams, accepted) = follow(&gate, 1);
+    assert_eq!(accepted, 1);
+
+    gate.limit(Resource::Nofile, Some(0));
+    let error = std::io::Error::from(rustix::io::Errno::MFILE);
+    for file in ["gate.toml", "hook.secret"] {
+        gate.logs(&format!("{file}: {error}; the gate keeps the file's last content"));
+    }
+
+    // A stream needs no new descriptor, and its token is checked for each message.
+    node.ok("pub ops.log hello");
+    assert!((&mut streams[0]).lines().any(|line| line.unwrap().contains("hello")));
+    gate.limit(Resource::Nofile, None);
+    assert_eq!(deliver(&gate, SECRET), 200);
+    gate.reports("unibus_gate_config_errors 0");
+}
+
 #[test]
 fn a_full_gate_is_alive_but_not_ready_even_if_further_callers_stay_silent() {
     let node = Node::start();
