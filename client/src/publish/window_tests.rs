@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, oneshot};
 use unibus_proto::v1::{PublishOutcome, Stored};
 
-use super::publisher::*;
+use super::*;
 
 const NOW: Duration = Duration::from_secs(7);
 

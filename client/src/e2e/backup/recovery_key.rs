@@ -206,8 +206,8 @@ impl BackupSlot<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::Scene;
     use super::*;
+    use crate::e2e::tests::Scene;
 
     fn key(byte: u8) -> RecoveryKey {
         RecoveryKey(Zeroizing::new([byte; 32]))

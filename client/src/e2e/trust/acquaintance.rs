@@ -240,8 +240,8 @@ mod tests {
     use unibus_proto::files::Identity;
     use unibus_proto::v1::{DeviceEnd, EndedDevice};
 
-    use super::super::tests::{CLUSTER, NOW, identity, somebody};
     use super::*;
+    use crate::e2e::tests::{CLUSTER, NOW, identity, somebody};
 
     fn told(owner: &Identity, list: &DeviceList) -> GetDeviceListResponse {
         let signer = owner.user_signer().expect("the first device of a user");
