@@ -170,7 +170,7 @@ func TestAMessageFullOfHeadersStillTakesItsTraceToTheNodes(t *testing.T) {
 
 func TestATraceLeavesSpaceForASignature(t *testing.T) {
 	t.Parallel()
-	room := ok(connect(t, WithTracer(fixedTracer{})).EnsureRoom(limited(t), unique("trace.r"), Signed()))
+	room := ok(connect(t, WithTracer(fixedTracer{})).EnsureRoom(limited(t), unique("trace.r"), Plaintext(), Signed()))
 	var headers []PublishOption
 	for i := range headersMax - 1 {
 		headers = append(headers, WithHeader(fmt.Sprint("h", i), ""))
