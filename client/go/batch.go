@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"unibus/internal/fault"
+	"unibus/internal/transport"
 	v1 "unibus/v1"
 )
 
@@ -17,6 +18,9 @@ const batchContentBytesMax = 64 << 20
 
 // Jobs are given back for this long with a context that has already ended. A failover takes less.
 const giveBackTimeout = 5 * time.Second
+
+// A fetch or a request for a lock is retried for this long after its wait, which covers a failover with an election.
+const failoverTime = 5 * time.Second
 
 // Batch holds jobs whose results the program reports itself. A job is open until it has a result, and the SDK renews
 // its lease meanwhile. A method that is given any other message fails with [ErrInvalid] and changes nothing.
@@ -35,7 +39,8 @@ type Batch struct {
 }
 
 // Fetch takes up to count jobs, at most 256, and waits for the first one for up to the given time. The batch is empty
-// if none has come. Fetch creates the consumer and treats unreadable jobs as [Consumer.Run] does.
+// if none has come. Fetch creates the consumer and treats unreadable jobs as [Consumer.Run] does. In an outage, it
+// fails about 5 seconds after a wait that is not zero.
 //
 // The options [ContentMax] and [HandlerTimeout] apply. After that timeout, the open jobs are delivered again.
 func (c *Consumer) Fetch(ctx context.Context, count int, wait time.Duration, options ...WorkOption) (*Batch, error) {
@@ -47,15 +52,20 @@ func (c *Consumer) Fetch(ctx context.Context, count int, wait time.Duration, opt
 		const problem = "fetch from %s: found the count %d and the wait %v, expected 1 to %d and no negative wait"
 		return nil, fault.New(fault.Invalid, problem, c.filter, count, wait, fetchCountMax)
 	}
+	deadline := time.Now().Add(wait)
+	fetching := ctx
+	if wait > 0 {
+		fetching = transport.RetryUntil(ctx, deadline.Add(failoverTime))
+	}
 	w := c.idle.Swap(nil)
 	if w == nil {
-		if w, err = c.newWorker(ctx); err != nil {
+		if w, err = c.newWorker(fetching); err != nil {
 			return nil, err
 		}
 	}
 
 	b := &Batch{renewing: make(chan struct{}, 1), open: map[*Message]*v1.Delivery{}}
-	if err := b.fill(ctx, w, count, time.Now().Add(wait)); err == nil {
+	if err := b.fill(fetching, w, count, deadline); err == nil {
 		c.idle.Store(w)
 	} else if len(b.Jobs) == 0 {
 		return nil, err
@@ -78,9 +88,16 @@ func (b *Batch) fill(ctx context.Context, w *worker, count int, deadline time.Ti
 			b.open[m] = job
 		})
 	}
+
+	// A fetch outlasts its context to give jobs back, so the node must stop waiting by then.
+	waitEnd := deadline
+	if end, hasEnd := ctx.Deadline(); hasEnd {
+		ctx = transport.RetryUntil(ctx, end)
+		waitEnd = slices.MinFunc([]time.Time{deadline, end}, time.Time.Compare)
+	}
 	for ctx.Err() == nil {
-		_, err := w.round(ctx, min(millis(time.Until(deadline)), fetchWaitMs), fetch)
-		if err != nil || len(b.Jobs) > 0 || ctx.Err() == nil && !time.Now().Before(deadline) {
+		_, err := w.round(ctx, min(millis(time.Until(waitEnd)), fetchWaitMs), fetch)
+		if len(b.Jobs) > 0 || ctx.Err() == nil && (err != nil || !time.Now().Before(deadline)) {
 			return err
 		}
 	}

@@ -38,7 +38,8 @@ func LockTTL(ttl time.Duration) LockOption { return func(o *lockOptions) { o.ttl
 // LockValue sets a value that others can read while the lock is held, such as the address of an elected leader.
 func LockValue(value []byte) LockOption { return func(o *lockOptions) { o.value = bytes.Clone(value) } }
 
-// LockWait gives up with [ErrLockHeld] after this time. Zero tries once.
+// LockWait gives up with [ErrLockHeld] after this time. In an outage, the call fails 5 seconds later.
+// Zero tries once.
 func LockWait(limit time.Duration) LockOption { return func(o *lockOptions) { o.wait = max(limit, 0) } }
 
 // Fence names a lock and one of its holders. A token is higher than that of every earlier holder.
@@ -60,6 +61,10 @@ func (s *State) Lock(ctx context.Context, name string, options ...LockOption) (*
 	left := func() time.Duration { return o.wait - time.Since(begun) }
 	waiting, cancel := s.conn.Bind(ctx)
 	defer cancel(nil)
+	if 0 < o.wait && o.wait < math.MaxInt64-failoverTime {
+		late := fault.New(fault.Unreachable, "acquire %s: the nodes have not answered in time", entryName(lockKind, name))
+		defer time.AfterFunc(o.wait+failoverTime, func() { cancel(late) }).Stop()
+	}
 
 	for waiting.Err() == nil {
 		lock, refusal, err := s.tryLock(waiting, w)

@@ -145,7 +145,9 @@ func (r *Room) say(ctx context.Context, kind, id string, body []byte, headers ..
 
 // line is the subscription that all requests to a room share.
 type line struct {
-	life      context.Context
+	life context.Context
+	// ready is closed once the subscription stands.
+	ready     chan struct{}
 	prefix    []byte
 	counter   uint64
 	idle      *time.Timer
@@ -229,11 +231,17 @@ func (r *Room) join(ctx context.Context, c *call) (*line, error) {
 		return nil, fault.Ended(ctx)
 	}
 	if r.line == nil || r.line.life.Err() != nil {
-		if err := r.openLine(ctx); err != nil {
-			return nil, err
-		}
+		r.openLine()
 	}
 	l := r.line
+	l.idle.Reset(lineIdleMax)
+	select {
+	case <-l.ready:
+	case <-l.life.Done():
+		return nil, fault.Ended(l.life)
+	case <-ctx.Done():
+		return nil, fault.Ended(ctx)
+	}
 	if r.info.Policy.Persist && time.Since(l.checkedAt) > consumersCheckEvery {
 		if err := r.checkNoConsumers(ctx); err != nil {
 			return nil, err
@@ -257,15 +265,18 @@ func (l *line) leave(id string) {
 	l.idle.Reset(lineIdleMax)
 }
 
-func (r *Room) openLine(ctx context.Context) error {
+// openLine subscribes in the background, so that the next request profits even if this one times out.
+func (r *Room) openLine() {
 	life, end := context.WithCancelCause(r.bus.conn.Life())
-	l := &line{life: life, prefix: signed.Random(prefixBytes), calls: map[string]*call{}}
-	ended, err := r.listen(ctx, life, &v1.RequestSelector{Requester: l.prefix}, l.hear)
-	if err != nil {
+	l := &line{life: life, ready: make(chan struct{}), prefix: signed.Random(prefixBytes), calls: map[string]*call{}}
+	go func() {
+		ended, err := r.listen(life, life, &v1.RequestSelector{Requester: l.prefix}, l.hear)
+		if err == nil {
+			close(l.ready)
+			err = <-ended
+		}
 		end(err)
-		return err
-	}
-	go func() { end(<-ended) }()
+	}()
 
 	l.idle = time.AfterFunc(lineIdleMax, func() {
 		r.opening <- struct{}{}
@@ -277,7 +288,6 @@ func (r *Room) openLine(ctx context.Context) error {
 		}
 	})
 	r.line = l
-	return nil
 }
 
 func (r *Room) checkNoConsumers(ctx context.Context) error {
@@ -294,9 +304,9 @@ func (r *Room) checkNoConsumers(ctx context.Context) error {
 // Request asks one free service of the room, and waits for its answer until the context's deadline, or for 30 seconds
 // if it has none. The only option that applies is [WithHeader].
 //
-// The error is [ErrOverloaded] if no service was free, [ErrOutcomeUnknown] if one took the request but did not answer
-// in time, and a [ServiceError] if its handler failed. Consecutive requests skip the search for a free service; see
-// [NoDirect].
+// The error is [ErrOverloaded] or [ErrUnreachable] if no service got the request in time, [ErrOutcomeUnknown] if one
+// took it but did not answer in time, and a [ServiceError] if its handler failed. Consecutive requests skip the search
+// for a free service; see [NoDirect].
 func (r *Room) Request(ctx context.Context, body []byte, options ...PublishOption) (*Message, error) {
 	r.bus.counters.requests.Add(1)
 	ctx, end := r.bus.tracer.Start(ctx, Operation{Name: "request", Subject: r.Subject()})
@@ -336,8 +346,12 @@ var errRefused = errors.New("refused")
 // attempt chooses a service, and sends it the question under a new id.
 func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySkipSearch bool) (*Message, error) {
 	c := &call{heard: make(chan *Message, 2)}
+	retries := r.bus.conn.Retries()
 	l, err := r.join(ctx, c)
-	if err != nil {
+	if errors.Is(err, context.DeadlineExceeded) && r.bus.conn.Retries() > retries {
+		unsent := fault.New(fault.Unreachable, "request to %s: calls to the nodes fail, so nothing was sent", r.Subject())
+		return nil, fault.Because(unsent, err)
+	} else if err != nil {
 		return nil, r.searchFailure(err)
 	}
 	defer l.leave(c.id)
@@ -357,10 +371,12 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 	wasSent := false
 	reply, err := l.repeat(ctx, c, time.Second, 30*time.Second, func() error {
 		err := r.say(ctx, requestHeader, c.id, body, o.headers...)
-		wasSent = wasSent || err == nil
+		wasSent = wasSent || err == nil || fault.Of(err).Happened == fault.Unknown
 		return err
 	})
 	switch {
+	case err != nil && !wasSent:
+		return nil, r.searchFailure(err)
 	case errors.Is(err, context.DeadlineExceeded) && isDirect:
 		const problem = "request to %s: %s did not answer in time; its service was asked directly, and may be gone"
 		const remedy = "check whether the work was done; allow more time, or give the service the option NoDirect"
@@ -369,10 +385,8 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 	case errors.Is(err, context.DeadlineExceeded):
 		late := fault.New(fault.OutcomeUnknown, "request to %s: %s did not answer in time", r.Subject(), c.to.user)
 		return nil, fault.Advise(fault.Because(late, err), "check whether the work was done, or allow more time")
-	case err != nil && wasSent:
-		return nil, fault.Unanswered(err)
 	case err != nil:
-		return nil, err
+		return nil, fault.Unanswered(err)
 	}
 
 	if kind, _ := reply.step(); kind == busyHeader {
@@ -395,7 +409,7 @@ func (r *Room) searchFailure(err error) error {
 		return err
 	}
 	busy := fault.New(fault.Overloaded, "request to %s: no service was free in time", r.Subject())
-	return fault.Advise(fault.Because(busy, err), "start a service in the room, or allow more time")
+	return fault.Advise(fault.Because(busy, err), "start a service in the room, allow more time, or check the nodes")
 }
 
 // repeat sends a step at doubling intervals until its answer arrives.

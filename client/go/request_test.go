@@ -277,3 +277,26 @@ func TestOnlyTheCountersOfTheLatestRequestersAreKept(t *testing.T) {
 	same(t, "an old requester", f.mayContain(requestID(requestersKept-1, 7)), false)
 	same(t, "below a random id", f.mayContain(requestID(0, 8)), false)
 }
+
+func TestARequestThatTimesOutLeavesItsLineOpening(t *testing.T) {
+	s := newScene(t, Ephemeral())
+	go s.room.Serve(s.ctx, echo)
+	gate := make(chan struct{})
+	nodes := relay{lie: func(method string, _ proto.Message) {
+		if method == v1.MessageService_Subscribe_FullMethodName {
+			<-gate
+		}
+	}}
+	room := ok(s.bob.connect(t, nodes.option()).Room(s.ctx, s.room.Subject()))
+	brief, cancel := context.WithTimeout(s.ctx, 100*time.Millisecond)
+	defer cancel()
+
+	err := errorOf(room.Request(brief, nil))
+	close(gate)
+
+	fails(t, err, ErrOverloaded, "")
+	same(t, "happened", err.(*Error).Happened, HappenedNone)
+	opened := room.line
+	ok(room.Request(s.ctx, nil))
+	same(t, "the line of the next request", room.line, opened)
+}

@@ -159,7 +159,11 @@ impl Driver {
             Call::Consumer(call) => Box::pin(consumers::run(bus?, call)).await?,
             Call::Request { room, body, headers, timeout_ms, traceparent, checked, details } => {
                 let bus = bus?;
-                self.check_encrypted(&bus.room(&room).await?)?;
+                // A plaintext room has no secrets to keep from a successor, so its requests need no lookup.
+                let is_plaintext = self.rooms.lock().get(&room).is_some_and(|known| !known.encrypted);
+                if !is_plaintext {
+                    self.check_encrypted(&bus.room(&room).await?)?;
+                }
                 let question = message(headers, body.0);
                 let ask = async { bus.request(&room, question.traced(), Duration::from_millis(timeout_ms)).await };
                 let reply = in_trace(&traceparent.unwrap_or_default(), Box::pin(ask)).await?;

@@ -49,6 +49,33 @@ func TestAProgramStartsDuringAnOutage(t *testing.T) {
 	}
 }
 
+func TestTheLimitOfACallHoldsInAnOutage(t *testing.T) {
+	cluster := NewCluster(t)
+	box := cluster.Sandbox(t)
+	bus := box.Connect("app", unibus.RetryFor(5*time.Minute))
+	room, err := bus.EnsureRoom(t.Context(), box.Subject("orders"))
+	check(t, err)
+	state, err := room.State(t.Context())
+	check(t, err)
+	cluster.StopNode(t)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	brief, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+
+	errs := make(chan error)
+	report := func(_ any, err error) { errs <- err }
+	go func() { report(room.Request(brief, nil)) }()
+	go func() { report(state.Lock(ctx, "lock", unibus.LockWait(time.Second))) }()
+	go func() { report(bus.Consumer(room.Subject(), "w").Fetch(ctx, 1, time.Second)) }()
+	for range 3 {
+		if err := <-errs; !errors.Is(err, unibus.ErrUnreachable) {
+			t.Errorf("found %v, expected UNREACHABLE", err)
+		}
+	}
+	cluster.StartNode(t)
+}
+
 func TestAWrongProgramIsExplained(t *testing.T) {
 	for program, says := range map[string]string{"/no/such/node": "set UNIBUS_TEST_NODE", "false": "has not answered"} {
 		t.Setenv("UNIBUS_TEST_NODE", program)

@@ -26,7 +26,7 @@ use crate::message::ack::AckFuture;
 use crate::message::outgoing::Outgoing;
 use crate::transport::platform::{Platform, random};
 use crate::transport::singletons::Singletons;
-use crate::transport::trace;
+use crate::transport::{retries, trace};
 use crate::{Ack, Client, Error, ErrorCode, Message, Receipt, ResumePoint, RoomKey, Seen};
 
 /// Opens a [`Publisher`].
@@ -124,8 +124,8 @@ impl<P: Platform> PublisherBuilder<P> {
         self.producer_id.is_some()
     }
 
-    /// Sets the time after which the publisher gives up if its oldest message has no answer. The default is that of
-    /// the client.
+    /// Sets the time after which the publisher gives up if its oldest message has no answer, or if its room cannot be
+    /// looked up. The default is that of the client.
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = patience;
         self
@@ -140,11 +140,17 @@ impl<P: Platform> PublisherBuilder<P> {
         self
     }
 
+    /// Looks up the room, within the publisher's time limit.
+    pub(super) async fn look_up(&self) -> Result<v1::Room, Error> {
+        let retries_end = self.client.core.end_of_patience(self.patience);
+        retries::until(retries_end, self.client.room_to_publish(self.room.clone())).await
+    }
+
     /// Looks up the room and starts the publisher.
-    pub async fn open(self) -> Result<Publisher, Error> {
-        let room = match self.found {
+    pub async fn open(mut self) -> Result<Publisher, Error> {
+        let room = match self.found.take() {
             Some(room) => *room,
-            None => self.client.room_to_publish(self.room).await?,
+            None => self.look_up().await?,
         };
         if self.ttl.is_some() {
             let step = format!("publish to {}", room.subject);
@@ -213,6 +219,7 @@ impl<P: Platform> PublisherBuilder<P> {
             last_before: earlier.last,
             point: shared,
             no_space,
+            patience: self.patience,
             feed: Feed::new(commands, self.ttl),
             queue: Queue::default(),
             sealing: None,
@@ -246,6 +253,7 @@ pub struct Publisher {
     no_space: Arc<Mutex<Option<Error>>>,
     published_before: u64,
     last_before: Option<Seen>,
+    pub(super) patience: Duration,
     pub(super) feed: Feed,
     queue: Queue,
     /// The stage that encrypts the messages; `None` if they are sent as they are.

@@ -72,9 +72,10 @@ impl<P: Platform> Unibus<P> {
         set: impl FnOnce(PublisherBuilder<P>) -> PublisherBuilder<P>,
     ) -> Result<RoomPublisher<P>, Error> {
         let subject = subject(room)?;
-        let room = self.client.room_to_publish((&subject).into()).await?;
+        let builder = set(self.client.publisher(&subject));
+        let room = builder.look_up().await?;
         let sealer = RoomSealer::resolve(self.keys(), &subject, &room).await?;
-        let builder = set(self.client.publisher(&subject).in_room(room));
+        let builder = builder.in_room(room);
 
         // A sealed message has other bytes each time, so nodes recognize the messages of an earlier run only by their
         // number.

@@ -5,6 +5,7 @@
 //! that they share the writes of the key store.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::sync::mpsc;
@@ -12,7 +13,7 @@ use tokio::sync::mpsc;
 use super::feed::Feed;
 use super::queue::{PendingMessage, SealingStage};
 use crate::e2e::{KeyringSession, RoomSealer, SEALS_MAX, changed_too_often};
-use crate::transport::trace;
+use crate::transport::{retries, trace};
 use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
 
 /// Number of messages that are sealed before the answers that have arrived are passed on.
@@ -26,6 +27,7 @@ impl SealingStage {
             platform: platform.clone(),
             sealer,
             is_stored: publisher.room().policy.is_some_and(|policy| policy.persist),
+            patience: publisher.patience,
             feed: publisher.feed.clone(),
             waiting: VecDeque::new(),
             in_flight: VecDeque::new(),
@@ -42,6 +44,8 @@ struct SealingTask<P: Platform> {
     sealer: RoomSealer<P>,
     /// Whether the room stores its messages.
     is_stored: bool,
+    /// The time limit of the publisher, which also holds for the calls that sealing needs.
+    patience: Duration,
     feed: Feed,
     /// Messages that are not sealed yet, in order.
     waiting: VecDeque<PendingMessage>,
@@ -89,8 +93,9 @@ impl<P: Platform> SealingTask<P> {
             self.settle(answer).await;
         }
 
+        let retries_end = self.retries_end();
         if let Some(session) = &mut self.session {
-            self.sealer.recheck_session(session).await?;
+            retries::until(retries_end, self.sealer.recheck_session(session)).await?;
         }
         let now_ms = self.platform.wall_ms();
         if !self.session.as_ref().is_some_and(|session| session.is_usable(now_ms)) {
@@ -111,6 +116,10 @@ impl<P: Platform> SealingTask<P> {
             }
         }
         Ok(())
+    }
+
+    fn retries_end(&self) -> Duration {
+        self.sealer.sealer.client().core.end_of_patience(self.patience)
     }
 
     /// Takes the next waiting message that may still be sent, and fails those before it.
@@ -134,7 +143,7 @@ impl<P: Platform> SealingTask<P> {
         }
         // A failure must not leave the previous session in place.
         self.session = None;
-        self.session = self.sealer.begin_session(self.is_stored, now_ms).await?;
+        self.session = retries::until(self.retries_end(), self.sealer.begin_session(self.is_stored, now_ms)).await?;
         Ok(())
     }
 

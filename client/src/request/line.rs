@@ -7,20 +7,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::{BoxFuture, WeakShared};
+use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{DeviceId, RequestId, RequesterId, RoomId};
 use unibus_proto::request::{ASK, REQUEST, Selector};
 use unibus_proto::subject::Subject;
+use unibus_proto::v1::Room;
 
 use super::protocol::{Exchange, Heard, Invitations, carry_out, heard, unless_repeatable};
 use crate::bus::{Unibus, filter_of, room_id, subject};
 use crate::e2e::{Opener, Refusal};
 use crate::transport::link::Watch;
 use crate::transport::platform::{Platform, random, timeout};
-use crate::{Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription};
+use crate::{Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription, in_same_trace};
 
 /// Time without a request after which a line is closed. In a stored room, an open line receives all messages.
 const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -35,7 +36,7 @@ type Opening<P> = BoxFuture<'static, Result<Arc<Line<P>>, Error>>;
 /// latest.
 pub(crate) struct Lines<P: Platform> {
     open: Mutex<BTreeMap<RoomId, Weak<Line<P>>>>,
-    /// Lookups in progress, which concurrent first requests to a subject share.
+    /// The lines that are being opened. Each has a task, so that it outlasts the requests that wait for it.
     opening: Mutex<BTreeMap<Subject, WeakShared<Opening<P>>>>,
 }
 
@@ -87,13 +88,14 @@ pub(super) struct Listener<P: Platform> {
 type Observer = Box<dyn FnMut(&Received, Error) + Send>;
 
 impl<P: Platform> Unibus<P> {
-    /// Sends a request to one free replier of a room, and waits up to `patience` for the answer. Any number of
-    /// requests may run at the same time. The first request to a room opens a publisher and a subscription, which
-    /// takes extra time. Later requests reuse both, until the room has had no request for a minute.
+    /// Sends a request to one free replier of a room, and returns its answer. The whole call takes at most `patience`.
+    /// Any number of requests may run at the same time. The first request to a room opens a publisher and a
+    /// subscription, which goes on if that request times out. Later requests reuse both, until the room has had no
+    /// request for a minute.
     ///
-    /// The error is `OVERLOADED` if no replier was free, in which case nothing happened, and `OUTCOME_UNKNOWN` if a
-    /// replier took the request but did not answer in time. It is `INVALID` if the room has consumers, and
-    /// `DISK_FULL` if the room stays full.
+    /// The error is `OVERLOADED` or `UNREACHABLE` if no replier got the request in time, in which case nothing
+    /// happened, and `OUTCOME_UNKNOWN` if a replier may have taken it but did not answer in time. It is `INVALID` if
+    /// the room has consumers, and `DISK_FULL` if the room stays full.
     ///
     /// Cancel safe for other requests. A replier may still carry out the cancelled request.
     ///
@@ -125,23 +127,34 @@ impl<P: Platform> Unibus<P> {
         room: &str,
         question: impl Into<Message>,
         patience: Duration,
+        show: impl FnMut(&[u8]),
+    ) -> Result<Reply, Error> {
+        self.request_if(room, |_| Ok(()), question.into(), patience, show).await
+    }
+
+    /// Like [`request_in_parts`](Self::request_in_parts), but sends nothing to a room that `check` refuses.
+    pub(crate) async fn request_if(
+        &self,
+        room: &str,
+        check: impl Fn(&Room) -> Result<(), Error>,
+        question: Message,
+        patience: Duration,
         mut show: impl FnMut(&[u8]),
     ) -> Result<Reply, Error> {
-        let subject = subject(room)?;
-        let question = question.into();
-        question.check()?;
         let core = &self.client.core;
+        let ends = core.platform.now().saturating_add(patience);
+        let subject = subject(room)?;
+        question.check()?;
         core.vitals.requests.add(1);
 
-        let mut reused = self.lines().find(&subject);
-        let mut first_ends = None;
+        let mut reused = self.lines().find(&subject, |room| check(room).is_ok());
         loop {
             let is_reused = reused.is_some();
             let line = match reused.take() {
                 Some(line) => line,
-                None => self.open_line(&subject).await?,
+                None => self.await_line(&subject, ends, patience).await?,
             };
-            let ends = *first_ends.get_or_insert_with(|| core.platform.now().saturating_add(patience));
+            check(line.publisher.room())?;
             let mut call = Call { line, attempt: None };
             let reply = Box::pin(carry_out(&mut call, question.clone(), ends, patience, &mut show)).await;
 
@@ -153,18 +166,45 @@ impl<P: Platform> Unibus<P> {
         }
     }
 
-    /// Opens a line, or waits for the one that another request is opening.
-    async fn open_line(&self, subject: &Subject) -> Result<Arc<Line<P>>, Error> {
-        let opened = {
-            let lines = self.lines();
-            let mut opening = lines.opening.lock();
-            opening.retain(|_, lookup| lookup.upgrade().is_some_and(|lookup| lookup.peek().is_none()));
-            let running = opening.get(subject).and_then(WeakShared::upgrade);
-            let opened = running.unwrap_or_else(|| Line::open(self.clone(), subject.clone()).boxed().shared());
-            opening.extend(opened.downgrade().map(|lookup| (subject.clone(), lookup)));
-            opened
+    /// Waits until `ends` for a new line. `patience` is the timeout of the whole request.
+    async fn await_line(&self, subject: &Subject, ends: Duration, patience: Duration) -> Result<Arc<Line<P>>, Error> {
+        let core = &self.client.core;
+        let retries = core.vitals.retries.get();
+        let opened = timeout(&core.platform, ends.saturating_sub(core.platform.now()), self.open_line(subject)).await;
+
+        let unsent = |code, why: &str| {
+            Error::new(
+                code,
+                format!("room {subject} could not be opened within {patience:?}, so nothing was sent: {why}"),
+            )
         };
-        opened.await
+        match opened.map(|opened| opened.map_err(Error::without_effect)) {
+            // For a request, this code means that a replier may have the question.
+            Some(Err(error)) if error.code == ErrorCode::OutcomeUnknown => {
+                Err(unsent(ErrorCode::Unreachable, &error.message))
+            }
+            Some(opened) => opened,
+            None if core.vitals.retries.get() > retries => {
+                Err(unsent(ErrorCode::Unreachable, "calls to the nodes fail"))
+            }
+            None => {
+                Err(unsent(ErrorCode::Overloaded, "the nodes are slow or far away; try again, or raise the timeout"))
+            }
+        }
+    }
+
+    /// Begins to open a line, unless an earlier request has done so.
+    fn open_line(&self, subject: &Subject) -> Shared<Opening<P>> {
+        let lines = self.lines();
+        let mut opening = lines.opening.lock();
+        opening.retain(|_, lookup| lookup.upgrade().is_some_and(|lookup| lookup.peek().is_none()));
+        if let Some(running) = opening.get(subject).and_then(WeakShared::upgrade) {
+            return running;
+        }
+        let opened = in_same_trace(Line::open(self.clone(), subject.clone())).boxed().shared();
+        opening.extend(opened.downgrade().map(|lookup| (subject.clone(), lookup)));
+        self.client.core.platform.spawn(opened.clone().map(drop).boxed());
+        opened
     }
 
     /// The lines of this bus and its clones.
@@ -180,11 +220,11 @@ impl<P: Platform> Default for Lines<P> {
 }
 
 impl<P: Platform> Lines<P> {
-    /// Returns the open line to the room that had this subject when the line was opened.
-    fn find(&self, subject: &Subject) -> Option<Arc<Line<P>>> {
+    /// Returns an open line to a wanted room that had this subject when the line was opened.
+    fn find(&self, subject: &Subject, is_wanted: impl Fn(&Room) -> bool) -> Option<Arc<Line<P>>> {
         let open = self.open.lock();
         let mut lines = open.values().filter_map(Weak::upgrade);
-        lines.find(|line| line.subject == *subject && !line.state.lock().is_retired)
+        lines.find(|line| line.subject == *subject && !line.state.lock().is_retired && is_wanted(line.publisher.room()))
     }
 
     fn insert(&self, line: &Arc<Line<P>>) {
@@ -210,6 +250,12 @@ impl<P: Platform> Line<P> {
     async fn open(bus: Unibus<P>, subject: Subject) -> Result<Arc<Self>, Error> {
         let publisher = bus.publisher(subject.as_str()).await?;
         let id = room_id(publisher.room())?;
+        // A request that means an earlier room of the subject has passed over this line.
+        let is_same = |room: &Room| room.room_id == publisher.room().room_id && room.policy == publisher.room().policy;
+        if let Some(line) = bus.lines().find(&subject, is_same) {
+            return Ok(line);
+        }
+
         let client = bus.client.clone();
         let last_used = client.core.platform.now();
         let state = LineState { last_used, ..LineState::default() };

@@ -291,6 +291,8 @@ async fn find_replier(
     patience: Duration,
 ) -> Result<Addressee, Error> {
     let offer = ask(exchange, (ASK, id, Message::default()), ASK_AGAIN, ends, |kind, _| kind == OFFER).await?;
+    // No question can follow an offer that comes at the last moment.
+    let offer = offer.filter(|_| exchange.platform().now() < ends);
     let replier = offer.map(|(_, _, Received { user, device, producer, .. })| Addressee {
         user,
         device,
@@ -303,8 +305,8 @@ async fn find_replier(
         }
         let message = format!(
             "no replier offered to answer the request within {patience:?}: either no program is serving requests in \
-             this room, or all of them are busy, or the timeout is too short for the network; start a replier, or \
-             raise the timeout"
+             this room, or all of them are busy, or the timeout is too short for the network, or the cluster is \
+             unavailable; start a replier, or raise the timeout"
         );
         Error::new(ErrorCode::Overloaded, message)
     })

@@ -17,6 +17,7 @@ use super::watch::WAIT;
 use super::write::unexpected;
 use super::{RoomState, StateError, Write};
 use crate::transport::platform::timeout;
+use crate::transport::retries;
 use crate::{Error, Platform, TokioPlatform};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(15);
@@ -53,7 +54,8 @@ impl<P: Platform> Acquire<P> {
         self
     }
 
-    /// Gives up with [`StateError::LockHeld`] after this time. Zero tries once.
+    /// Gives up with [`StateError::LockHeld`] after this time. In an outage, the call fails about five seconds later.
+    /// Zero tries once, which takes up to the client's timeout in an outage.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = Some(wait);
         self
@@ -64,9 +66,10 @@ impl<P: Platform> Acquire<P> {
     pub async fn until(self, stop: impl Future<Output = ()>) -> Result<Option<Lock<P>>, StateError> {
         let platform = &self.state.core().platform;
         let ends = self.wait.and_then(|wait| platform.now().checked_add(wait)).unwrap_or(Duration::MAX);
+        let retries_end = retries::end_of_wait(platform, self.wait.unwrap_or_default());
         let mut stop = pin!(stop);
         while stop.as_mut().now_or_never().is_none() {
-            let refusal = match self.ask().await {
+            let refusal = match self.ask(retries_end).await {
                 Ok(Ok(lock)) => return Ok(Some(lock)),
                 Ok(Err(answer)) => Ok(answer),
                 Err(error) => Err(error),
@@ -74,7 +77,7 @@ impl<P: Platform> Acquire<P> {
             tokio::select! {
                 biased;
                 () = &mut stop => break,
-                waited = self.await_turn(refusal, ends) => waited?,
+                waited = retries::until(retries_end, self.await_turn(refusal, ends)) => waited?,
             }
         }
         Ok(None)
@@ -119,14 +122,14 @@ impl<P: Platform> Acquire<P> {
 
     /// Returns the lock, or else the nodes' answer. A task makes the request, so that a lock which is granted after the
     /// caller has gone is dropped, and thereby released.
-    async fn ask(&self) -> Result<Result<Lock<P>, WriteStateResponse>, StateError> {
+    async fn ask(&self, retries_end: Duration) -> Result<Result<Lock<P>, WriteStateResponse>, StateError> {
         let state = self.state.clone();
         let name = self.name.clone();
         let ttl = self.ttl;
         let write = Write::new(state.clone(), StateKind::Lock, &name, Some(self.value.clone())).ttl(ttl);
         let asking = async move {
             let sent = state.core().platform.now_with_suspensions();
-            let answer = write.decide().await?;
+            let answer = retries::until(retries_end, write.decide()).await?;
             if answer.outcome() != WriteOutcome::Done {
                 return Ok(Err(answer));
             }

@@ -21,6 +21,7 @@ use crate::transport::hedge::Attempted;
 use crate::transport::link::{Link, Watch, until};
 use crate::transport::nodes::{Node, NodeBook, Target};
 use crate::transport::platform::{Channel, Platform, random, timeout};
+use crate::transport::retries;
 use crate::transport::signin::{Authorization, Tokens};
 use crate::transport::singletons::Singletons;
 use crate::transport::trace;
@@ -252,6 +253,11 @@ impl<P: Platform> Core<P> {
         self.typed(self.config.patience.min(patience), target, Kind::Probe, attempt)
     }
 
+    /// The end of the retries of a step that begins now, and has a time limit of its own if that is below the client's.
+    pub fn end_of_patience(&self, patience: Duration) -> Duration {
+        if patience < self.config.patience { self.platform.now() + patience } else { Duration::MAX }
+    }
+
     /// Makes a call whose machinery is compiled once for all types of answers.
     fn typed<'a, T: Send + 'static>(
         &'a self,
@@ -279,12 +285,13 @@ impl<P: Platform> Core<P> {
     ) -> Result<Untyped, Error> {
         let called_at = self.platform.now();
         let deadline = &Mutex::new(Deadline::new(called_at + patience));
+        let retries_end = retries::end();
         let mut failover = Failover::default();
         let mut lost = false;
         let mut target = target.clone();
         let mut said = None;
         loop {
-            let node = self.node(&target).await?;
+            let node = retries::until(called_at + patience, self.node(&target)).await?;
             failover.arrive(self, &node.address);
             let begun = self.platform.now();
             let beside = kind == Kind::Read && !matches!(target, Target::Only(_));
@@ -307,7 +314,8 @@ impl<P: Platform> Core<P> {
             let now = self.platform.now();
             // A node waits for a leader before it reports that there is none; the next answer would take as long.
             let waits = if error.code == ErrorCode::NoLeader { now - begun } else { Duration::ZERO };
-            if kind == Kind::Probe || !error.is_transient() || now + pause + waits > deadline.lock().at() {
+            let is_over = now + pause + waits > deadline.lock().at().min(retries_end);
+            if kind == Kind::Probe || !error.is_transient() || is_over {
                 if error.is_transient() || error.refuses_credentials_of(self.identity.handle.as_str()) {
                     self.vitals.suspect_outage();
                 }

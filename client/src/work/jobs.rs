@@ -14,6 +14,7 @@ use super::source::{Delivery, FETCH_WAIT, Source};
 use super::{Job, JobError, JobOutcome, Notice};
 use crate::bus::invalid;
 use crate::e2e::Refusal;
+use crate::transport::retries;
 use crate::{Error, ErrorCode, Platform, Received, TokioPlatform, in_same_trace};
 
 /// Maximum number of deferred messages that wait for [`Jobs::take_deferred`].
@@ -54,14 +55,15 @@ impl<P: Platform> Jobs<P> {
     /// ```
     pub async fn next(&self) -> Result<LeasedJob<P>, Error> {
         loop {
-            if let Some(job) = self.fetch(1, FETCH_WAIT).await?.pop() {
+            if let Some(job) = self.fetch_until(1, FETCH_WAIT, Duration::MAX).await?.pop() {
                 return Ok(job);
             }
         }
     }
 
     /// Waits for jobs and returns up to `count_max` of them (at most 256), all of one room. The list is empty once
-    /// `wait` has passed, and also if the delivered messages are all deferred.
+    /// `wait` has passed, and also if the delivered messages are all deferred. In an outage, the call ends about
+    /// five seconds after `wait`, or after the client's timeout if `wait` is zero.
     ///
     /// Cancel safe: a dropped call stops waiting. Jobs that it has already received go back to the consumer, and their
     /// deliveries do not count. Jobs that are still in transit are delivered again after the consumer's ack wait.
@@ -74,13 +76,23 @@ impl<P: Platform> Jobs<P> {
     /// # Ok(()) }
     /// ```
     pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<LeasedJob<P>>, Error> {
+        self.fetch_until(count_max, wait, retries::end_of_wait(self.source.platform(), wait)).await
+    }
+
+    /// Like [`fetch`](Self::fetch), with the time at which its retries end.
+    async fn fetch_until(
+        &self,
+        count_max: u32,
+        wait: Duration,
+        retries_end: Duration,
+    ) -> Result<Vec<LeasedJob<P>>, Error> {
         // Decryption must run to its end, so a task does the work. It releases the jobs that the caller has not taken.
         let fetched = Arc::new(Mutex::new(Vec::new()));
         let (caller, mut result) = mpsc::channel(1);
         let jobs = self.clone();
         let untaken = fetched.clone();
         self.source.platform().spawn(Box::pin(in_same_trace(async move {
-            let result = jobs.fetch_for(&caller, count_max, wait).await;
+            let result = retries::until(retries_end, jobs.fetch_for(&caller, count_max, wait)).await;
             let result = result.map(|found| *untaken.lock() = found);
             drop(caller.send(result).await);
             caller.closed().await;
@@ -108,12 +120,14 @@ impl<P: Platform> Jobs<P> {
             let step = format!("fetch jobs of {} with a key", self.source.filter);
             return Err(invalid(&step, "a repeat could reach another room; create a worker for one room"));
         };
-        self.source.expect_keys().await?;
         let platform = self.source.platform();
         let ends = platform.now().saturating_add(wait);
+        let retries_end = retries::end_of_wait(platform, wait);
+        retries::until(retries_end, self.source.expect_keys()).await?;
         loop {
             let left = ends.saturating_sub(platform.now());
-            let fetched = consumer.fetch_with_key(key, count_max, left.min(FETCH_WAIT)).await?;
+            let fetch = consumer.fetch_with_key(key, count_max, left.min(FETCH_WAIT));
+            let fetched = retries::until(retries_end, fetch).await?;
             let sealed = self.source.lease(consumer, fetched);
             if sealed.is_empty() && left <= FETCH_WAIT {
                 return Ok(Vec::new());
@@ -121,7 +135,7 @@ impl<P: Platform> Jobs<P> {
 
             // Decryption must run to its end.
             let (caller, opened) = oneshot::channel();
-            let open = self.source.clone().open(sealed);
+            let open = retries::until(retries_end, self.source.clone().open(sealed));
             platform.spawn(Box::pin(in_same_trace(async move { drop(caller.send(open.await)) })));
             let deliveries = opened.await.map_err(|_| task_ended())??;
             if !deliveries.is_empty() {

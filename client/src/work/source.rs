@@ -207,7 +207,9 @@ impl<P: Platform> Source<P> {
     /// Fetches up to `count_max` messages, or none once `wait` has passed. Their leases are extended from here on,
     /// because looking for a key can take longer than the consumer's ack wait.
     pub(super) async fn fetch(self: Arc<Self>, count_max: u32, wait: Duration) -> Result<Sealed<P>, Error> {
+        let begun = self.platform().now();
         self.expect_keys().await?;
+        let wait = wait.saturating_sub(self.platform().now() - begun);
         let fetch = || async {
             match &self.consumers {
                 Consumers::OfRoom(consumer) => {

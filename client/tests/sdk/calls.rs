@@ -187,6 +187,25 @@ async fn silence_ends_with_the_patience() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_limit_of_a_call_ends_its_retries_in_an_outage() {
+    let cluster = Cluster::new();
+    let client = cluster.client().await;
+    let second = Duration::from_secs(1);
+    (1..=3).for_each(|node| cluster.lock().kill(node));
+
+    let started = tokio::time::Instant::now();
+    let error = client.publisher(ROOM).patience(second).open().await.unwrap_err();
+    assert_eq!(error.code, ErrorCode::Unreachable);
+    assert!(started.elapsed() < 2 * second, "{:?}", started.elapsed());
+
+    // A fetch outlasts a failover at the end of its wait.
+    let started = tokio::time::Instant::now();
+    let error = client.consumer(ROOM, "w".parse().unwrap()).fetch(1, second).await.unwrap_err();
+    assert_eq!(error.code, ErrorCode::Unreachable);
+    assert!((5 * second..7 * second).contains(&started.elapsed()), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_timeout_after_several_attempts_names_the_whole_wait() {
     let cluster = Cluster::new();
     let client = cluster.client_with(|config| config.patience(Duration::from_secs(8))).await.unwrap();

@@ -6,11 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
+use unibus_client::e2e::KeyStore;
 use unibus_client::proto::code::Outcome;
 use unibus_client::proto::subject::Subject;
-use unibus_client::{Client, ErrorCode};
+use unibus_client::proto::v1::Room;
+use unibus_client::{Client, ClientConfig, Error, ErrorCode, Unibus, internal};
 
-use crate::fake::{Cluster, FakePlatform};
+use crate::fake::{Cluster, FakePlatform, alice};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -113,4 +116,52 @@ async fn says_whether_anybody_has_the_request() {
     let error = error.unwrap_err();
     assert_eq!((&*asked, error.code), (&b"hello"[..], ErrorCode::OutcomeUnknown), "{error}");
     assert!(error.message.contains("alice offered to answer"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_timeout_of_a_first_request_holds_in_an_outage() {
+    let cluster = Cluster::new();
+    let bus = Unibus::with_store(cluster.client().await, KeyStore::in_memory());
+    (1..=3).for_each(|node| cluster.lock().kill(node));
+
+    let started = Instant::now();
+    let error = bus.request("ops.log", "hello", Duration::from_secs(1)).await.unwrap_err();
+
+    assert_eq!((error.code, error.outcome), (ErrorCode::Unreachable, Outcome::None), "{error}");
+    assert!(started.elapsed() < Duration::from_millis(1_100), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_times_out_leaves_its_room_opening() {
+    let cluster = Cluster::new();
+    tokio::spawn(serve(cluster.client().await, Worked::default()));
+    let client = Client::unconnected(FakePlatform::new(cluster.clone()), ClientConfig::new(["n1:1"]), alice());
+    let bus = Unibus::with_store(client, KeyStore::in_memory());
+    cluster.lock().node(1).sign_in_takes = Duration::from_millis(200);
+
+    let error = bus.request("ops.log", "hello", Duration::from_millis(100)).await.unwrap_err();
+    assert_eq!((error.code, error.outcome), (ErrorCode::Overloaded, Outcome::None), "{error}");
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    let subscriptions = || cluster.lock().nodes.values().map(|node| node.subscriptions).sum::<u32>();
+    assert_eq!(subscriptions(), 2, "the replier and the requester have subscribed");
+    assert_eq!(bus.request("ops.log", "hello", PATIENCE).await.unwrap().message.body, "HELLO");
+    assert_eq!(subscriptions(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_room_of_a_request_is_checked_without_a_lookup() {
+    let (cluster, worked) = (Cluster::new(), Worked::default());
+    tokio::spawn(serve(cluster.client().await, worked.clone()));
+    let bus = Unibus::with_store(cluster.client().await, KeyStore::in_memory());
+    bus.request("ops.log", "first", PATIENCE).await.unwrap();
+
+    let room_reads = cluster.lock().room_reads;
+    internal::request_if(&bus, "ops.log", |_| Ok(()), "second".into(), PATIENCE).await.unwrap();
+    assert_eq!(cluster.lock().room_reads, room_reads);
+
+    let refuse = |_: &Room| Err(Error::new(ErrorCode::RoomClosed, "another room"));
+    let error = internal::request_if(&bus, "ops.log", refuse, "third".into(), PATIENCE).await.unwrap_err();
+    assert_eq!(error.code, ErrorCode::RoomClosed);
+    assert_eq!(worked.lock().keys().collect::<Vec<_>>(), ["first", "second"]);
 }

@@ -17,6 +17,7 @@ use super::consumers::Setup;
 use super::handlers::{Host, warn, warn_of_notice};
 use super::locks::End;
 use super::reply::Frame;
+use super::wait::{self, Wait};
 use super::{Context, closed, invalid, locked, locks, unpanicked};
 
 /// Consumers that stay ready for the next fetch. Another one is prepared again.
@@ -34,7 +35,8 @@ pub struct Fetch {
     #[serde(flatten)]
     setup: Setup,
     count: u32,
-    wait_ms: u64,
+    #[serde(rename = "wait_ms")]
+    pub wait: Wait,
     content_max: Option<u64>,
 }
 
@@ -182,10 +184,10 @@ async fn receive(host: &Host, fetch: &Fetch, pinned: Option<RoomId>) -> Result<(
     let known = locked(sources).get(&key).cloned();
     let source = match known {
         Some(source) => source,
-        None => fetch.setup.worker(bus, pinned).await?.jobs()?,
+        None => wait::within(bus, Some(fetch.wait), fetch.setup.worker(bus, pinned)).await?.jobs()?,
     };
 
-    let fetched = source.fetch(fetch.count, Duration::from_millis(fetch.wait_ms)).await;
+    let fetched = source.fetch(fetch.count, fetch.wait.left()).await;
     for (message, refusal) in source.take_deferred() {
         warn(&host.replies, &Error::unreadable(&message, refusal));
     }

@@ -1,6 +1,6 @@
 //! Carries out a call. The short ones are here: rooms, members and requests.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use super::consumers::{Listing, Selection};
 use super::destination::id_of;
 use super::reply::{Described, Frame};
 use super::request::{Call, PinnedCall, Trace, message};
-use super::{Context, batches, connection, files, handlers, invalid, subscribing};
+use super::{Context, batches, connection, files, handlers, invalid, subscribing, wait};
 
 /// Returns the last result of a call.
 pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Frame, Error> {
@@ -24,7 +24,11 @@ pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Fram
     let shared = context.shared.clone();
     let bus = shared.bus();
     let pinned = match pinned {
-        Some(pinned) => Some(pinned.find(bus.clone()?).await?),
+        Some(pinned) => {
+            let bus = bus.clone()?;
+            let wait = if let Call::Fetch(fetch) = &call { Some(fetch.wait) } else { None };
+            Some(wait::within(bus, wait, pinned.find(bus)).await?)
+        }
         None => None,
     };
 
@@ -84,11 +88,15 @@ pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Fram
         Call::RemoveMember { room, user } => bus?.remove_member(&room, &user).await.map(|_| json!({}))?,
 
         Call::Request { to, headers, timeout_ms } => {
-            let bus = bus?;
-            to.find(bus).await?;
+            let is_encrypted = AtomicBool::new(true);
+            let check = |room: &Room| {
+                is_encrypted.store(room.policy.is_some_and(|policy| policy.encrypt), Ordering::Relaxed);
+                to.check(room)
+            };
             let question = trace.attach(message(headers, body));
-            let reply = bus.request(&to.room, question, Duration::from_millis(timeout_ms)).await?;
-            let encrypted = shared.is_encrypted(reply.message.room_id).await;
+            let reply =
+                internal::request_if(bus?, &to.room, check, question, Duration::from_millis(timeout_ms)).await?;
+            let encrypted = is_encrypted.into_inner();
             let value = json!({ "message": Described::of(&reply.message, encrypted, None), "failed": reply.failed });
             return Ok(Frame::of(&value).with_body(reply.message.body));
         }

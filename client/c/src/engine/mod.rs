@@ -16,6 +16,7 @@ mod reply;
 mod request;
 mod state;
 mod subscribing;
+mod wait;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -16,6 +16,7 @@ use super::destination::Destination;
 use super::reply::{Frame, describe_state_error};
 use super::request::{Headers, message};
 use super::subscribing::Flow;
+use super::wait::{self, Wait};
 use super::{Context, invalid, locked, locks};
 
 /// Rooms whose state stays open, so that a program can use any number of them. Another one is opened again.
@@ -61,7 +62,7 @@ enum Action {
     #[serde(rename = "state_accept_older")]
     AcceptOlder,
     #[serde(rename = "state_lock")]
-    Lock { name: String, ttl_ms: Option<u64>, wait_ms: Option<u64> },
+    Lock { name: String, ttl_ms: Option<u64>, wait_ms: Option<Wait> },
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -148,9 +149,11 @@ impl States {
 /// Returns the last result of a call.
 pub async fn run(StateCall { to, action, .. }: StateCall, body: Bytes, context: Context) -> Result<Frame, StateError> {
     let shared = context.shared.clone();
+    let bus = shared.bus()?;
+    let wait = if let Action::Lock { wait_ms, .. } = action { wait_ms } else { None };
     let state = match action {
-        Action::Open => shared.states.open(shared.bus()?, &to).await?,
-        _ => shared.states.get(shared.bus()?, &to).await?,
+        Action::Open => shared.states.open(bus, &to).await?,
+        _ => wait::within(bus, wait, shared.states.get(bus, &to)).await?,
     };
 
     match action {
@@ -201,13 +204,13 @@ pub async fn run(StateCall { to, action, .. }: StateCall, body: Bytes, context: 
             Ok(Frame::empty())
         }
 
-        Action::Lock { name, ttl_ms, wait_ms } => {
+        Action::Lock { name, ttl_ms, .. } => {
             let mut acquire = state.lock(&name).value(body);
             if let Some(ttl_ms) = ttl_ms {
                 acquire = acquire.ttl(Duration::from_millis(ttl_ms));
             }
-            if let Some(wait_ms) = wait_ms {
-                acquire = acquire.wait(Duration::from_millis(wait_ms));
+            if let Some(wait) = wait {
+                acquire = acquire.wait(wait.left());
             }
             locks::run(acquire, context).await
         }

@@ -1,11 +1,15 @@
 //! Bad input, and calls that are cut short.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use crate::check::{Checked, require, same, same_list};
+use crate::cluster::NODES;
+use crate::driver::Driver;
 use crate::ops::{self, BODY_MAX, Kind, numbered, texts, with};
-use crate::suite::Sdk;
+use crate::suite::{Sdk, Trial};
 
 pub async fn credentials(sdk: &Sdk<'_>) -> Checked {
     let connect = json!({ "op": "connect" });
@@ -68,6 +72,33 @@ pub async fn bad_input(sdk: &Sdk<'_>) -> Checked {
         same_list(&format!("the messages of {room}"), &texts(&sdk.stored(&room).await?), &numbered("good", 101))?;
     }
     Ok(())
+}
+
+pub async fn timeouts(trial: &Trial<'_>) -> Checked {
+    // Far below the time for which the drivers retry other calls.
+    const LIMIT: Duration = Duration::from_secs(30);
+
+    let prepare = async |sdk: &Sdk| {
+        let driver = sdk.connect(sdk.service).await?;
+        let room = sdk.room(&driver, Kind::Plaintext, &[]).await?;
+        driver.call(ops::put(&room, "key", "opens the state")).await?;
+        Ok((driver, room))
+    };
+    let prepared = trial.each(prepare).await;
+
+    for node in 0..NODES {
+        trial.cluster.kill(node).await?;
+    }
+    let call = async |_: &Sdk, (driver, room): &(Driver, String)| {
+        let request = driver.begin(with(ops::request(room, "anybody?"), json!({ "timeout_ms": 1_000 })));
+        let lock = driver.begin(with(ops::lock(room, "lock"), json!({ "wait_ms": 1_000 })));
+
+        let error = request.within(LIMIT).end().await?.error(&["UNREACHABLE", "OVERLOADED"])?;
+        same("retry and happened of an unsent request", [&error["retry"], &error["happened"]], ["safe", "none"])?;
+        lock.within(LIMIT).end().await?.error(&["UNREACHABLE", "OUTCOME_UNKNOWN"]).map(drop)
+    };
+    trial.then(&prepared, call).await;
+    trial.cluster.heal().await
 }
 
 pub async fn endings(sdk: &Sdk<'_>) -> Checked {

@@ -128,6 +128,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("calendars", Quick, each schedules::calendars, "Cron expressions and zones mean the same everywhere"),
     scenario!("state-upkeep", Quick, each schedules::state_upkeep, "A leaver's schedules and values are taken over"),
     scenario!("watching", Quick, all programs::watching, "An outage is reported, and a program can start during it"),
+    scenario!("timeouts", Quick, all errors::timeouts, "A request's timeout and a lock's wait hold in an outage"),
     scenario!("killed-nodes", Quick, all faults::killed_nodes, "Killed nodes lose, repeat and reorder nothing"),
     scenario!("stopped-nodes", Quick, all faults::stopped_nodes, "Frozen nodes lose, repeat and reorder nothing"),
     scenario!("revocation", Quick, each access::revocation, "A revoked user's calls end with an error"),

@@ -227,8 +227,18 @@ func (b *Backoff) Pause(ctx context.Context, after error) error {
 	}
 }
 
+type retriesEnd struct{}
+
+// RetryUntil returns a context whose calls are not retried after a time. An attempt that is under way may finish.
+func RetryUntil(ctx context.Context, end time.Time) context.Context {
+	if earlier, isSet := ctx.Value(retriesEnd{}).(time.Time); isSet && earlier.Before(end) {
+		return ctx
+	}
+	return context.WithValue(ctx, retriesEnd{}, end)
+}
+
 func (c *Conn) retry(ctx context.Context, patience time.Duration, attempt func() error) error {
-	deadline := time.Now().Add(patience)
+	deadline := RetryUntil(ctx, time.Now().Add(patience)).Value(retriesEnd{}).(time.Time)
 	var backoff Backoff
 	mayHaveHappened := false
 	for {

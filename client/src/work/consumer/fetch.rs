@@ -45,7 +45,12 @@ impl<P: Platform> Consumer<P> {
         let wait_ends =
             (request.wait_ms > 0).then(|| self.core.platform.now() + Duration::from_millis(request.wait_ms));
         let attempt = |rpc: Rpc| -> CallFuture<_> {
-            let request = rpc.request(v1::FetchRequest { bytes_max: bytes_max(rpc.watch.link()), ..request.clone() });
+            // A retry waits only for the rest of the time, but stays a waiting fetch.
+            let left =
+                |ends: Duration| ends.saturating_sub(self.core.platform.now()).as_micros().div_ceil(1_000).max(1);
+            let wait_ms = wait_ends.map_or(0, left) as u64;
+            let bytes_max = bytes_max(rpc.watch.link());
+            let request = rpc.request(v1::FetchRequest { bytes_max, wait_ms, ..request.clone() });
             let mut client =
                 ConsumerServiceClient::new(rpc.channel.clone()).max_decoding_message_size(DECODE_BYTES_MAX);
             let renewals = renew(self.core.platform.clone(), rpc, renewal.clone(), interval, was_slow.clone());

@@ -30,6 +30,7 @@ use crate::read::subscription::{Start, messages};
 use crate::transport::core::{Core, unary};
 use crate::transport::nodes::Target;
 use crate::transport::platform::{Platform, random};
+use crate::transport::retries;
 use crate::{Client, Error, ErrorCode, RoomKey, TokioPlatform};
 
 unary!(put_consumer, ConsumerServiceClient, put_consumer, v1::PutConsumerRequest, v1::PutConsumerResponse);
@@ -405,7 +406,8 @@ impl<P: Platform> Consumer<P> {
     /// On a slow line it returns as many as download in about two seconds, and they do not expire meanwhile. An answer
     /// that is lost never makes a message a dead letter.
     pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        self.fetch_with_id(self.new_fetch_id(), count_max, wait).await
+        let retries_end = retries::end_of_wait(&self.core.platform, wait);
+        retries::until(retries_end, self.fetch_with_id(self.new_fetch_id(), count_max, wait)).await
     }
 
     fn new_fetch_id(&self) -> u64 {

@@ -13,6 +13,7 @@ use unibus_proto::subject::SubjectFilter;
 use self::polling::Polling;
 use super::consumer::OpenFetch;
 use crate::transport::platform::Platform;
+use crate::transport::retries;
 use crate::{Client, Consumer, Error, ErrorCode, Fetched, TokioPlatform};
 
 /// Pause after the same rooms were said to have work twice, and had none: the node that says so lags.
@@ -63,7 +64,8 @@ impl<P: Platform> RoomsConsumer<P> {
         count_max: u32,
         wait: Duration,
     ) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
-        self.fetch_except(&[], count_max, wait).await
+        let retries_end = retries::end_of_wait(&self.client.core.platform, wait);
+        retries::until(retries_end, self.fetch_except(&[], count_max, wait)).await
     }
 
     /// Like [`fetch`](Self::fetch), but asks the nodes to leave out some rooms.

@@ -1,0 +1,32 @@
+//! The wait of a fetch or of a request for a lock, which counts from the start of the host's call.
+
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
+use unibus_client::{Unibus, internal};
+
+/// A wait in milliseconds, which begins when it is parsed.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(from = "u64")]
+pub struct Wait {
+    begun: Instant,
+    length: Duration,
+}
+
+impl From<u64> for Wait {
+    fn from(ms: u64) -> Self {
+        Self { begun: Instant::now(), length: Duration::from_millis(ms) }
+    }
+}
+
+impl Wait {
+    /// The remaining time. It does not shrink to zero, which would mean that the call has no limit of its own.
+    pub fn left(self) -> Duration {
+        self.length.saturating_sub(self.begun.elapsed()).max(self.length.min(Duration::from_millis(1)))
+    }
+}
+
+/// Runs the lookups that precede a wait, and retries them no longer than the call that waits.
+pub fn within<F: Future>(bus: &Unibus, wait: Option<Wait>, lookups: F) -> impl Future<Output = F::Output> {
+    internal::within_wait(bus, wait.map_or(Duration::ZERO, Wait::left), lookups)
+}
