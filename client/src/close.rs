@@ -52,6 +52,7 @@ impl<P: Platform> Unibus<P> {
     /// bus.end_direct_requests(std::time::Duration::from_secs(2)).await;
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn end_direct_requests(&self, deadline: Duration) {
         let core = &self.client.core;
         let left = core.shared::<Invited>().end().saturating_sub(core.platform.now());

@@ -1,33 +1,89 @@
 //! The Rust SDK of unibus.
 //!
-//! [`Unibus`] is the way in: it has rooms and members, publishing, subscriptions, requests, services, files and
-//! [state], and it encrypts and decrypts wherever a room needs that.
+//! Start with [`Unibus`]: a signed-in device that encrypts and decrypts wherever a room needs that, and that moves to
+//! another node when one fails. Clones share their connections.
 //!
 //! ```no_run
 //! # async fn tour() -> Result<(), unibus_client::Error> {
-//! use unibus_client::Unibus;
-//!
-//! let bus = Unibus::connect("dev").await?;              // a profile; or Unibus::from_identity
-//! bus.create_room("team.secrets").await?;               // encrypted, and stored
-//! let ack = bus.publisher("team.secrets").await?.send("hello").await?;
-//! println!("stored at sequence {}, fsynced on a majority of {}", ack.sequence, ack.voters);
-//!
-//! let mut messages = bus.subscribe("team.>").from_earliest().until_end().await?;
-//! while let Some(message) = messages.next().await {
-//!     let message = message?;
-//!     println!("{} {}: {:?}", message.subject, message.sequence, message.body);
-//! }
+//! let bus = unibus_client::Unibus::connect("dev").await?; // a profile; services use `Unibus::from_env`
+//! bus.create_room("team.chat").await?;
+//! bus.publisher("team.chat").await?.send("hello").await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! The [`Client`] underneath talks to whichever node works. Every call is safe to repeat, so the SDK repeats it elsewhere
-//! when a node dies, and asks [`ErrorCode`] whether that helps. It has users, grants, consumers and the cluster's
-//! administration.
+//! # Rooms and members
 //!
-//! See also [`Publisher`] for many messages at a time, [`Subscription`], and [`ClientEvent`] for what happens
-//! behind the calls. Everything is generic over a [`Platform`], so that the simulator drives this very code with its
-//! own time, randomness and connections; programs use [`TokioPlatform`].
+//! A room is encrypted and stores its messages, unless its policy says otherwise. Only its members can read it.
+//!
+//! ```no_run
+#![doc = include_str!("../tour/rooms.rs")]
+//! ```
+//!
+//! # Publishing
+//!
+//! A [`RoomPublisher`] keeps the order of its messages. A message with a [`MessageId`] is stored only once.
+//!
+//! ```no_run
+#![doc = include_str!("../tour/publish.rs")]
+//! ```
+//!
+//! # Subscribing
+//!
+//! [`Subscribe`] chooses where to start. Without `until_end`, the subscription goes on with new messages.
+//!
+//! ```no_run
+#![doc = include_str!("../tour/subscribe.rs")]
+//! ```
+//!
+//! # Workers
+//!
+//! A consumer gives each message as a [`Job`] to one [`Worker`], and repeats it until a handler succeeds.
+//!
+//! ```no_run
+#![doc = include_str!("../tour/work.rs")]
+//! ```
+//!
+//! # Requests
+//!
+//! One of the [`Service`]s in a room answers each request.
+//!
+//! ```no_run
+#![doc = include_str!("../tour/request.rs")]
+//! ```
+//!
+//! # Files
+//!
+//! A file of any size is stored in encrypted parts, and read in pieces through a [`FileReader`].
+//!
+//! ```no_run
+#![doc = include_str!("../tour/files.rs")]
+//! ```
+//!
+//! # Keys, locks and schedules
+//!
+//! Each stored room also has a [state], which is encrypted like its messages.
+//!
+//! ```no_run
+#![doc = include_str!("../tour/state.rs")]
+//! ```
+//!
+//! # Administration
+//!
+//! [`Unibus::client`] returns the [`Client`], which manages users, grants, quotas and nodes. [`Unibus::keys`] manages this
+//! device's key backup and the user keys that it trusts.
+//!
+//! ```no_run
+#![doc = include_str!("../tour/admin.rs")]
+//! ```
+//!
+//! # Errors and tests
+//!
+//! An [`Error`] says whether its call may have taken effect, whether to repeat it, and what a person can do about it.
+//! The module [`testing`] starts a real cluster for the tests of an application.
+//!
+//! The type parameter [`Platform`] lets a simulator supply time, randomness and connections. Applications leave it at
+//! its default.
 
 mod admin;
 mod bus;
@@ -89,6 +145,7 @@ pub use transport::event::ClientEvent;
 pub use transport::platform::{BoxError, Platform, TokioPlatform};
 pub use transport::trace::{in_same_trace, in_trace};
 pub use transport::vitals::{ConnectionChange, ConnectionEvent, ConnectionState};
+#[doc(hidden)]
 pub use unibus_machine::Certified;
 pub use unibus_proto as proto;
 pub use work::consumer::{Consumer, ConsumerUpdate, Fetched};

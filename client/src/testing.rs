@@ -190,6 +190,7 @@ impl Sandbox {
     }
 
     /// Creates a sandbox in a cluster that the caller has started, from the line that `unibus-node dev --json` printed.
+    #[doc(hidden)]
     pub fn in_cluster(ready_line: &str, prefix: &str) -> Result<Self, Error> {
         Ok(Self::new(admin_of(ready_line).map_err(|why| failed("read its ready line", why))?, prefix.into()))
     }

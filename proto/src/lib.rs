@@ -1,7 +1,7 @@
 //! The messages that leave a process, and the types that make them safe.
 //!
-//! - [`v1`] is the client API, [`peer`] the messages between nodes, [`log`] the content of the Raft
-//!   logs, [`row`] the stored rows;
+//! - [`v1`] is the client API, and the hidden modules `peer`, `log` and `row` have the messages between nodes, the content
+//!   of the Raft logs and the stored rows;
 //! - [`id`], [`principal`], [`subject`], [`position`]: domain types that cannot hold an invalid value;
 //! - [`audit`]: the chain of the audit log;
 //! - `backup`: folders with backups; `stored`: the layouts of their files; `file_hash`: the hashes of these;
@@ -55,7 +55,10 @@ pub mod timetable;
 pub mod version;
 mod wire;
 
+#[doc(hidden)]
 pub use wire::log::v1 as log;
+#[doc(hidden)]
 pub use wire::peer::v1 as peer;
+#[doc(hidden)]
 pub use wire::row::v1 as row;
 pub use wire::{API_DESCRIPTORS, DESCRIPTORS, v1};

@@ -16,5 +16,6 @@ mod rooms;
 mod slow_line;
 mod state_api;
 mod subscribe;
+mod tour;
 mod unread;
 mod worker;

@@ -21,6 +21,7 @@ impl<P: Platform> Client<P> {
 
     /// Tells the cluster that all files of a backup are stored, so that it can report the age of its last backup. Safe
     /// to repeat. A cluster with older nodes records nothing.
+    #[doc(hidden)]
     pub async fn record_backup(&self, record: &v1::BackupRecord) -> Result<(), Error> {
         let time_ms = record.source.as_ref().map_or(0, |source| source.time_ms);
         let attempt = |rpc: Rpc| -> CallFuture<Option<v1::RecordBackupResponse>> {

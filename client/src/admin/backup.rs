@@ -23,6 +23,7 @@ const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(600);
 const BYTES_PATIENCE: Duration = Duration::from_secs(60);
 
 /// A backup whose files can be fetched. The node keeps them until this is dropped.
+#[doc(hidden)]
 pub struct Backup<P: Platform> {
     platform: P,
     record: BackupRecord,
@@ -34,6 +35,7 @@ pub struct Backup<P: Platform> {
 
 impl<P: Platform> Client<P> {
     /// Takes a snapshot of every group on one node. Everything that was acknowledged before the call is in it.
+    #[doc(hidden)]
     pub async fn create_backup(&self) -> Result<Backup<P>, Error> {
         let attempt = |rpc: Rpc| {
             let (requests, mut outgoing) = mpsc::unbounded_channel();

@@ -62,6 +62,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// The certificates that active users lack, as a node says. A person must confirm each before it is signed.
+    #[doc(hidden)]
     pub async fn list_uncertified(&self) -> Result<Vec<UserCertificate>, Error> {
         let mut missing = Vec::new();
         let mut page_token = String::new();
@@ -91,6 +92,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Fails with `FORBIDDEN` if this client has a root, but cannot sign certificates under it. `step` begins the message.
+    #[doc(hidden)]
     pub async fn check_can_certify(&self, step: &str) -> Result<(), Error> {
         let Some(root) = self.root() else { return Ok(()) };
         let user = &self.identity().handle;

@@ -29,33 +29,39 @@ const TRANSFER_PATIENCE: Duration = Duration::from_secs(4);
 
 impl<P: Platform> Client<P> {
     /// The addresses of the nodes, and the leaders of the groups.
+    #[doc(hidden)]
     pub async fn topology(&self) -> Result<v1::GetTopologyResponse, Error> {
         self.core.refresh_topology().await
     }
 
     /// The addresses of the cluster's nodes; empty before the first sign-in.
+    #[doc(hidden)]
     pub fn node_addresses(&self) -> Vec<String> {
         self.core.nodes().members().to_vec()
     }
 
     /// The address of the node that answers the calls of this client.
+    #[doc(hidden)]
     pub fn node_in_use(&self) -> Option<String> {
         self.core.nodes().in_use().map(str::to_owned)
     }
 
     /// Adds addresses of nodes to try when none of the configured ones answers.
+    #[doc(hidden)]
     pub fn add_nodes(&self, addresses: &[String]) {
         self.core.nodes().add(addresses);
     }
 
     /// The name and address of the node at `address`: "n1 (10.0.0.1:7400)", or the address alone until the name is
     /// known.
+    #[doc(hidden)]
     pub fn node_label(&self, address: &str) -> String {
         self.core.nodes().label(address)
     }
 
     /// Sends certificates for its keys to `node` (name or address), if there are any; returns the keys that the node
     /// wants certified.
+    #[doc(hidden)]
     pub async fn renew_certificates(
         &self,
         node: &str,
@@ -68,6 +74,7 @@ impl<P: Platform> Client<P> {
 
     /// Like [`renew_certificates`](Self::renew_certificates), with new keys: the node makes them in a call without files,
     /// and uses them once it gets their certificates. An older node keeps its keys.
+    #[doc(hidden)]
     pub async fn renew_keys(
         &self,
         node: &str,
@@ -80,12 +87,14 @@ impl<P: Platform> Client<P> {
 
     /// The leader of each group, its preferred leader and the progress of its members, as `node` (name or address) or
     /// any node sees them.
+    #[doc(hidden)]
     pub async fn groups(&self, node: Option<&str>) -> Result<v1::ListGroupsResponse, Error> {
         self.core.groups_list(&self.one(node), v1::ListGroupsRequest {}).await
     }
 
     /// Moves the leadership of a group; returns the new leader, confirmed by a majority. It stays there for ten
     /// minutes; then the cluster places it again.
+    #[doc(hidden)]
     pub async fn transfer_leader(&self, group: GroupId, to: NodeId) -> Result<v1::TransferLeaderResponse, Error> {
         let message = v1::TransferLeaderRequest { group: group.0, to: to.0 };
         let target = self.core.leader_target(group);
@@ -99,6 +108,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Compares the replicas of every group at one index.
+    #[doc(hidden)]
     pub async fn verify(&self) -> Result<v1::VerifyResponse, Error> {
         self.core.replicas_verify(&self.core.target(Target::Any), v1::VerifyRequest {}).await
     }
@@ -110,11 +120,13 @@ impl<P: Platform> Client<P> {
     }
 
     /// The configuration of `node` (name or address), or of any node.
+    #[doc(hidden)]
     pub async fn node_config(&self, node: Option<&str>) -> Result<v1::GetConfigResponse, Error> {
         self.core.config_get(&self.one(node), v1::GetConfigRequest {}).await
     }
 
     /// Builds a snapshot of each group on `node` (name or address), or on any node.
+    #[doc(hidden)]
     pub async fn snapshot(&self, node: Option<&str>) -> Result<v1::SnapshotResponse, Error> {
         self.core.snapshot_build(&self.one(node), v1::SnapshotRequest {}).await
     }

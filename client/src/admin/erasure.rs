@@ -32,6 +32,7 @@ impl<P: Platform> Client<P> {
 
     /// Begins to remove the bytes of everything that was deleted in a room from the nodes, which would otherwise begin
     /// within half an hour. The caller must manage the room. A removed room is named by its id.
+    #[doc(hidden)]
     pub async fn begin_wipe(&self, room: impl Into<RoomKey>) -> Result<Wipe, Error> {
         let request = v1::BeginWipeRequest { room: Some(room.into().wire()) };
         loop {
@@ -43,6 +44,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// The nodes that have not completed a wipe yet.
+    #[doc(hidden)]
     pub async fn wipe_state(&self, wipe: Wipe) -> Result<v1::GetWipeResponse, Error> {
         self.core.get_wipe(&self.core.target(Target::Any), v1::GetWipeRequest { wipe: Some(wipe) }).await
     }
@@ -50,6 +52,7 @@ impl<P: Platform> Client<P> {
     /// Waits until every reachable node has completed a wipe, and returns the names of the others. These complete it by
     /// themselves when they are back. A running backup or a full disk prolongs the wait; dropping the future does not
     /// stop the wipe.
+    #[doc(hidden)]
     pub async fn wait_for_wipe(&self, wipe: Wipe) -> Result<Vec<String>, Error> {
         let mut unreachable_answers = 0;
         loop {

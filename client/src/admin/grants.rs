@@ -71,6 +71,7 @@ impl<P: Platform> Client<P> {
 
     /// Checks whether a user has a right, and returns the rule that decides. `None` stands for the caller; checking
     /// others needs the admin role.
+    #[doc(hidden)]
     pub async fn check_access(
         &self,
         user: Option<&Handle>,

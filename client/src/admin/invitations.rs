@@ -61,6 +61,7 @@ impl<P: Platform> Client<P> {
 
     /// Makes this client's identity the user whom a token invites. It is the first call of that identity, and can be
     /// repeated with it, so save the identity before. [`Sealer::join_rooms`](crate::e2e::Sealer::join_rooms) follows.
+    #[doc(hidden)]
     pub async fn accept_invitation(&self, token: &InvitationToken) -> Result<(), Error> {
         let identity = self.identity();
         let user_signer = identity.user_signer().filter(|_| identity.handle == token.user).ok_or_else(|| {

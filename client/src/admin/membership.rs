@@ -29,6 +29,7 @@ unary!(
 impl<P: Platform> Client<P> {
     /// Serves a join token for a few seconds: a host may use it, and gets `admission` as the answer. Returns the
     /// host's application; the holder of the token checks who wrote it.
+    #[doc(hidden)]
     pub async fn attend_enrollment(
         &self,
         token_id: [u8; 16],
@@ -45,18 +46,21 @@ impl<P: Platform> Client<P> {
     }
 
     /// Admits a node (name or id) that asks to join. The groups follow.
+    #[doc(hidden)]
     pub async fn add_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::AddNodeRequest { request_id: self.request_id(), node: node.into() };
         Ok(self.core.node_add(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
     }
 
     /// Drains a node (name or id): it leads nothing from now on. The leaderships move in the background.
+    #[doc(hidden)]
     pub async fn drain_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::DrainNodeRequest { request_id: self.request_id(), node: node.into() };
         Ok(self.core.node_drain(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
     }
 
     /// Lets a drained node (name or id) lead again.
+    #[doc(hidden)]
     pub async fn undrain_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::UndrainNodeRequest { request_id: self.request_id(), node: node.into() };
         Ok(self.core.node_undrain(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
@@ -64,6 +68,7 @@ impl<P: Platform> Client<P> {
 
     /// Changes the addresses (host:port) at which the other nodes and clients reach a node (name or id). For a new host,
     /// the node also needs [another certificate](Self::renew_certificates).
+    #[doc(hidden)]
     pub async fn move_node(&self, node: &str, peer_address: &str, client_address: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::MoveNodeRequest {
             request_id: self.request_id(),
@@ -76,6 +81,7 @@ impl<P: Platform> Client<P> {
 
     /// Replaces the spare identities under which the named nodes rejoin after the loss of a disk. Ids that were used are
     /// skipped, and an empty list withdraws a node's spares. Returns the unused spares of these nodes.
+    #[doc(hidden)]
     pub async fn set_spares(&self, nodes: Vec<v1::NodeSpares>) -> Result<v1::SetSparesResponse, Error> {
         let request = v1::SetSparesRequest { request_id: self.request_id(), nodes };
         self.core.spares_set(&self.core.target(Target::Any), request).await
@@ -88,6 +94,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Replaces `node` by the node `with`, which asks to join (names or ids). The groups follow.
+    #[doc(hidden)]
     pub async fn replace_node(&self, node: &str, with: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::ReplaceNodeRequest { request_id: self.request_id(), node: node.into(), with: with.into() };
         Ok(self.core.node_replace(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())

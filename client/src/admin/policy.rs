@@ -36,6 +36,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// All plaintext rooms by subject, also those that the caller may not read. Needs the cluster's admin role.
+    #[doc(hidden)]
     pub async fn plaintext_rooms(&self) -> Result<Vec<v1::PlaintextRoom>, Error> {
         let mut rooms = Vec::new();
         let mut page_token = String::new();
@@ -52,6 +53,7 @@ impl<P: Platform> Client<P> {
 
     /// Returns whether the node at an address refuses a call without a token, a sign-in with a new name, and a sign-in
     /// with this user's name and a new key. Any other error means that the node has not said.
+    #[doc(hidden)]
     pub async fn refuses_strangers(&self, address: &str) -> Result<bool, Error> {
         let is_refused = |answer: Result<(), Error>| match answer {
             Ok(()) => Ok(false),

@@ -36,6 +36,7 @@ impl<P: Platform> Client<P> {
 
     /// A page of all rooms by subject, also those that the caller may not read, and the token of the next page. The token
     /// is empty for the first page and after the last one. Needs the cluster's admin role.
+    #[doc(hidden)]
     pub async fn room_usage_page(
         &self,
         filter: Option<&SubjectFilter>,

@@ -69,6 +69,7 @@ impl<P: Platform> Client<P> {
 
     /// A page of the users, by handle, and the token of the next page. An empty token requests the first page, and is
     /// returned with the last.
+    #[doc(hidden)]
     pub async fn list_users_page(&self, page_size: u32, page_token: &str) -> Result<(Vec<v1::User>, String), Error> {
         let request = v1::ListUsersRequest { page_size, page_token: page_token.into() };
         let page = self.core.users_page(&self.core.target(Target::Any), request).await?;

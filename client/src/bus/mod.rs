@@ -121,6 +121,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub fn with_store(client: Client<P>, store: KeyStore) -> Self {
         let sealer = Sealer::with_store(client, store);
         Self { client: sealer.pinning_client(), keys: sealer.into(), features: Arc::default() }

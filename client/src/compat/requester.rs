@@ -18,6 +18,7 @@ use crate::{Client, Error, ErrorCode, Item, Message, Publisher, Received, Reply,
 
 /// A request that a replier has to answer.
 #[derive(Clone, Debug, PartialEq)]
+#[doc(hidden)]
 pub struct Asked {
     /// The question, with its sender.
     pub message: Received,
@@ -118,6 +119,7 @@ impl<P: Platform> Exchange for Requester<P> {
 }
 
 /// Asks the repliers of a room, one question at a time.
+#[doc(hidden)]
 pub struct Requester<P: Platform = TokioPlatform> {
     talk: Talk<P>,
     id: RequesterId,
@@ -127,6 +129,7 @@ pub struct Requester<P: Platform = TokioPlatform> {
 }
 
 /// Answers the requests of a room, one at a time. Any number of repliers share the work.
+#[doc(hidden)]
 pub struct Replier<P: Platform = TokioPlatform> {
     talk: Talk<P>,
     me: String,

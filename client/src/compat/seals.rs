@@ -16,6 +16,7 @@ use crate::{Ack, Client, Error, Message, MessageId, Platform, Publisher, TokioPl
 pub type Answer = AckFuture;
 
 /// Publishes to one room, and seals the messages if the room is encrypted.
+#[doc(hidden)]
 pub struct Seals<P: Platform = TokioPlatform>(Option<RoomSealer<P>>);
 
 impl<P: Platform> Seals<P> {

@@ -78,6 +78,7 @@ type Prompt = Box<dyn Fn(&Path) -> Option<Zeroizing<String>> + Send + Sync>;
 ///
 /// Most programs need only [`Credentials::from_env`]. The methods that load block while they read files and run
 /// commands.
+#[doc(hidden)]
 pub struct Environment {
     variables: BTreeMap<OsString, OsString>,
     command_timeout: Duration,

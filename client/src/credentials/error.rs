@@ -51,6 +51,7 @@ impl CredentialsError {
     }
 
     /// Returns whether the identity is missing or unusable, rather than another part of the credentials.
+    #[doc(hidden)]
     pub fn is_about_identity(&self) -> bool {
         self.is_about_identity
     }

@@ -17,6 +17,7 @@ use crate::e2e::{KeyStore, Sealer};
 use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
 
 /// Creates the identity of a new [`Keeper`] from `fill`, which must be fit for keys.
+#[doc(hidden)]
 pub fn keeper_identity(handle: Handle, kind: DeviceKind, now_ms: u64, fill: impl FnMut(&mut [u8])) -> Identity {
     let mut identity = Identity::generate(handle, kind, now_ms, fill);
     identity.device_key = keeper_key(&identity).expect("a new user has its key");
@@ -25,6 +26,7 @@ pub fn keeper_identity(handle: Handle, kind: DeviceKind, now_ms: u64, fill: impl
 
 /// Returns whether [`keeper_identity`] has made an identity. Any other identity with a user key may have been deployed, and
 /// would stay valid after a rotation.
+#[doc(hidden)]
 pub fn is_keeper(identity: &Identity) -> bool {
     keeper_key(identity).is_some_and(|key| key == identity.device_key)
 }

@@ -89,11 +89,13 @@ impl Credentials {
 
     /// Reads the trust file beside an identity file, for a program that loads the identity itself. The result is empty
     /// if there is no such file.
+    #[doc(hidden)]
     pub fn trust_beside(identity: &Path) -> Result<Trust, CredentialsError> {
         parts::trust_beside(identity)
     }
 
     /// The origin of the identity, such as `UNIBUS_CREDENTIALS` or `profile "dev"`.
+    #[doc(hidden)]
     pub fn source(&self) -> &str {
         &self.source
     }
@@ -104,31 +106,37 @@ impl Credentials {
     }
 
     /// The certificate authority that the nodes are pinned to, PEM.
+    #[doc(hidden)]
     pub fn ca(&self) -> &str {
         &self.ca
     }
 
     /// The configured addresses of nodes (host:port).
+    #[doc(hidden)]
     pub fn nodes(&self) -> &[String] {
         &self.nodes
     }
 
     /// The content of the trust file, which is empty if there is none.
+    #[doc(hidden)]
     pub fn trust(&self) -> &Trust {
         &self.trust
     }
 
     /// The directory of the key store; `None` if the key store is in memory.
+    #[doc(hidden)]
     pub fn key_store(&self) -> Option<&Path> {
         self.key_store.as_deref()
     }
 
     /// The nodes of the profile with those that were learnt for it; `None` if the credentials are not from a profile.
+    #[doc(hidden)]
     pub fn profile_nodes(&self) -> Option<ProfileNodes> {
         self.profile.as_deref().map(|profile| ProfileNodes::of(profile, &self.nodes))
     }
 
     /// Creates a client that signs in with its first call. `configure` may change its default settings.
+    #[doc(hidden)]
     pub fn client(&self, configure: impl FnOnce(ClientConfig) -> ClientConfig) -> Client {
         let known = self.profile_nodes();
         let config = known.as_ref().map_or_else(|| ClientConfig::new(&self.nodes), ProfileNodes::config);
@@ -140,6 +148,7 @@ impl Credentials {
     }
 
     /// Gives a client the key store and the trust of these credentials. Nothing is sent yet.
+    #[doc(hidden)]
     pub fn bus(&self, client: Client) -> Unibus {
         let bus = Unibus::from_client(client).trusting(self.trust.clone());
         match &self.key_store {
@@ -151,6 +160,7 @@ impl Credentials {
     /// Like [`bus`](Self::bus), but signs in first, so that wrong credentials fail here with their remedy.
     ///
     /// Cancel safe.
+    #[doc(hidden)]
     pub async fn sign_in(&self, client: Client) -> Result<Unibus, Error> {
         if let Err(mut error) = client.topology().await {
             if let Some(remedy) = self.remedy(&error) {
@@ -164,6 +174,7 @@ impl Credentials {
     }
 
     /// The remedy for an error with which a cluster refuses these credentials; `None` for any other error.
+    #[doc(hidden)]
     pub fn remedy(&self, error: &Error) -> Option<String> {
         let user = &self.identity.handle;
         if error.has(crate::Reason::UnknownAuthority) {

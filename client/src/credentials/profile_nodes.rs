@@ -17,6 +17,7 @@ const FORMAT: &str = "unibus.nodes.v1";
 
 /// The addresses with which a profile reaches its cluster.
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub struct ProfileNodes {
     profile: PathBuf,
     written: Vec<String>,
@@ -95,6 +96,7 @@ impl ProfileNodes {
 }
 
 /// The file with the addresses that were learnt for a profile.
+#[doc(hidden)]
 pub fn learnt_path(profile: &Path) -> PathBuf {
     profile.with_extension("nodes")
 }

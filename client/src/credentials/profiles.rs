@@ -14,6 +14,7 @@ const NAME_BYTES_MAX: usize = 64;
 /// The reason why a profile was chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub enum ProfileChoice {
     /// It was named by `--profile` or `UNIBUS_PROFILE`.
     Asked,
@@ -39,6 +40,7 @@ impl ProfileChoice {
 
 /// The profiles in a configuration directory. Errors name the file that cannot be read.
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub struct Profiles {
     dir: PathBuf,
 }

@@ -14,6 +14,7 @@ use super::{Opened, Refusal, Sealer};
 use crate::{Error, ErrorCode, Item, Platform, Reason, Received, Situation, TokioPlatform};
 
 /// Opens the messages of encrypted rooms and passes all others through.
+#[doc(hidden)]
 pub struct Opener<P: Platform = TokioPlatform> {
     sealer: Sealer<P>,
     /// Rooms that are not encrypted, with their subjects, remembered so that their messages need no lookup.

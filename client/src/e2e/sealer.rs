@@ -122,16 +122,19 @@ fn in_room(error: Error, subject: &Subject) -> Error {
 
 impl<P: Platform> Sealer<P> {
     /// Creates a sealer that keeps its sessions in `dir`. Nothing is sent or written yet.
+    #[doc(hidden)]
     pub fn new(client: Client<P>, dir: &Path) -> Self {
         Self::with_store(client, KeyStore::in_dir(dir))
     }
 
     /// Creates a sealer with a key store. Nothing is sent or written yet.
+    #[doc(hidden)]
     pub fn with_store(client: Client<P>, keys: KeyStore) -> Self {
         Self::of(client, keys, Trust::default())
     }
 
     /// Makes the sealer refuse rooms and users that contradict a trust file.
+    #[doc(hidden)]
     pub fn trusting(self, trust: Trust) -> Self {
         Self::of(self.client, self.shared.keys.clone(), trust)
     }
@@ -158,6 +161,7 @@ impl<P: Platform> Sealer<P> {
 
     /// A sealer for another reader or publisher of this program. It shares the key store and the keyrings for writing,
     /// but remembers on its own which messages it has seen.
+    #[doc(hidden)]
     pub fn fork(&self) -> Self {
         Self { client: self.client.clone(), shared: self.shared.clone(), state: Arc::default() }
     }
@@ -182,6 +186,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Returns whether the key store outlives this program. Without such a store, the program reads no letters.
+    #[doc(hidden)]
     pub async fn is_lasting(&self) -> Result<bool, Error> {
         Ok(self.store().await?.unwritable()?.is_none())
     }
@@ -210,6 +215,7 @@ impl<P: Platform> Sealer<P> {
 
     /// The room of a subject, if it is encrypted. A subject that stood for an encrypted room before must stand for
     /// the same one: otherwise a node could redirect secrets to another room.
+    #[doc(hidden)]
     pub async fn resolve(&self, subject: &Subject) -> Result<Option<RoomId>, Error> {
         self.resolve_for(subject, &self.client.room(subject).await?, Purpose::Read).await
     }
@@ -276,6 +282,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Prepares to receive the keys of the rooms that a filter selects, if some are encrypted.
+    #[doc(hidden)]
     pub async fn expect(&self, filter: &SubjectFilter) -> Result<(), Error> {
         let (rooms, _) = self.client.list_rooms_page(Some(filter), PAGE_MAX, "").await?;
         let encrypted: Vec<&v1::Room> =
@@ -291,6 +298,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Applies a change of members that arrived with the messages, and returns the reason if it is not accepted.
     /// Nodes are trusted for rooms that are neither encrypted nor signed.
+    #[doc(hidden)]
     pub async fn note(&self, change: &RosterChange) -> Result<Option<Refusal>, Error> {
         let mut state = self.state.lock().await;
         state.pass(change.room_id, change.sequence.0);

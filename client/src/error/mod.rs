@@ -66,6 +66,7 @@ pub struct Error {
 
 impl Error {
     /// An error without hints; the outcome is that of the code.
+    #[doc(hidden)]
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             code,

@@ -73,6 +73,7 @@ impl Reason {
 
     /// Returns whether the message of an error gives this reason, also after context was added to it. Quoted text is
     /// a user's input, and does not count.
+    #[doc(hidden)]
     pub fn is_in(self, message: &str) -> bool {
         without_quotes(message).contains(self.phrase())
     }
@@ -186,6 +187,7 @@ impl Error {
     }
 
     /// Removes the advice to open a new publisher, for a program that replaces failed publishers on behalf of its users.
+    #[doc(hidden)]
     #[must_use]
     pub fn for_replaced_publisher(self) -> Self {
         let message = self.message.replacen(PUBLISHER_STOPPED, "not sent, because an earlier message has failed: ", 1);
@@ -198,6 +200,7 @@ impl Error {
     }
 
     /// Returns the file of the key store that the error is about, with the operating system's error if there was one.
+    #[doc(hidden)]
     pub fn key_store_file(&self) -> Option<(&Path, Option<std::io::Error>)> {
         let is_possible = self.situation == Situation::KeyStore || self.code == ErrorCode::Corrupt;
         let (_, rest) = self.message.split_once(KEY_STORE).filter(|_| is_possible)?;
@@ -270,6 +273,7 @@ impl Error {
     }
 
     /// The room of a [cut](Self::cut): its subject, or its id if the subscription has delivered none of its entries.
+    #[doc(hidden)]
     pub fn cut_room(&self) -> Option<&str> {
         self.cut()?;
         Some(self.message.strip_prefix("room ")?.split_once(": ")?.0)

@@ -63,6 +63,7 @@ impl Refusal {
     }
 
     /// The name in UPPER_SNAKE.
+    #[doc(hidden)]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::NotEncrypted => "NOT_ENCRYPTED",

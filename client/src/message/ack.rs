@@ -31,6 +31,7 @@ pub type AckFuture = BoxFuture<'static, Result<Ack, Error>>;
 
 /// The pending answer to an enqueued message. The answers of a publisher resolve in order.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Receipt {
     answer: oneshot::Receiver<Result<Ack, Error>>,
 }

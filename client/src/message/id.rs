@@ -97,6 +97,7 @@ pub enum Comparison {
 
 impl Comparison {
     /// Returns `same`, `different` or `unknown`.
+    #[doc(hidden)]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Same => "same",

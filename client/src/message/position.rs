@@ -25,11 +25,13 @@ pub struct Position {
 
 impl Position {
     /// The position of a sequence that was read while the room reported this [history](v1::Room::history).
+    #[doc(hidden)]
     pub fn new(room_id: RoomId, history: u64, sequence: Sequence) -> Self {
         Self { room_id, history, sequence }
     }
 
     /// The position of another sequence in the same room and history.
+    #[doc(hidden)]
     pub fn at(self, sequence: Sequence) -> Self {
         Self { sequence, ..self }
     }

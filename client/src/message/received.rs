@@ -76,6 +76,7 @@ pub struct RosterChange {
 impl Error {
     /// Creates the error for a message that cannot be read. The code is `FORBIDDEN` if this device lacks the key, and
     /// `CORRUPT` if no device accepts the message.
+    #[doc(hidden)]
     pub fn unreadable(message: &Received, refusal: Refusal) -> Self {
         Self::of_refusal(&message.subject, message.sequence, refusal)
     }

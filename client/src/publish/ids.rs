@@ -127,6 +127,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub fn id_of_key(&self, key: &str) -> MessageId {
         let fits = (1..=MESSAGE_ID_BYTES_MAX).contains(&key.len());
         let text = if fits { key.to_owned() } else { hex::encode(sha256(key.as_bytes())) };
@@ -162,6 +163,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn knows_ids(&self) -> Result<bool, Error> {
         self.publisher.has_level(&self.client, IDS_LEVEL).await
     }
@@ -185,6 +187,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn send_once(&self, key: &str, kept: Duration, messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
         let _running = self.begin_call(messages.len()).await;
         if let [message] = &messages[..]

@@ -12,6 +12,7 @@ use crate::{Error, Message, Platform, Publisher, TokioPlatform};
 /// Publishes the entries of another timeline, such as that of a backup, and continues where an earlier run stopped.
 /// Unlike a [`RoomPublisher`](crate::RoomPublisher), it also takes the stored parts of files. [`Unibus::close`] does
 /// not wait for an importer, so await its answers.
+#[doc(hidden)]
 pub struct Importer<P: Platform = TokioPlatform> {
     publisher: Publisher,
     platform: PhantomData<P>,
@@ -31,6 +32,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn importer(&self, room: &str, name: &str) -> Result<Importer<P>, Error> {
         let subject = subject(room)?;
         let room = self.client.room_to_publish((&subject).into()).await?;

@@ -51,6 +51,7 @@ const TTL_LEVEL: u32 = 6;
 
 impl<P: Platform> Client<P> {
     /// A publisher for a room, with a new producer id.
+    #[doc(hidden)]
     pub fn publisher(&self, room: impl Into<RoomKey>) -> PublisherBuilder<P> {
         let patience = self.core.config.patience;
         let (client, room) = (self.clone(), room.into());
@@ -71,6 +72,7 @@ impl<P: Platform> Client<P> {
 
 impl<P: Platform> PublisherBuilder<P> {
     /// Continues this producer. No other publisher may use it at the same time.
+    #[doc(hidden)]
     pub fn producer_id(mut self, id: ProducerId) -> Self {
         self.producer_id = Some(id);
         self
@@ -147,6 +149,7 @@ impl<P: Platform> PublisherBuilder<P> {
     }
 
     /// Looks up the room and starts the publisher.
+    #[doc(hidden)]
     pub async fn open(mut self) -> Result<Publisher, Error> {
         let room = match self.found.take() {
             Some(room) => *room,
@@ -244,6 +247,7 @@ impl<P: Platform> PublisherBuilder<P> {
 /// nothing after it can be sent: all unresolved messages fail, and the publisher with them. In an ephemeral room only
 /// messages fail that may or may not have been sent.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Publisher {
     pub(super) room: v1::Room,
     /// The cluster's feature level when it was last looked up.

@@ -34,6 +34,7 @@ pub struct ResumePoint {
 
 impl ResumePoint {
     /// The producer that numbers the messages.
+    #[doc(hidden)]
     pub fn producer(&self) -> ProducerId {
         self.producer
     }
@@ -75,6 +76,7 @@ unary!(publish_once, MessageServiceClient, publish, v1::PublishRequest, v1::Publ
 impl<P: Platform> Client<P> {
     /// Tells nodes that a publisher has ended and will not be resumed: they forget its producer within two minutes
     /// instead of after its whole time. Call it when all messages are answered.
+    #[doc(hidden)]
     pub async fn release(&self, publisher: &Publisher) -> Result<(), Error> {
         self.core.next_number(&publisher.room, publisher.producer_id(), PRODUCER_OPENING).await.map(drop)
     }

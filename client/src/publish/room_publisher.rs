@@ -136,6 +136,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         let _running = self.begin_call(messages.len()).await;
         let answers = self.publisher.enqueue_in_order(self.publisher.sealing.as_ref(), messages).await?;
@@ -173,6 +174,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn answered(&self) -> Result<u64, Error> {
         self.client.answered(self.room(), self.publisher.producer_id()).await
     }
@@ -193,6 +195,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn check_earlier(&self, count: u64, message: &Message) -> Result<bool, Error> {
         let (Some(_), Some(mut later)) = (&self.sealer, self.published_before().checked_sub(count)) else {
             return Ok(false);
@@ -280,6 +283,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn release_unconfirmed(&self) -> Result<(), Error> {
         self.client.release_unconfirmed(&self.publisher).await
     }

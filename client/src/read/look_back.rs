@@ -98,6 +98,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Searches the messages of a room from the newest one back until `is_wanted` accepts one, and returns it.
+    #[doc(hidden)]
     pub async fn look_back(
         &self,
         room: impl Into<RoomKey>,

@@ -85,6 +85,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn check_kept(&self, position: Position) -> Result<(), Error> {
         if self.client.last_restore_ms().await?.unwrap_or_default() == position.history {
             return Ok(());
@@ -139,6 +140,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn look_back(
         &self,
         room: impl Into<RoomKey>,
@@ -157,6 +159,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub fn producer_named(&self, name: &str) -> ProducerId {
         self.client.producer_named(name)
     }
@@ -274,6 +277,7 @@ impl<P: Platform> Reader<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn open(&self, messages: Vec<Received>) -> Result<Vec<Opened>, Error> {
         self.open_items(messages.into_iter().map(Item::Message).collect()).await
     }
@@ -287,6 +291,7 @@ impl<P: Platform> Reader<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub fn with_saved_keys(self, keys: Arc<SavedKeys>) -> Self {
         Self { sealer: Arc::new(self.sealer.with_saved_keys(keys)), ..self }
     }

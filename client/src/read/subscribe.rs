@@ -55,6 +55,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn stay_subscribed(&self, room: &str) -> Result<(), Error> {
         let filter = filter_of(&subject(room)?);
         let mut subscription = self.client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;
@@ -119,6 +120,7 @@ impl<P: Platform> Subscribe<P> {
     /// Begins at this position in each room.
     ///
     /// See the example of [`Subscribe`].
+    #[doc(hidden)]
     pub fn start(self, start: Start) -> Self {
         Self { start, last: None, ..self }
     }
@@ -149,6 +151,7 @@ impl<P: Platform> Subscribe<P> {
     /// Replaces all options: a node, positions to resume from, a limit on waiting.
     ///
     /// See the example of [`Subscribe`].
+    #[doc(hidden)]
     pub fn options(self, options: SubscribeOptions) -> Self {
         Self { options, ..self }
     }
@@ -332,6 +335,7 @@ impl<P: Platform> Messages<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn next_item(&mut self) -> Option<Result<(Item, Option<Refusal>), Error>> {
         loop {
             if let Next::Return(item) = poll_fn(|context| self.poll_opened(context)).await {
@@ -360,6 +364,7 @@ impl<P: Platform> Messages<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub fn has_more(&mut self) -> bool {
         self.receive_ready();
         !(self.opened.is_empty() && self.received.is_empty())
@@ -404,6 +409,7 @@ impl<P: Platform> Messages<P> {
     }
 
     /// The cluster's history in which the [position](Self::position) was read; see [`Subscription::history`].
+    #[doc(hidden)]
     pub fn history(&self) -> Option<u64> {
         self.subscription.as_ref()?.history()
     }

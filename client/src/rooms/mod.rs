@@ -68,6 +68,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn room_by_id(&self, room: RoomId) -> Result<Room, Error> {
         self.client.room(room).await
     }
@@ -83,6 +84,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn list_rooms_page(
         &self,
         filter: Option<&SubjectFilter>,
@@ -195,6 +197,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn add_spare_admin(&self, room: &str) -> Result<Option<AddedMember>, Error> {
         let subject = subject(room)?;
         let Some(spare) = self.client.spare_admin().await? else { return Ok(None) };

@@ -29,6 +29,7 @@ impl<P: Platform> Unibus<P> {
     /// `rooms` that are also in `with_history`, before their consumers move.
     ///
     /// Cancel safe: repeating a cancelled or failed call completes it.
+    #[doc(hidden)]
     pub async fn hand_over_with_history(
         &self,
         from: &Handle,
@@ -104,6 +105,7 @@ impl<P: Platform> Unibus<P> {
     /// [`resume_schedules`](Self::resume_schedules).
     ///
     /// Cancel safe: a cancelled or failed call may leave the user outside one room, and repeating it completes it.
+    #[doc(hidden)]
     pub async fn readmit(&self, user: &Handle, fingerprint: [u8; 32]) -> Result<Handover, Error> {
         if self.active_key(user).await? != fingerprint {
             let why = format!(
@@ -133,6 +135,7 @@ impl<P: Platform> Unibus<P> {
     /// theft they may include the thief's, so look at them first.
     ///
     /// Cancel safe: repeating a cancelled or failed call completes it.
+    #[doc(hidden)]
     pub async fn resume_schedules(&self) -> Result<Handover, Error> {
         let user = &self.client.identity().handle;
         let is_chosen = |schedule: &Entry| schedule.user == user.as_str() && schedule.suspended().is_some();

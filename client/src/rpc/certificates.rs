@@ -21,6 +21,7 @@ use crate::{Client, Error, ErrorCode};
 /// The signed event that created a room.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct RoomCreation {
     /// The creator's name. Unless the creator is entitled, only the nodes connect it with the key.
     pub creator: Handle,
@@ -59,16 +60,19 @@ impl RoomCreation {
 
 impl<P: Platform> Client<P> {
     /// The root in this client's credentials. A client without one neither checks nor signs certificates.
+    #[doc(hidden)]
     pub fn root(&self) -> Option<Root> {
         self.identity().root()
     }
 
     /// The cluster's root as a node reports it. Use it only for advice, and never as the root to trust.
+    #[doc(hidden)]
     pub async fn cluster_root(&self) -> Result<Option<v1::ClusterRoot>, Error> {
         Ok(self.get_certificates(v1::GetCertificatesRequest::default()).await?.root)
     }
 
     /// Returns whether a node reports a key as a root that the cluster has replaced. Use it only for advice.
+    #[doc(hidden)]
     pub async fn is_former_root(&self, fingerprint: [u8; 32]) -> Result<bool, Error> {
         let answer = self.certificates(Root(fingerprint), fingerprint).await?;
         Ok(!answer.paths.is_empty() && answer.root.is_some_and(|root| root.fingerprint != fingerprint[..]))
@@ -76,6 +80,7 @@ impl<P: Platform> Client<P> {
 
     /// The root's verified certificate of itself; `None` if this client has no root. The error is `FORBIDDEN` if the
     /// cluster has another root, or none.
+    #[doc(hidden)]
     pub async fn root_certificate(&self) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
         let answer = self.certificates(root, root.0).await?;
@@ -86,6 +91,7 @@ impl<P: Platform> Client<P> {
 
     /// The verified rights of a user's key; `None` if this client has no root, or the key is not certified for that name.
     /// Certificates outlive the key and its rights. The error is `CORRUPT` if a node shows an invalid one.
+    #[doc(hidden)]
     pub async fn certified(&self, user: &Handle, fingerprint: [u8; 32]) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
         let paths = self.certificates(root, fingerprint).await?.paths;
@@ -127,11 +133,13 @@ impl<P: Platform> Client<P> {
     /// Verifies the creation of the room whose id a lookup of `subject` has returned. The error is `ROOM_NOT_FOUND` if
     /// the caller may neither see the room nor publish to it, and is no admin of the cluster. Older nodes accept only
     /// those who see it.
+    #[doc(hidden)]
     pub async fn room_creation(&self, subject: &Subject, id: RoomId) -> Result<RoomCreation, Error> {
         self.verified_creation(subject, Some(id)).await
     }
 
     /// Like [`room_creation`](Self::room_creation), for whichever room the nodes report under a subject.
+    #[doc(hidden)]
     pub async fn creation_of(&self, subject: &Subject) -> Result<RoomCreation, Error> {
         self.verified_creation(subject, None).await
     }

@@ -63,6 +63,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// A client that signs in with its first call, so that [`Client::events`] can be watched from the start.
+    #[doc(hidden)]
     pub fn unconnected(platform: P, config: ClientConfig, identity: Identity) -> Self {
         Self {
             core: Core::new(platform, config, identity),
@@ -75,6 +76,7 @@ impl<P: Platform> Client<P> {
 
     /// A client for another user, through the same nodes. It signs in with its first call. An identity without a root
     /// gets that of this client.
+    #[doc(hidden)]
     pub fn as_user(&self, identity: Identity) -> Self {
         let root = identity.root().or(self.root());
         let identity = identity.with_root(root);
@@ -82,16 +84,19 @@ impl<P: Platform> Client<P> {
     }
 
     /// The identity that the client signs in with.
+    #[doc(hidden)]
     pub fn identity(&self) -> &Identity {
         &self.core.identity
     }
 
     /// The cluster's id, known from the first sign-in on.
+    #[doc(hidden)]
     pub fn cluster_id(&self) -> ClusterId {
         self.core.cluster_id()
     }
 
     /// The events of the SDK from now on. A watcher that does not keep up misses some.
+    #[doc(hidden)]
     pub fn events(&self) -> mpsc::Receiver<ClientEvent> {
         self.core.events.watch()
     }
@@ -102,6 +107,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// The producer of a [name](crate::PublisherBuilder::named) on this device.
+    #[doc(hidden)]
     pub fn producer_named(&self, name: &str) -> ProducerId {
         let hash = sha256(&[name.as_bytes(), &self.identity().device_id().0].concat());
         ProducerId(*hash.first_chunk().expect("a hash is longer"))

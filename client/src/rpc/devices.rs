@@ -38,6 +38,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Publishes the next version of the caller's device list.
+    #[doc(hidden)]
     pub async fn publish_device_list(
         &self,
         list: Signed,

@@ -16,26 +16,31 @@ unary!(wraps_add, KeyringServiceClient, add_wraps, v1::AddWrapsRequest, v1::AddW
 
 impl<P: Platform> Client<P> {
     /// A room's roster, and a page of its members with their devices. Nothing is verified.
+    #[doc(hidden)]
     pub async fn audience(&self, request: v1::GetAudienceRequest) -> Result<v1::GetAudienceResponse, Error> {
         self.core.audience_get(&self.core.target(Target::Any), request).await
     }
 
     /// Stores a keyring of this device with its wraps.
+    #[doc(hidden)]
     pub async fn put_keyring(&self, request: v1::PutKeyringRequest) -> Result<(), Error> {
         self.core.keyring_put(&self.core.target(Target::Any), request).await.map(drop)
     }
 
     /// A keyring with this device's wraps, and the ticket of a session. Nothing is verified.
+    #[doc(hidden)]
     pub async fn keyring(&self, request: v1::GetKeyringRequest) -> Result<v1::GetKeyringResponse, Error> {
         self.core.keyring_get(&self.core.target(Target::Any), request).await
     }
 
     /// A page of a room's keyrings with this device's wraps. Nothing is verified.
+    #[doc(hidden)]
     pub async fn keyrings(&self, request: v1::ListKeyringsRequest) -> Result<Vec<v1::StoredKeyring>, Error> {
         Ok(self.core.keyrings_list(&self.core.target(Target::Any), request).await?.keyrings)
     }
 
     /// Stores wraps that give keyrings to more devices.
+    #[doc(hidden)]
     pub async fn add_wraps(&self, request: v1::AddWrapsRequest) -> Result<(), Error> {
         self.core.wraps_add(&self.core.target(Target::Any), request).await.map(drop)
     }

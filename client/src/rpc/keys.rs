@@ -20,11 +20,13 @@ unary!(read backup_read, KeyServiceClient, read_backup, v1::ReadBackupRequest, v
 
 impl<P: Platform> Client<P> {
     /// Fills this device's pool of one-time keys.
+    #[doc(hidden)]
     pub async fn publish_keys(&self, request: v1::PublishKeysRequest) -> Result<v1::PublishKeysResponse, Error> {
         self.core.keys_publish(&self.core.target(Target::Any), request).await
     }
 
     /// Claims a one-time key of each device. Their users must share the room with the caller.
+    #[doc(hidden)]
     pub async fn claim_keys(
         &self,
         room: impl Into<RoomKey>,
@@ -37,11 +39,13 @@ impl<P: Platform> Client<P> {
 
     /// Like [`claim_keys`](Self::claim_keys), with a request id of the caller's own: a repeated request gets the same
     /// answer, also from another node.
+    #[doc(hidden)]
     pub async fn claim(&self, request: v1::ClaimKeysRequest) -> Result<v1::ClaimKeysResponse, Error> {
         self.core.keys_claim(&self.core.target(Target::Any), request).await
     }
 
     /// The newest message that this device has sealed for a room, as nodes have seen it.
+    #[doc(hidden)]
     pub async fn last_sealed(&self, room: impl Into<RoomKey>) -> Result<v1::LastSealedResponse, Error> {
         let request = v1::LastSealedRequest { room: Some(room.into().wire()) };
         self.core.sealed_last(&self.core.target(Target::Any), request).await
@@ -49,6 +53,7 @@ impl<P: Platform> Client<P> {
 
     /// Puts letters into the mailboxes of users who share the room with the caller; returns those that were not
     /// accepted.
+    #[doc(hidden)]
     pub async fn send_mail(
         &self,
         room: impl Into<RoomKey>,
@@ -59,28 +64,33 @@ impl<P: Platform> Client<P> {
     }
 
     /// This device's letters after a sequence; if there are none, waits for some for up to `wait_ms`.
+    #[doc(hidden)]
     pub async fn read_mailbox(&self, after: u64, wait_ms: u32) -> Result<v1::ReadMailboxResponse, Error> {
         let request = v1::ReadMailboxRequest { after, wait_ms };
         self.core.mailbox_read(&self.core.target(Target::Any), request).await
     }
 
     /// Deletes this device's letters up to a sequence.
+    #[doc(hidden)]
     pub async fn take_mail(&self, up_to: u64) -> Result<(), Error> {
         self.core.mail_take(&self.core.target(Target::Any), v1::TakeMailRequest { up_to }).await.map(drop)
     }
 
     /// Begins a backup of the user's room keys, in place of the earlier one.
+    #[doc(hidden)]
     pub async fn begin_backup(&self, backup: v1::Signed) -> Result<(), Error> {
         let request = v1::BeginBackupRequest { backup: Some(backup) };
         self.core.backup_begin(&self.core.target(Target::Any), request).await.map(drop)
     }
 
     /// Adds keys to the backup with this version.
+    #[doc(hidden)]
     pub async fn put_backup(&self, version: u64, keys: Vec<v1::BackedUpKey>) -> Result<(), Error> {
         self.core.backup_put(&self.core.target(Target::Any), v1::PutBackupRequest { version, keys }).await.map(drop)
     }
 
     /// The user's backup, and a page of its keys after a session. Nothing is verified.
+    #[doc(hidden)]
     pub async fn read_backup(&self, after: &[u8]) -> Result<v1::ReadBackupResponse, Error> {
         self.backup_page(after, false).await
     }

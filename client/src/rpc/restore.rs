@@ -32,6 +32,7 @@ unary!(put_notice, RestoreServiceClient, put_restore_notice, v1::PutRestoreNotic
 /// The effect of a restore on an encrypted room that this device had used before.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct HistoryCut {
     /// The room.
     pub room_id: RoomId,
@@ -64,6 +65,7 @@ impl fmt::Display for HistoryCut {
 impl<P: Platform> Client<P> {
     /// Reports each encrypted room that this device uses for the first time since a restore of the cluster. A watcher
     /// that does not keep up misses some. Subscriptions also report their own [cuts](Error::cut).
+    #[doc(hidden)]
     pub fn history_cuts(&self) -> mpsc::Receiver<HistoryCut> {
         self.cuts().watch()
     }
@@ -77,6 +79,7 @@ impl<P: Platform> Client<P> {
     ///
     /// A program that saves its position saves [`v1::Room::history`] with it, as the room had it before the subscription
     /// began. It resumes at the position or at the cut, whichever is lower.
+    #[doc(hidden)]
     pub async fn find_cut(&self, room: impl Into<RoomKey>, history: u64) -> Result<Option<Sequence>, Error> {
         Ok(self.ask_for_cut(room.into(), history).await?.sequence.map(Sequence))
     }
@@ -97,11 +100,13 @@ impl<P: Platform> Client<P> {
     }
 
     /// Returns the time of the cluster's last restore or recovery, in milliseconds since the Unix epoch.
+    #[doc(hidden)]
     pub async fn last_restore_ms(&self) -> Result<Option<u64>, Error> {
         Ok(Some(self.list_restores().await?.history).filter(|history| *history > 0))
     }
 
     /// Stores the signed notice of a restore, in place of an earlier one. Only for admins of the cluster.
+    #[doc(hidden)]
     pub async fn put_restore_notice(&self, notice: v1::RestoreNotice) -> Result<(), Error> {
         if !self.is_signed(&notice) {
             let message = "restore notice: it is not signed by a certificate authority that this client trusts, so devices \
@@ -115,6 +120,7 @@ impl<P: Platform> Client<P> {
     /// Creates a consumer of a backup in the copy of its room, paused until [`restore_consumer`](Self::restore_consumer).
     /// Returns whether it waits for that call. An existing consumer stays as it is, unless `replaces` is set and no
     /// restore has created it. Only for admins of the room. Needs feature level 13.
+    #[doc(hidden)]
     pub async fn hold_consumer(&self, room: RoomId, saved: &v1::SavedConsumer, replaces: bool) -> Result<bool, Error> {
         let consumer = v1::SavedConsumer { jobs: Vec::new(), ..saved.clone() };
         self.restore_step(room, consumer, if replaces { Step::Replace } else { Step::Hold }).await
@@ -122,6 +128,7 @@ impl<P: Platform> Client<P> {
 
     /// Gives a [held](Self::hold_consumer) consumer its position and jobs, by the sequences of the copy, and ends the
     /// hold. Safe to repeat.
+    #[doc(hidden)]
     pub async fn restore_consumer(&self, room: RoomId, saved: &v1::SavedConsumer) -> Result<(), Error> {
         let bare = v1::SavedConsumer { jobs: Vec::new(), ..saved.clone() };
         for jobs in saved.jobs.chunks(BATCH_MESSAGES_MAX) {

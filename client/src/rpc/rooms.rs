@@ -126,6 +126,7 @@ impl RoomSettings {
     ///
     /// # Errors
     /// `INVALID`, with the settings that contradict each other.
+    #[doc(hidden)]
     pub fn check(&self, before: Option<&v1::Room>) -> Result<(), Error> {
         if self.keyrings == Some(true) && !self.policy.encrypt {
             let message = "a plaintext room has no keys; encrypt the room, or do not ask for keyrings";
@@ -180,6 +181,7 @@ const UNTIL_ACKED_LEVEL: u32 = 6;
 
 impl<P: Platform> Client<P> {
     /// Creates a room with the caller as its first admin.
+    #[doc(hidden)]
     pub async fn create_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
         self.create_room_with(subject, RoomSettings::new(policy)).await
     }
@@ -187,6 +189,7 @@ impl<P: Platform> Client<P> {
     /// Creates a room for work: each message is deleted once every consumer has acknowledged it, the oldest first. One that
     /// is not done, or was set aside, keeps those after it; without consumers the room keeps everything. Such a room takes no
     /// files.
+    #[doc(hidden)]
     pub async fn create_work_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
         self.create_room_with(subject, RoomSettings::new(policy).until_acked(true)).await
     }
@@ -195,6 +198,7 @@ impl<P: Platform> Client<P> {
     ///
     /// A client with a root then adds the [spare admin](Self::spare_admin), unless the room is private, forward-secret or
     /// for an agent's answers. [`complete_room`](Self::complete_room) repeats that step after an interruption.
+    #[doc(hidden)]
     pub async fn create_room_with(&self, subject: &Subject, settings: RoomSettings) -> Result<CreatedRoom, Error> {
         self.check_settings(&format!("create room {subject}"), &settings, None).await?;
         let RoomSettings { policy, until_acked, keyrings, guests, private } = settings;
@@ -233,6 +237,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// A room that the caller may read.
+    #[doc(hidden)]
     pub async fn room(&self, room: impl Into<RoomKey>) -> Result<v1::Room, Error> {
         let request = v1::GetRoomRequest { room: Some(room.into().wire()), leader_only: false };
         let answer = self.core.get_room(&self.core.target(Target::Any), request).await?;
@@ -241,6 +246,7 @@ impl<P: Platform> Client<P> {
 
     /// A page of the rooms that the caller may read, by subject, and the token of the next page. An empty token
     /// requests the first page, and is returned with the last.
+    #[doc(hidden)]
     pub async fn list_rooms_page(
         &self,
         filter: Option<&SubjectFilter>,
@@ -265,6 +271,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// All members of a room, by handle.
+    #[doc(hidden)]
     pub async fn members(&self, room: impl Into<RoomKey>) -> Result<Vec<v1::RoomMember>, Error> {
         let (room, mut members, mut page_token) = (room.into().wire(), Vec::new(), String::new());
         loop {
@@ -279,6 +286,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// The signed roster events of a room from a height on, at most 1,000.
+    #[doc(hidden)]
     pub async fn roster(&self, room: impl Into<RoomKey>, from_height: u64) -> Result<Vec<v1::RosterEntry>, Error> {
         Ok(self.read_roster(room.into(), from_height, 0).await?.entries)
     }
@@ -296,6 +304,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// A range of a room's timeline.
+    #[doc(hidden)]
     pub async fn fetch(
         &self,
         room: impl Into<RoomKey>,
@@ -308,6 +317,7 @@ impl<P: Platform> Client<P> {
 
     /// Adds a member with the user key that the cluster knows for them. If this client has a root, the error is
     /// `FORBIDDEN` unless the key is certified for that name, or was compared.
+    #[doc(hidden)]
     pub async fn add_member(
         &self,
         room: impl Into<RoomKey>,
@@ -319,6 +329,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Adds a member whose key the caller knows, by its SHA-256. Refused if the cluster knows another key.
+    #[doc(hidden)]
     pub async fn add_known_member(
         &self,
         room: impl Into<RoomKey>,
@@ -332,6 +343,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Removes a member, who can read and publish nothing from then on.
+    #[doc(hidden)]
     pub async fn remove_member(
         &self,
         room: impl Into<RoomKey>,
@@ -353,12 +365,14 @@ impl<P: Platform> Client<P> {
 
     /// Removes a room with all its messages. Readers and writers end with `ROOM_CLOSED`, and the subject is free again.
     /// This device signs the removal, so that members can tell it from a node's lie.
+    #[doc(hidden)]
     pub async fn remove_room(&self, room: impl Into<RoomKey>) -> Result<(), Error> {
         self.append(room.into(), close).await.map(drop)
     }
 
     /// Like [`remove_room`](Self::remove_room), with the id that a lookup of `subject` has returned. It removes neither
     /// a later room with that subject, nor a room with another subject that a node has passed off as this one.
+    #[doc(hidden)]
     pub async fn remove_room_with_id(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
         self.append_to(&id.into(), Some(subject), close).await.map(drop)
     }
@@ -383,6 +397,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Changes a room's policy with `change`, which is called again if another change came first. A room for work stays one.
+    #[doc(hidden)]
     pub async fn update_room_policy(
         &self,
         room: impl Into<RoomKey>,
@@ -393,6 +408,7 @@ impl<P: Platform> Client<P> {
 
     /// Like [`update_room_policy`](Self::update_room_policy), and makes the room one for work if `until_acked` is true, see
     /// [`create_work_room`](Self::create_work_room); otherwise it is none from then on.
+    #[doc(hidden)]
     pub async fn update_work_room(
         &self,
         room: impl Into<RoomKey>,

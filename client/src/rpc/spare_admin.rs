@@ -18,6 +18,7 @@ pub(crate) fn is_for_answers(subject: &Subject) -> bool {
 
 impl RoomSettings {
     /// Returns whether such a room gets the spare admin: it is neither private, forward-secret nor for an agent's answers.
+    #[doc(hidden)]
     pub fn takes_spare_admin(&self, subject: &Subject) -> bool {
         let is_forward_secret = self.policy.encrypt && self.keyrings == Some(false);
         !(self.private || is_forward_secret || is_for_answers(subject))
@@ -39,6 +40,7 @@ impl Chain {
 
 impl<P: Platform> Client<P> {
     /// The verified name of the spare admin; `None` if this client has no root, or the team has declined a spare admin.
+    #[doc(hidden)]
     pub async fn spare_admin(&self) -> Result<Option<Handle>, Error> {
         Ok(self.root_certificate().await?.filter(|root| root.is_spare_admin).map(|root| root.user))
     }
@@ -76,6 +78,7 @@ impl<P: Platform> Client<P> {
 
     /// Adds the spare admin to a room of the caller whose creation was interrupted before that step. Returns false for
     /// any other room.
+    #[doc(hidden)]
     pub async fn complete_room(&self, subject: &Subject) -> Result<bool, Error> {
         if self.root().is_none() {
             return Ok(false);
@@ -90,6 +93,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// The rooms to which the caller, as their admin, can [add the spare admin](crate::Unibus::add_spare_admin).
+    #[doc(hidden)]
     pub async fn rooms_without_spare_admin(&self) -> Result<Vec<Subject>, Error> {
         let mut subjects = Vec::new();
         if self.spare_admin().await?.is_none() {
@@ -125,6 +129,7 @@ impl<P: Platform> Client<P> {
 
     /// Removes the user of a replaced root from a room, to make way for this client's root. Any other removal of a root
     /// keeps the room out of [`rooms_without_spare_admin`](Self::rooms_without_spare_admin).
+    #[doc(hidden)]
     pub async fn remove_replaced_root(&self, subject: &Subject, user: &Handle) -> Result<(), Error> {
         let removal = RosterEvent {
             op: RosterOp::Remove.into(),

@@ -87,6 +87,7 @@ impl<P: Platform> Client<P> {
 
     /// The wall clock of a node, in milliseconds since the Unix epoch. Calculate [`Start::TimeMs`](crate::Start::TimeMs) from it, as the
     /// clock of this machine may differ.
+    #[doc(hidden)]
     pub async fn node_time_ms(&self) -> Result<u64, Error> {
         Ok(self.core.node_clock(&self.core.target(Target::Any), v1::ChallengeRequest {}).await?.now_ms)
     }

@@ -112,6 +112,7 @@ fn event(op: RosterOp, user: &Handle, role: RoomRole, key: &[u8]) -> RosterEvent
 impl<P: Platform> Client<P> {
     /// The rooms in which a user is a member, or has schedules or consumers, as the nodes report them. An admin of the
     /// cluster sees all rooms, and other callers those that they may read.
+    #[doc(hidden)]
     pub async fn dependencies(&self, user: &Handle) -> Result<Vec<v1::Dependency>, Error> {
         let mut request = v1::ListDependenciesRequest { user: user.to_string(), page_token: String::new() };
         let mut rooms = Vec::new();
@@ -135,6 +136,7 @@ impl<P: Platform> Client<P> {
 
     /// Gives a consumer of `from` to `to`, with its position, waiting jobs and dead letters, but without any keys. The
     /// caller must manage the room. A consumer that does not exist is no error.
+    #[doc(hidden)]
     pub async fn hand_over_consumer(
         &self,
         room: impl Into<RoomKey>,
@@ -154,6 +156,7 @@ impl<P: Platform> Client<P> {
 
     /// Removes a room whose admins are all revoked or have a new key. Needs the cluster's admin role. Devices that have
     /// pinned the room refuse the next one with its subject until they [accept it](crate::e2e::Sealer::replacement).
+    #[doc(hidden)]
     pub async fn free_room(&self, room: RoomId) -> Result<(), Error> {
         self.check_level("remove room", SUCCESSION_LEVEL, "remove a room without a working admin").await?;
         let request = v1::FreeRoomRequest { room_id: room.to_bytes() };

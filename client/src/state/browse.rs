@@ -40,6 +40,7 @@ pub struct History {
 impl<P: Platform> RoomState<P> {
     /// Returns up to `count` entries whose names begin with `prefix` and follow `after`. Each page is linearizable, but
     /// unlike [`list_of`](Self::list_of), several pages do not show one moment.
+    #[doc(hidden)]
     pub async fn page_of(
         &self,
         kind: StateKind,

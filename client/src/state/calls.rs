@@ -30,12 +30,14 @@ struct IdleWriters(Mutex<Vec<([u8; 8], u64)>>);
 impl<P: Platform> Client<P> {
     /// Returns whether a room has keys, locks or schedules, as `kind` selects, if the node is to be believed. Unlike
     /// opening the room's state, this needs no key store and enables no feature of the cluster.
+    #[doc(hidden)]
     pub async fn has_state(&self, room: &v1::Room, kind: v1::StateKind) -> Result<bool, Error> {
         Ok(self.count_state(room, kind).await?.0 > 0)
     }
 
     /// Like [`has_state`](Self::has_state), but counts the entries of the first page, which has up to 2 MiB. The flag is
     /// true if more may follow.
+    #[doc(hidden)]
     pub async fn count_state(&self, room: &v1::Room, kind: v1::StateKind) -> Result<(usize, bool), Error> {
         if room.feature_level < unibus_machine::STATE_LEVEL || !room.policy.is_some_and(|policy| policy.persist) {
             return Ok((0, false));

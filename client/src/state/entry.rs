@@ -44,6 +44,7 @@ impl Entry {
     }
 
     /// An entry of a plaintext room as a backup has it. Nothing is verified.
+    #[doc(hidden)]
     pub fn of_plaintext(room: &Subject, stored: StateEntry) -> Self {
         let body = stored.content.as_ref().map(|content| content.body.clone()).unwrap_or_default();
         Self::new(room, stored, Ok(body))

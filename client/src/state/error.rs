@@ -44,6 +44,7 @@ pub enum StateError {
 
 impl StateError {
     /// The name of the failure in UPPER_SNAKE, as the command line and the other SDKs report it.
+    #[doc(hidden)]
     pub fn name(&self) -> &'static str {
         match self {
             Self::ConditionFailed { .. } => "CONDITION_FAILED",

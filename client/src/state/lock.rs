@@ -280,6 +280,7 @@ impl<P: Platform> Lock<P> {
     /// Resolves when at most this time [remains](Self::remaining), for a holder that needs time to stop.
     ///
     /// Cancel safe.
+    #[doc(hidden)]
     pub async fn remains_at_most(&self, time: Duration) {
         while self.remaining() > time {
             self.keeper.state.core().platform.sleep(NAP.min(self.remaining().saturating_sub(time))).await;
@@ -294,6 +295,7 @@ impl<P: Platform> Lock<P> {
 
     /// Ends the renewals without releasing the lock, for a holder that outlives this program or this value. The lock
     /// then expires, unless the holder calls [`RoomState::renew_lock`].
+    #[doc(hidden)]
     pub fn detach(self) -> Fence {
         self.stop.send(()).ok();
         self.keeper.fence.clone()
@@ -303,6 +305,7 @@ impl<P: Platform> Lock<P> {
 impl<P: Platform> RoomState<P> {
     /// Makes a [detached](Lock::detach) lock last for its time to live, counted from the start of this call. The error
     /// is [`StateError::LockLost`] unless this user holds the lock with that token.
+    #[doc(hidden)]
     pub async fn renew_lock(&self, fence: Fence) -> Result<(), StateError> {
         let name = fence.lock.clone();
         let request = RenewLockRequest { room_id: self.inner.room.to_bytes(), fence: Some(fence) };
@@ -312,6 +315,7 @@ impl<P: Platform> RoomState<P> {
 
     /// Releases a [detached](Lock::detach) lock. The error is [`StateError::LockLost`] if it is not held with that
     /// token. A user who manages the room can release the locks of others too.
+    #[doc(hidden)]
     pub async fn release_lock(&self, fence: Fence) -> Result<(), StateError> {
         match self.break_lock(&fence.lock).if_revision(fence.token).await {
             Ok(written) if written.revision > 0 => Ok(()),

@@ -106,6 +106,7 @@ impl<P: Platform> Unibus<P> {
 impl<P: Platform> RoomState<P> {
     /// Looks up and verifies a room. In an encrypted room it also gives the keys of the state to members who lack them.
     /// Programs call [`Unibus::state`](crate::Unibus::state).
+    #[doc(hidden)]
     pub async fn open(sealer: Sealer<P>, subject: &Subject) -> Result<Self, Error> {
         let client = sealer.client().clone();
         let found = client.room(subject).await?;
@@ -148,6 +149,7 @@ impl<P: Platform> RoomState<P> {
     }
 
     /// The id of the room.
+    #[doc(hidden)]
     pub fn room_id(&self) -> RoomId {
         self.inner.room
     }

@@ -66,6 +66,7 @@ impl<P: Platform> RoomState<P> {
 
     /// Puts a key or a schedule of another room, such as one of a backup, with this user as its author. A key expires, and
     /// a delayed message fires, at its original time. Returns false if the name is taken, or the schedule was copied before.
+    #[doc(hidden)]
     pub async fn put_copy(&self, entry: &Entry) -> Result<bool, StateError> {
         let value = entry.value()?.clone();
         let write = match entry.when() {

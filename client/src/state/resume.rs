@@ -21,11 +21,13 @@ impl<P: Platform> RoomState<P> {
     ///
     /// The body, the headers and the due time stay. An overdue single message is published at once, and a suspended
     /// repeating schedule goes on with its next occurrence.
+    #[doc(hidden)]
     pub async fn sign_again(&self, schedule: &Entry) -> Result<Written, StateError> {
         self.copy_schedule(schedule)?.if_revision(schedule.revision).await
     }
 
     /// [Signs schedules again](Self::sign_again), and records each one in `done`. An error concerns the whole room.
+    #[doc(hidden)]
     pub async fn sign_all_again(&self, schedules: Vec<Entry>, done: &mut Handover) -> Result<(), Error> {
         for schedule in schedules {
             match self.sign_again(&schedule).await {

@@ -11,6 +11,7 @@ use crate::{Error, Platform};
 
 impl<P: Platform> Sealer<P> {
     /// Verifies an encrypted room in a backup. Returns its members at that time, and its decrypted keys and schedules.
+    #[doc(hidden)]
     pub async fn open_saved(
         &self,
         subject: &Subject,

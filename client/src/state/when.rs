@@ -60,12 +60,14 @@ impl When {
 
     /// Returns whether this machine has other rules for the schedule's zone, within two years from `now_ms`, than the
     /// schedule has stored. Putting it again with [`cron`](Self::cron) stores this machine's. False for an unknown zone.
+    #[doc(hidden)]
     pub fn has_other_zone_rules(&self, now_ms: u64) -> bool {
         let Some(Times::Calendar(calendar)) = &self.0.times else { return false };
         zone::offsets(&calendar.zone, now_ms).is_ok_and(|present| zone::differ(&calendar.offsets, &present, now_ms))
     }
 
     /// The times as the API describes them.
+    #[doc(hidden)]
     pub fn timetable(&self) -> &Timetable {
         &self.0
     }

@@ -13,6 +13,7 @@ use crate::{Error, ErrorCode};
 
 /// The interval at which a signed-in client reads the addresses of the nodes. It is shorter than the move of a host,
 /// and nodes answer from memory.
+#[doc(hidden)]
 pub const ADDRESS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 impl<P: Platform> Core<P> {

@@ -12,6 +12,7 @@ const QUEUE: usize = 1_024;
 
 /// An action that the SDK took on its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum ClientEvent {
     /// A publisher, a subscription or a call moved from one node to another.
     FailedOver {

@@ -91,12 +91,14 @@ impl TokioPlatform {
 
     /// Expects the node at `address` (host:port) to have a certificate for `former_host`, as a node does that has
     /// moved and has no new certificate yet. Other addresses are verified as usual.
+    #[doc(hidden)]
     #[must_use]
     pub fn moved_from(self, former_host: &str, address: &str) -> Self {
         Self { moved: Some(Arc::new((address.into(), former_host.into()))), ..self }
     }
 
     /// Connects to `address` once, and verifies the certificate there. No request is sent.
+    #[doc(hidden)]
     pub async fn handshake(&self, address: &str) -> Result<(), Error> {
         let failed = |error: tonic::transport::Error| Error::unreachable(address, &cause(&error));
         let endpoint = self.endpoint(address).map_err(failed)?;

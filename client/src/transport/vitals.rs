@@ -25,6 +25,7 @@ pub enum ConnectionState {
 
 impl ConnectionState {
     /// The name that all SDKs use, such as `connected`.
+    #[doc(hidden)]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Connecting => "connecting",
@@ -50,6 +51,7 @@ pub enum ConnectionChange {
 
 impl ConnectionChange {
     /// The name that all SDKs use, such as `still_disconnected`.
+    #[doc(hidden)]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Connected => "connected",
@@ -74,6 +76,7 @@ pub struct ConnectionEvent {
 
 impl ConnectionEvent {
     /// Returns whether the event is logged as a warning. A recovery is, so that a log which shows an outage shows its end.
+    #[doc(hidden)]
     pub fn is_warning(&self) -> bool {
         self.kind != ConnectionChange::Connected
     }

@@ -52,6 +52,7 @@ impl<P: Platform> Unibus<P> {
     /// println!("{} dead letters", bus.dead_letters("ops.jobs", "w")?.list().await?.len());
     /// # Ok(()) }
     /// ```
+    #[doc(hidden)]
     pub fn dead_letters(&self, room: &str, name: &str) -> Result<DeadLetters<P>, Error> {
         Ok(DeadLetters {
             client: self.client.clone(),

@@ -115,6 +115,7 @@ impl<P: Platform> Jobs<P> {
     /// let batch = jobs.fetch_detached("request 7f3a", 16, std::time::Duration::ZERO).await?;
     /// # Ok(()) }
     /// ```
+    #[doc(hidden)]
     pub async fn fetch_detached(&self, key: &str, count_max: u32, wait: Duration) -> Result<Vec<Job>, Error> {
         let Some(consumer) = self.source.only_consumer() else {
             let step = format!("fetch jobs of {} with a key", self.source.filter);
@@ -199,11 +200,13 @@ impl<P: Platform> Jobs<P> {
 
     /// Returns the messages that fetches could not decrypt since the last call, with empty bodies and with the reasons.
     /// They are delivered again later. Only the newest 100 are remembered.
+    #[doc(hidden)]
     pub fn take_deferred(&self) -> Vec<(Received, Refusal)> {
         self.deferred.lock().drain(..).collect()
     }
 
     /// Returns the warnings of the fetches since the last call. Only the newest 512 are remembered.
+    #[doc(hidden)]
     pub fn take_notices(&self) -> Vec<Notice> {
         self.source.take_notices()
     }
@@ -219,6 +222,7 @@ impl<P: Platform> Jobs<P> {
     /// jobs.settle(batch, unibus_client::JobOutcome::Done).await?;
     /// # Ok(()) }
     /// ```
+    #[doc(hidden)]
     pub async fn settle(&self, jobs: Vec<LeasedJob<P>>, outcome: JobOutcome) -> Result<(), Error> {
         let mut result = Ok(());
         for leases in lease::by_consumer(jobs.into_iter().map(|job| job.lease).collect()) {
@@ -239,6 +243,7 @@ impl<P: Platform> Jobs<P> {
     /// jobs.settle_sequences(vec![job.message.sequence], unibus_client::JobOutcome::Done).await?;
     /// # Ok(()) }
     /// ```
+    #[doc(hidden)]
     pub async fn settle_sequences(&self, sequences: Vec<Sequence>, outcome: JobOutcome) -> Result<(), Error> {
         let Some(consumer) = self.source.only_consumer() else {
             let step = format!("settle jobs of {} by sequence", self.source.filter);
@@ -317,6 +322,7 @@ impl<P: Platform> LeasedJob<P> {
     /// let message = job.detach().message;
     /// # }
     /// ```
+    #[doc(hidden)]
     pub fn detach(self) -> Job {
         self.job
     }

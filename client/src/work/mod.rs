@@ -218,6 +218,7 @@ impl<P: Platform> Worker<P> {
     /// let worker = bus.worker("ops.jobs", "w").until_empty().fail_on_outage();
     /// # }
     /// ```
+    #[doc(hidden)]
     pub fn fail_on_outage(self) -> Self {
         Self { waits_out_outages: false, ..self }
     }
@@ -253,6 +254,7 @@ impl<P: Platform> Worker<P> {
     /// let worker = bus.worker(&message.subject, "w").in_room(message.room_id);
     /// # }
     /// ```
+    #[doc(hidden)]
     pub fn in_room(self, room: RoomId) -> Self {
         Self { room_id: Some(room), ..self }
     }

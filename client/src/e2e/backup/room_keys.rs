@@ -187,6 +187,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Adds all keys that this device can open to the backup, if it has begun or restored one. Otherwise a keyring is
     /// added only when a message under it is read or published.
+    #[doc(hidden)]
     pub async fn update_backup(&self) -> Result<(), Error> {
         self.back_up().await?;
         let Some(kept) = self.read(|records| records.get::<Kept>(RECORD)).await? else { return Ok(()) };

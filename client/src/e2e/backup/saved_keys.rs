@@ -13,6 +13,7 @@ use crate::e2e::trust::roster::Roster;
 
 /// The keyrings, wraps, tickets and roster of a room, as rows of a backup. They are verified like those that a node sends.
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub struct SavedKeys {
     room: RoomId,
     machine: Machine<MemoryRows>,

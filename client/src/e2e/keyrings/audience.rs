@@ -181,6 +181,7 @@ impl<P: Platform> Sealer<P> {
 
     /// The devices in a room with keyrings that may run a client of version 0.1, and so still get letters. While there
     /// are any, publishing is slower. Empty for other rooms.
+    #[doc(hidden)]
     pub async fn letter_readers(&self, subject: &Subject) -> Result<Vec<(Handle, DeviceId)>, Error> {
         let room = self.client.room(subject).await?;
         let mut state = self.state.lock().await;

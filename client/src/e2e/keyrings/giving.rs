@@ -45,6 +45,7 @@ pub struct SharedState {
 /// The result of giving keys to a user who has regained access.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct ReturnedKeys {
     /// The subjects of the rooms in which the user was given the keys.
     pub shared: Vec<String>,
@@ -229,6 +230,7 @@ impl<P: Platform> Sealer<P> {
     /// Gives a reinstated user the keys of values, schedules and the messages of their memberships, in all rooms with
     /// keyrings that they share with the caller. Repeating it is harmless. For a user with a new key, see
     /// [`Unibus::readmit`](crate::Unibus::readmit).
+    #[doc(hidden)]
     pub async fn share_with_returned(&self, user: &Handle) -> Result<ReturnedKeys, Error> {
         let mut keys = ReturnedKeys::default();
         for room in self.client.list_rooms(None).await? {

@@ -15,6 +15,7 @@ use crate::e2e::trust::rosters;
 use crate::{Error, ErrorCode, Platform};
 
 /// A room whose subject this device has pinned to another room.
+#[doc(hidden)]
 pub struct Replacement {
     /// The members of an encrypted or signed room, by its verified roster. Empty for other rooms.
     pub members: Vec<RoomMember>,
@@ -34,6 +35,7 @@ impl<P: Platform> Sealer<P> {
     /// Returns whether the consumers of `from` may have unfinished jobs whose keys neither a handover to `to` nor a
     /// readmission passes on, such as jobs that `from` has inherited. Only the nodes know the jobs, so this is a reason to
     /// ask a person, and never a reason to [give keys](Self::share_all_history).
+    #[doc(hidden)]
     pub async fn has_outside_jobs(&self, subject: &Subject, from: &Handle, to: &Handle) -> Result<bool, Error> {
         let found = self.client.room(subject).await?;
         let mut state = State::default();
@@ -54,6 +56,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Gives a member all keyrings of a room that this device can open, even if the room does not share its history. The
     /// caller must be an admin of the room. Returns false if some keys were not passed on. Repeating it is harmless.
+    #[doc(hidden)]
     pub async fn share_all_history(&self, subject: &Subject, user: &Handle) -> Result<bool, Error> {
         let (_, members) = Box::pin(self.room_with_members(subject)).await?;
         let role_of = |user: &Handle| members.iter().find(|member| member.user == user.as_str()).map(RoomMember::role);
@@ -115,6 +118,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// The room that nodes show for a subject, if the key store pins another one. Changes nothing.
+    #[doc(hidden)]
     pub async fn replacement(&self, subject: &Subject) -> Result<Option<Replacement>, Error> {
         let found = self.client.room(subject).await?;
         let id =
@@ -141,6 +145,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Pins a [replacement](Self::replacement) in place of the earlier room. A lying node looks the same as a room that an
     /// admin of the cluster has removed, so a person must confirm the removal and the members.
+    #[doc(hidden)]
     pub async fn accept_replacement(&self, replacement: Replacement) -> Result<(), Error> {
         let Replacement { subject, old, new, is_encrypted, .. } = replacement;
         let mut state = self.state.lock().await;

@@ -71,6 +71,7 @@ fn message<M: prost::Message + Default>(text: &str) -> M {
 impl<P: Platform> Sealer<P> {
     /// Gives a member's devices the keys of messages that were published before the member joined, as far as this
     /// device has them. `None` if the room does not share its history.
+    #[doc(hidden)]
     pub async fn share_history(&self, subject: &Subject, user: &Handle) -> Result<Option<GivenHistory>, Error> {
         self.share(subject, user, None).await
     }
@@ -78,6 +79,7 @@ impl<P: Platform> Sealer<P> {
     /// Like [`share_history`](Self::share_history), and also gives the member the keyrings of their own membership, which
     /// repairs devices that lack them. With `earlier_key` that includes the time before their user key was replaced: make
     /// sure first that the new key is really theirs. `None` if the room neither shares its history nor has keyrings.
+    #[doc(hidden)]
     pub async fn share_with_member(
         &self,
         subject: &Subject,

@@ -49,6 +49,7 @@ fn question() -> PublishKeysRequest {
 impl<P: Platform> Sealer<P> {
     /// Makes this device able to receive keys in letters, also while it is away. Does nothing without a
     /// [lasting](Self::is_lasting) store.
+    #[doc(hidden)]
     pub async fn be_ready(&self) -> Result<(), Error> {
         if !self.is_lasting().await? {
             return Ok(());

@@ -52,6 +52,7 @@ impl Queue {
 impl<P: Platform> Sealer<P> {
     /// Opens messages on all cores, so that [`open`](Self::open) finds the result for each. It checks nothing:
     /// messages whose keys are not loaded, and those that do not open, are left to `open`.
+    #[doc(hidden)]
     pub async fn open_ahead<'a>(&self, messages: impl IntoIterator<Item = &'a Received>) {
         let ahead = self.begin_ahead(messages).await;
         self.take_ahead(ahead).await;

@@ -114,6 +114,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Opens a message, or says why it cannot be shown. Messages of plaintext rooms stay unchanged, except that a
     /// signature is verified and taken off.
+    #[doc(hidden)]
     pub async fn open(&self, mut message: Received) -> Result<Opened, Error> {
         let mut state = self.state.lock().await;
         if self.is_misbound(&mut state, &message.subject, message.room_id).await? {
@@ -275,6 +276,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Says in whole sentences why this device lacks the key of a stored message that was refused with
     /// [`Refusal::KeyPending`], and what helps.
+    #[doc(hidden)]
     pub async fn missing_key(&self, message: &Received) -> Result<String, Error> {
         let Received { user, device, subject, .. } = message;
         let own = self.client.identity();
@@ -344,6 +346,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Saves which messages were seen, so that a later replay at another place is detected.
+    #[doc(hidden)]
     pub async fn flush(&self) -> Result<(), Error> {
         let mut state = self.state.lock().await;
         let seen = std::mem::take(&mut state.seen);

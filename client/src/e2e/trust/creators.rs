@@ -50,6 +50,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Lists a room's members as [`room_with_members`](Self::room_with_members) does. The error is `CORRUPT` unless the
     /// room, which must agree with this device's pins, begins with this creation.
+    #[doc(hidden)]
     pub async fn members_after(&self, creation: &RoomCreation) -> Result<Vec<RoomMember>, Error> {
         let RoomCreation { subject, policy, .. } = creation;
         let room = self.client.room(subject).await?;

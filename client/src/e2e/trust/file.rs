@@ -185,6 +185,7 @@ impl Trust {
     }
 
     /// Adds the rules of an earlier trust file, except for filters that have a rule here.
+    #[doc(hidden)]
     pub fn keep_rules_of(&mut self, earlier: Self) {
         for rule in earlier.rules {
             if self.rules.iter().all(|(filter, _)| *filter != rule.0) {
@@ -194,6 +195,7 @@ impl Trust {
     }
 
     /// Adds the pins of another trust file, except for subjects and users that are pinned here.
+    #[doc(hidden)]
     pub fn keep_pins_of(&mut self, other: Self) {
         for room in other.rooms.into_values() {
             if !self.has_subject_of(&room) {
@@ -206,16 +208,19 @@ impl Trust {
     }
 
     /// The subjects of the pinned rooms.
+    #[doc(hidden)]
     pub fn pinned_subjects(&self) -> Vec<Subject> {
         self.subjects.keys().filter_map(|subject| subject.parse().ok()).collect()
     }
 
     /// Returns whether a rule covers the subject, but no room is pinned under it.
+    #[doc(hidden)]
     pub fn lacks_pin(&self, subject: &Subject) -> bool {
         self.requires_encryption(subject) && self.room(subject).is_none()
     }
 
     /// A trust file with the rules of this one, which pins no cluster, room or user.
+    #[doc(hidden)]
     pub fn without_pins(&self) -> Self {
         Self { rules: self.rules.clone(), ..Self::default() }
     }

@@ -197,6 +197,7 @@ impl<P: Platform> Sealer<P> {
     ///
     /// With a root, a key that the device has only met does not count. The key must be compared, certified or invited by
     /// this device, or else the error is `FORBIDDEN`.
+    #[doc(hidden)]
     pub async fn fingerprint_of(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
         if self.client.root().is_none() {
             return match self.known(user).await? {

@@ -23,6 +23,7 @@ use crate::{Client, Error, ErrorCode, Reason, Situation};
 impl<P: Platform> Sealer<P> {
     /// Returns the sealer's client, bound to its key store and trust file. That client signs no change of a room that
     /// contradicts them, and pins the rooms that it creates and the changes that it makes.
+    #[doc(hidden)]
     pub fn pinning_client(&self) -> Client<P> {
         let mut client = self.client.clone();
         client.pins = Some(Arc::new(OwnChanges { sealer: self.fork(), last: Mutex::default() }));

@@ -54,6 +54,7 @@ impl<P: Platform> Sealer<P> {
     /// Pins a key that did not come from the nodes, such as that of a user whom the caller has added.
     /// [`Unibus::add_member`](crate::Unibus::add_member) signs no other key for that user, except a
     /// [verified](Self::verify) one.
+    #[doc(hidden)]
     pub async fn pin_key(&self, card: &PublicCard) -> Result<(), Error> {
         self.put(&compared_place(&card.handle), &Acquaintance::pinned(sha256(&card.user_key), 0, [0; 32])).await
     }
@@ -105,6 +106,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Reports each user for whose new key this sealer or one of its forks begins to encrypt, because a room's admin has
     /// signed that key, although another one was verified or [pinned](Self::pin_key) on this device.
+    #[doc(hidden)]
     pub fn uncompared_keys(&self) -> mpsc::Receiver<Handle> {
         self.shared.uncompared.watch()
     }
@@ -227,6 +229,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Users of this device's encrypted rooms whose key was replaced, until one of their devices is
     /// [compared](Self::verify). With a root, only the replacement of a compared key needs that.
+    #[doc(hidden)]
     pub async fn replaced_keys(&self) -> Result<Vec<(Handle, ReplacedKey)>, Error> {
         if !self.store().await?.exists() {
             return Ok(Vec::new());
@@ -252,6 +255,7 @@ impl<P: Platform> Sealer<P> {
 
     /// The last change of a user's key, as a node shows it and an admin has signed it. With a root, that admin must be
     /// certified.
+    #[doc(hidden)]
     pub async fn replaced_key(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
         let Some(change) = self.signed_change(user).await? else { return Ok(None) };
         Ok(Box::pin(self.is_by_admin(&change)).await?.then_some(change))

@@ -101,6 +101,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Returns whether the key store or the trust file pins a room under this subject.
+    #[doc(hidden)]
     pub async fn has_pin(&self, subject: &Subject) -> Result<bool, Error> {
         Ok(self.stored_pin(subject.as_str()).await?.is_some() || self.shared.trust.room(subject).is_some())
     }
@@ -127,6 +128,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Looks up a room and its members, ordered by handle. The policy and the members of an encrypted or signed room
     /// come from its verified roster, which is pinned. Nodes are trusted for other rooms.
+    #[doc(hidden)]
     pub async fn room_with_members(&self, subject: &Subject) -> Result<(Room, Vec<RoomMember>), Error> {
         let room = self.client.room(subject).await?;
         let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
@@ -146,6 +148,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Fails with `FORBIDDEN` if the trust file would refuse a room that this user creates with this policy. Such a room
     /// would block its subject, because nobody else could remove it.
+    #[doc(hidden)]
     pub fn check_new_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<(), Error> {
         self.shared.trust.check_new_room(subject, policy, sha256(self.client.identity().user_key.as_bytes()))
     }
@@ -279,6 +282,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Like [`export_trust`](Self::export_trust), with only the rooms of these subjects, for a user who must not learn of
     /// the others.
+    #[doc(hidden)]
     pub async fn export_trust_of(&self, subjects: &[Subject]) -> Result<Trust, Error> {
         let mut rooms = Vec::new();
         for subject in subjects {

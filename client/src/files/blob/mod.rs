@@ -72,6 +72,7 @@ fn altered(what: &str) -> Error {
 
 /// Writes a blob into a room. It fails with `QUOTA_EXCEEDED` if the room's retention or quota cannot keep the
 /// blob, and with `DISK_FULL` if too little of the quota is left.
+#[doc(hidden)]
 pub struct BlobWriter {
     publisher: Publisher,
     cipher: Parts,
@@ -89,6 +90,7 @@ pub struct BlobWriter {
 
 impl<P: Platform> Client<P> {
     /// Begins a blob; `name` is the name of the file.
+    #[doc(hidden)]
     pub async fn write_blob(&self, room: impl Into<RoomKey>, name: &str) -> Result<BlobWriter, Error> {
         let (key, prefix) = (random::<P, 32>(&self.core.platform), random::<P, 19>(&self.core.platform));
         let blob = Blob {
@@ -109,6 +111,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Begins to read a blob of a room, as a message of that room describes it.
+    #[doc(hidden)]
     pub fn read_blob(&self, room: impl Into<RoomKey>, blob: Blob) -> Result<BlobReader<P>, Error> {
         let fields = (<[u8; 32]>::try_from(&blob.key[..]), <[u8; 19]>::try_from(&blob.nonce_prefix[..]));
         let (Ok(key), Ok(prefix)) = fields else { return Err(altered("its key is malformed")) };
@@ -219,6 +222,7 @@ impl BlobWriter {
 
 impl Message {
     /// The message that names a blob. It holds the blob's key.
+    #[doc(hidden)]
     pub fn of_blob(blob: &Blob) -> Self {
         Self::new(blob.encode_to_vec()).header(TYPE.0, TYPE.1)
     }
@@ -226,6 +230,7 @@ impl Message {
 
 impl Received {
     /// The blob that the message names.
+    #[doc(hidden)]
     pub fn blob(&self) -> Option<Blob> {
         let is_named = |header: &Header| (&*header.name, &*header.value) == TYPE;
         // A message that cannot be decrypted is shown without its body, which would decode as a file without parts.
@@ -235,6 +240,7 @@ impl Received {
 }
 
 /// Reads a blob.
+#[doc(hidden)]
 pub struct BlobReader<P: Platform> {
     download: Download<P>,
     cipher: Parts,

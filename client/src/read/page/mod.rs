@@ -46,6 +46,7 @@ impl From<MessageRef> for PageStart {
 
 impl PageStart {
     /// The start without its direction and its checks.
+    #[doc(hidden)]
     pub fn unchecked(self) -> Start {
         match self {
             Self::From(start) => start,
@@ -205,6 +206,7 @@ impl StoredPage {
 impl<P: Platform> Client<P> {
     /// The sequence of the first of a room's last `count` messages; `None` if the room has fewer. Messages that were erased
     /// or have expired do not count.
+    #[doc(hidden)]
     pub async fn first_of_last(&self, room: impl Into<RoomKey>, count: u64) -> Result<Option<Sequence>, Error> {
         let query = PageQuery { start: PageStart::Last, count: count.max(1), count_only: true };
         let room = room.into();
@@ -219,6 +221,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// The message that is nearest to a start in its direction, as the nodes store it.
+    #[doc(hidden)]
     pub async fn nearest_message(&self, room: impl Into<RoomKey>, start: PageStart) -> Result<Option<Received>, Error> {
         let page = self.page(&room.into(), PageQuery::new(start, 1)).await?;
         Ok(page.items.into_iter().find_map(|item| if let Item::Message(message) = item { Some(message) } else { None }))

@@ -14,6 +14,7 @@ impl<P: Platform> Client<P> {
     /// Like [`subscribe`](Self::subscribe), from the last `count` messages of each room that
     /// [`SubscribeOptions::resume`] does not name. If retention deletes the first of them before it is delivered, that
     /// room begins with its earliest message.
+    #[doc(hidden)]
     pub async fn subscribe_from_last(
         &self,
         filter: &SubjectFilter,

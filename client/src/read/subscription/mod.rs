@@ -78,6 +78,7 @@ impl Start {
 
 /// Options of a subscription beside filter and start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct SubscribeOptions {
     /// End when each room's head at the moment of subscribing has been delivered.
     pub until_end: bool,
@@ -101,6 +102,7 @@ struct Connection {
 
 /// A running subscription. It makes progress while [`Subscription::next`] is awaited; dropping that future loses
 /// nothing.
+#[doc(hidden)]
 pub struct Subscription<P: Platform> {
     core: Arc<Core<P>>,
     client: Client<P>,
@@ -126,6 +128,7 @@ pub struct Subscription<P: Platform> {
 
 impl<P: Platform> Client<P> {
     /// Subscribes to the rooms that `filter` selects and the caller may read, including those created later.
+    #[doc(hidden)]
     pub async fn subscribe(
         &self,
         filter: &SubjectFilter,

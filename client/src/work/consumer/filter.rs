@@ -76,6 +76,7 @@ impl<P: Platform> Client<P> {
     /// their positions. Safe to repeat, and to be repeated after an error, which may leave some rooms unchanged.
     ///
     /// `VERSION_SKEW`: the cluster is below feature level 9, and nothing was changed.
+    #[doc(hidden)]
     pub async fn put_filter_consumer(
         &self,
         filter: &SubjectFilter,
@@ -86,6 +87,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Like [`put_filter_consumer`](Self::put_filter_consumer), but creates nothing.
+    #[doc(hidden)]
     pub async fn update_filter_consumer(
         &self,
         filter: &SubjectFilter,
@@ -97,11 +99,13 @@ impl<P: Platform> Client<P> {
 
     /// Removes the consumers of a name from the rooms of a filter, and those over this or narrower filters. A room that
     /// another filter of that name still selects keeps its consumer. None is no error.
+    #[doc(hidden)]
     pub async fn remove_filter_consumer(&self, filter: &SubjectFilter, name: &ConsumerName) -> Result<(), Error> {
         self.change_filter(Kind::Remove, filter, name, ConsumerUpdate::default()).await
     }
 
     /// The user's consumers over filters; none if the node is too old to know them.
+    #[doc(hidden)]
     pub async fn filter_consumers(&self) -> Result<Vec<v1::FilterConsumer>, Error> {
         match self.core.list_filters(&self.core.target(Target::Any), v1::ListFiltersRequest {}).await {
             Err(error) if error.code == ErrorCode::VersionSkew => Ok(Vec::new()),

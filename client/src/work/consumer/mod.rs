@@ -42,6 +42,7 @@ unary!(ack, ConsumerServiceClient, ack, v1::AckRequest, v1::AckResponse);
 
 /// A message that a consumer has delivered.
 #[derive(Clone, Debug, PartialEq)]
+#[doc(hidden)]
 pub struct Fetched {
     /// The message.
     pub message: Received,
@@ -62,6 +63,7 @@ const RATES_LEVEL: u32 = 13;
 ///
 /// The result of a message that this handle fetched before a restore of the cluster changes nothing, because its sequence
 /// may name another message.
+#[doc(hidden)]
 pub struct Consumer<P: Platform = TokioPlatform> {
     core: Arc<Core<P>>,
     room: RoomKey,
@@ -91,17 +93,20 @@ impl<P: Platform> Client<P> {
     /// The same client, whose calls about consumers name those of another user. Admins of a room may do everything with
     /// them except create them. Users with whom one is [shared](ConsumerUpdate::share_with) may work with it and with its
     /// dead letters. Nodes below feature level 9 refuse such calls as `INVALID`.
+    #[doc(hidden)]
     pub fn with_consumers_of(&self, user: Handle) -> Self {
         Self { consumers_of: (user != self.identity().handle).then(|| user.into()), ..self.clone() }
     }
 
     /// The same client, for a program that acts for callers with fewer rights. A work queue keeps the jobs that its
     /// [`change_consumer`](Self::change_consumer) skips, even if the user may purge the room.
+    #[doc(hidden)]
     pub fn keeping_skipped_jobs(&self) -> Self {
         Self { keeps_skipped: true, ..self.clone() }
     }
 
     /// The user whose consumers this client names, unless that is its own.
+    #[doc(hidden)]
     pub fn consumers_of(&self) -> Option<&Handle> {
         self.consumers_of.as_deref()
     }
@@ -112,6 +117,7 @@ impl<P: Platform> Client<P> {
 
     /// Creates a consumer, or replaces all settings of an existing one. Returns its state, and whether it is new.
     /// [`change_consumer`](Self::change_consumer) keeps the settings that are not given.
+    #[doc(hidden)]
     pub async fn put_consumer(
         &self,
         room: impl Into<RoomKey>,
@@ -132,6 +138,7 @@ impl<P: Platform> Client<P> {
     /// delivered and not acknowledged are kept.
     ///
     /// `VERSION_SKEW`: a node is too old to change a consumer in part; nothing was changed.
+    #[doc(hidden)]
     pub async fn change_consumer(
         &self,
         room: impl Into<RoomKey>,
@@ -148,6 +155,7 @@ impl<P: Platform> Client<P> {
     /// order. Headers are clear, also in encrypted rooms. The key of an existing consumer never changes.
     ///
     /// `VERSION_SKEW`: a node is too old to keep an order; nothing was changed.
+    #[doc(hidden)]
     pub async fn change_ordered_consumer(
         &self,
         room: impl Into<RoomKey>,
@@ -218,6 +226,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// The dead messages of a consumer, with the reasons for which they failed.
+    #[doc(hidden)]
     pub async fn dead_messages(
         &self,
         room: impl Into<RoomKey>,
@@ -238,6 +247,7 @@ impl<P: Platform> Client<P> {
 
     /// At most 1,024 of the [dead messages](Self::dead_messages), from a sequence on. The answer's `next_sequence` begins
     /// the next page, and is 0 with the last one.
+    #[doc(hidden)]
     pub async fn dead_messages_page(
         &self,
         room: impl Into<RoomKey>,
@@ -251,6 +261,7 @@ impl<P: Platform> Client<P> {
 
     /// Gives up all messages of a consumer before a sequence, dead letters too, and leaves later ones as they are. Returns
     /// its state afterwards. Safe to repeat. A work queue keeps the messages, unless the caller may purge it.
+    #[doc(hidden)]
     pub async fn skip_consumer(
         &self,
         room: impl Into<RoomKey>,
@@ -283,6 +294,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// The state of one message in a consumer, which says why it is not delivered.
+    #[doc(hidden)]
     pub async fn explain_delivery(
         &self,
         room: impl Into<RoomKey>,
@@ -322,6 +334,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Fails if the cluster would refuse this rate, so that a caller can find out before it creates the consumer.
+    #[doc(hidden)]
     pub async fn check_consumer_rate(&self, name: &ConsumerName, rate: v1::Rate) -> Result<(), Error> {
         let step = format!("consumer {name}");
         rate.check().map_err(|why| Error::new(ErrorCode::Invalid, format!("{step}: {why}")))?;
@@ -351,6 +364,7 @@ impl<P: Platform> Client<P> {
     /// the rooms that they administer.
     ///
     /// `INVALID` without a room: the node is too old. An older node also leaves out the consumers of others.
+    #[doc(hidden)]
     pub async fn list_consumers(
         &self,
         room: Option<RoomKey>,
@@ -363,6 +377,7 @@ impl<P: Platform> Client<P> {
 
     /// Like [`list_consumers`](Self::list_consumers), with `workers` and `owner_lacks_access` of each consumer. The node
     /// asks the other nodes first.
+    #[doc(hidden)]
     pub async fn list_consumers_with_workers(
         &self,
         room: Option<RoomKey>,
@@ -386,6 +401,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// A consumer that was created before, to read with. Nothing is sent yet.
+    #[doc(hidden)]
     pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
         let ack_wait_ms = Arc::new(AtomicU64::new(ACK_WAIT_MS_MIN));
         let name = self.consumer_name(&name).into();

@@ -22,6 +22,7 @@ const MISSED_PAUSE: Duration = Duration::from_millis(10);
 const MISSES_MAX: u32 = 20;
 
 /// Consumers of one name in the rooms that a filter selects.
+#[doc(hidden)]
 pub struct RoomsConsumer<P: Platform = TokioPlatform> {
     client: Client<P>,
     filter: SubjectFilter,
@@ -43,6 +44,7 @@ type Found<P> = Option<(Consumer<P>, Vec<Fetched>)>;
 impl<P: Platform> Client<P> {
     /// A consumer over a filter, to read with. Nothing is sent yet. If only single rooms have a consumer of this name, the
     /// first fetch [extends it to the filter](Self::put_filter_consumer), with the settings of the oldest one.
+    #[doc(hidden)]
     pub fn consumer_of_rooms(&self, filter: &SubjectFilter, name: ConsumerName) -> RoomsConsumer<P> {
         RoomsConsumer {
             client: self.clone(),

@@ -1,0 +1,12 @@
+use unibus_client::{ConsumerSetup, Error, Job, JobError, Unibus};
+
+pub async fn bill_orders(bus: &Unibus) -> Result<(), Error> {
+    bus.ensure_consumer("shop.orders", "billing", ConsumerSetup::default()).await?;
+    bus.worker("shop.orders", "billing").parallel(4).until_empty().run(bill).await?;
+    Ok(())
+}
+
+async fn bill(job: Job) -> Result<(), JobError> {
+    println!("billing {}", str::from_utf8(&job.message.body)?);
+    Ok(())
+}
