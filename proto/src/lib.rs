@@ -6,7 +6,7 @@
 //! - [`audit`]: the chain of the audit log;
 //! - `backup`: folders with backups; `stored`: the layouts of their files; `file_hash`: the hashes of these;
 //! - `input`: text and addresses as people write them;
-//! - [`limits`]: the limits of the system;
+//! - [`limits`]: the limits of the system; [`feature`]: the feature levels;
 //! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its three answers;
 //! - [`delivery`]: batches of entries that stay encoded on their way to the subscribers;
 //! - [`request`]: the headers of requests and replies, and the subscribers that need them;
@@ -22,6 +22,7 @@ pub mod audit;
 pub mod backup;
 pub mod code;
 pub mod delivery;
+pub mod feature;
 #[cfg(feature = "hash")]
 pub mod file_hash;
 #[cfg(feature = "files")]

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use prost::Message;
-use unibus_machine::FEATURE_LEVEL;
 use unibus_machine::key::Key;
 use unibus_proto::backup::{BackupDir, cluster_of, files_of};
+use unibus_proto::feature::{FEATURE_LEVEL, FIRST_LEVEL};
 use unibus_proto::id::{ClusterId, GroupId, NodeId};
 use unibus_proto::row::{ClusterRow, GroupRow, NodeRow, RoomRow};
 use unibus_proto::v1::{BackupRecord, NodeState};
@@ -185,7 +185,7 @@ impl Content {
                      it contains no cluster data; use a later backup"
                     .into())
             }
-            1..=FEATURE_LEVEL => Ok(()),
+            FIRST_LEVEL..=FEATURE_LEVEL => Ok(()),
             _ => Err(format!(
                 "the backup was written by a newer version of unibus: it requires feature level {level}, but this \
                  version supports only levels up to {FEATURE_LEVEL}; restore it with the version of unibus-node that \

@@ -2,7 +2,7 @@
 
 use std::slice;
 
-use unibus_machine::CERTIFICATES_LEVEL;
+use unibus_proto::feature::CERTIFICATES_LEVEL;
 use unibus_proto::files::{Identity, PublicCard, Root};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::limits::CERTIFICATE_LINKS_MAX;

@@ -1,7 +1,7 @@
 //! The calls about invitations. [`Sealer`](crate::e2e::Sealer) makes invitations and joins their rooms, because that
 //! needs verified rosters.
 
-use unibus_machine::INVITATIONS_LEVEL;
+use unibus_proto::feature::INVITATIONS_LEVEL;
 use unibus_proto::files::InvitationToken;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;

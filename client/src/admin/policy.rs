@@ -1,6 +1,6 @@
 //! The cluster's policy, and the checks of how closed the cluster is.
 
-use unibus_machine::POLICY_LEVEL;
+use unibus_proto::feature::POLICY_LEVEL;
 use unibus_proto::files::Identity;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::policy_service_client::PolicyServiceClient;

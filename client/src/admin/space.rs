@@ -1,6 +1,6 @@
 //! Quotas, and the list of all rooms with their sizes.
 
-use unibus_machine::QUOTAS_LEVEL;
+use unibus_proto::feature::QUOTAS_LEVEL;
 use unibus_proto::limits::DECODE_BYTES_MAX;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;

@@ -9,7 +9,7 @@ use futures::future::{join, try_join};
 use futures::{Stream, stream};
 use ring::digest;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use unibus_machine::BATCH_IDS_LEVEL;
+use unibus_proto::feature::BATCH_IDS_LEVEL;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{Blob, Header, Room};
 

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::{iter, slice};
 
-use unibus_machine::BATCH_IDS_LEVEL;
+use unibus_proto::feature::BATCH_IDS_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;

@@ -3,7 +3,8 @@
 use std::slice;
 use std::time::Duration;
 
-use unibus_machine::{BATCH_IDS_LEVEL, IDS_LEVEL, line_id};
+use unibus_machine::line_id;
+use unibus_proto::feature::{BATCH_IDS_LEVEL, IDS_LEVEL};
 use unibus_proto::id::ProducerId;
 use unibus_proto::limits::{MESSAGE_ID_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_proto::signed::sha256;

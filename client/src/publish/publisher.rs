@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{join_all, ready};
 use parking_lot::Mutex;
-use unibus_machine::IDS_LEVEL;
 use unibus_proto::code::Outcome;
+use unibus_proto::feature::{IDS_LEVEL, TTL_LEVEL};
 use unibus_proto::id::{GroupId, ProducerId, RoomId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::v1;
@@ -45,9 +45,6 @@ pub struct PublisherBuilder<P: Platform> {
     patience: Duration,
     ttl: Option<Duration>,
 }
-
-/// Feature level from which a node knows messages with a time to live.
-const TTL_LEVEL: u32 = 6;
 
 impl<P: Platform> Client<P> {
     /// A publisher for a room, with a new producer id.

@@ -2,7 +2,7 @@
 //! create them.
 
 use bytes::Bytes;
-use unibus_machine::{GUESTS_LEVEL, KEYRINGS_LEVEL, SIGNED_ROOMS_LEVEL};
+use unibus_proto::feature::{GUESTS_LEVEL, KEYRINGS_LEVEL, SIGNED_ROOMS_LEVEL, UNTIL_ACKED_LEVEL};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::position::Sequence;
@@ -175,9 +175,6 @@ unary!(read members_page, RoomServiceClient, list_members, v1::ListMembersReques
 unary!(read read_roster, RoomServiceClient, read_roster, v1::ReadRosterRequest, v1::ReadRosterResponse);
 unary!(purge, RoomServiceClient, purge_room, v1::PurgeRoomRequest, v1::PurgeRoomResponse);
 unary!(read fetch_range, MessageServiceClient, fetch_range, v1::FetchRangeRequest, v1::FetchRangeResponse);
-
-/// The feature level from which on a node can keep messages until they are acknowledged.
-const UNTIL_ACKED_LEVEL: u32 = 6;
 
 impl<P: Platform> Client<P> {
     /// Creates a room with the caller as its first admin.

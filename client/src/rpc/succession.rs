@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use unibus_machine::SUCCESSION_LEVEL;
+use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::limits::DECODE_BYTES_MAX;
 use unibus_proto::subject::Subject;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tonic::{Code, Response};
+use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::limits::STATE_WRITER_LIFETIME;
 use unibus_proto::v1;
 use unibus_proto::v1::state_service_client::StateServiceClient;
@@ -39,7 +40,7 @@ impl<P: Platform> Client<P> {
     /// true if more may follow.
     #[doc(hidden)]
     pub async fn count_state(&self, room: &v1::Room, kind: v1::StateKind) -> Result<(usize, bool), Error> {
-        if room.feature_level < unibus_machine::STATE_LEVEL || !room.policy.is_some_and(|policy| policy.persist) {
+        if room.feature_level < STATE_LEVEL || !room.policy.is_some_and(|policy| policy.persist) {
             return Ok((0, false));
         }
         let request = v1::ListStateRequest { room_id: room.room_id.clone(), kind: kind.into(), ..Default::default() };

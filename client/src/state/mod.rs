@@ -37,6 +37,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::subject::Subject;
 pub use unibus_proto::v1::{Fence, StateKind};
@@ -110,7 +111,7 @@ impl<P: Platform> RoomState<P> {
     pub async fn open(sealer: Sealer<P>, subject: &Subject) -> Result<Self, Error> {
         let client = sealer.client().clone();
         let found = client.room(subject).await?;
-        if found.feature_level < unibus_machine::STATE_LEVEL {
+        if found.feature_level < STATE_LEVEL {
             // The node enables the feature if it can, and otherwise names the nodes that are too old.
             client.core.enable_state(&found.room_id).await?;
         }

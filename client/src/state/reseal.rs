@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use unibus_proto::feature::BATCH_IDS_LEVEL;
 use unibus_proto::v1::StateKind;
 
 use super::{Entry, RoomState, StateError, Unreadable, Write};
@@ -71,7 +72,7 @@ impl<P: Platform> RoomState<P> {
         let value = entry.value()?.clone();
         let write = match entry.when() {
             None => self.put_again(entry, value),
-            Some(_) if self.inner.feature_level < unibus_machine::BATCH_IDS_LEVEL => self.copy_schedule(entry)?,
+            Some(_) if self.inner.feature_level < BATCH_IDS_LEVEL => self.copy_schedule(entry)?,
             // The id outlives a delayed message that fires.
             Some(_) => self.copy_schedule(entry)?.id(format!("copy {} {}", entry.revision, entry.time_ms)),
         };

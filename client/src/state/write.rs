@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use unibus_machine::{BATCH_IDS_LEVEL, check_write};
+use unibus_machine::check_write;
+use unibus_proto::feature::BATCH_IDS_LEVEL;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
     Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest, WriteStateResponse,

@@ -87,17 +87,9 @@ pub use deletion::rewrite::{FLOORS_MAX, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, takes_guests, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
 pub use limits::Limits;
-pub use meta::cluster::{
-    BACKUP_TIMES_LEVEL, BATCH_IDS_LEVEL, CERTIFICATES_LEVEL, INVITATIONS_LEVEL, JOBS_LEVEL, NODE_MOVES_LEVEL,
-    POLICY_LEVEL, QUOTAS_LEVEL, REPLIES_LEVEL, SIGNED_ROOMS_LEVEL, STATE_LEVEL, SUCCESSION_LEVEL,
-};
-pub use meta::cluster::{
-    FEATURE_LEVEL, GUESTS_LEVEL, IDS_LEVEL, INVITEES_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL,
-};
 pub use meta::device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};
 pub use meta::invitation::verify_invitation;
-pub use meta::node::NODE_KEYS_LEVEL;
-pub use meta::spare::{SPARES_LEVEL, healing_obstacle, is_superseded, spare_holder};
+pub use meta::spare::{healing_obstacle, is_superseded, spare_holder};
 pub use meta::user::{LOCAL_ACTOR, verify_key_change};
 pub use publish::ids::{check_id, id_level, line_id};
 pub use publish::signature::{not_signed, verify_message};
@@ -108,3 +100,8 @@ pub use room::is_ephemeral;
 pub use room::roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};
 pub use rows::{MemoryRows, Rows, key};
 pub use state::{StateDeadlines, check_write};
+pub use unibus_proto::feature::{
+    BACKUP_TIMES_LEVEL, BATCH_IDS_LEVEL, CERTIFICATES_LEVEL, FEATURE_LEVEL, GUESTS_LEVEL, IDS_LEVEL, INVITATIONS_LEVEL,
+    INVITEES_LEVEL, JOBS_LEVEL, KEYRINGS_LEVEL, NODE_KEYS_LEVEL, NODE_MOVES_LEVEL, POLICY_LEVEL, QUOTAS_LEVEL,
+    REPLIES_LEVEL, SIGNED_ROOMS_LEVEL, SPARES_LEVEL, STATE_LEVEL, SUCCESSION_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL,
+};

@@ -1,5 +1,6 @@
 //! One application of a command: the state that the handlers work on.
 
+use unibus_proto::feature::{JOBS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 use unibus_proto::id::{ClusterId, GroupId};
 use unibus_proto::log;
 use unibus_proto::row::GroupRow;
@@ -8,7 +9,6 @@ use crate::apply::Machine;
 use crate::event::{Applied, Event};
 use crate::key::Key;
 use crate::limits::Limits;
-use crate::meta::cluster::{JOBS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 use crate::rows::{self, Rows};
 
 /// The answer to a command that was not refused.

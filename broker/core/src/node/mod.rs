@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ed25519_dalek::SigningKey;
 use tokio::sync::{Mutex, mpsc};
-use unibus_machine::FEATURE_LEVEL;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{DirectoryId, GroupId, NodeId};
 use unibus_raft_store::env::{Env, Net, sleep, spawn, timeout};
 use unibus_raft_store::error::StoreError;

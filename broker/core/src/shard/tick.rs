@@ -6,6 +6,7 @@ use std::time::Duration;
 use prost::Message;
 use unibus_machine::{Machine, Rows};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::{SEGMENT_CUTS_LEVEL, TIME_DOUBT_LEVEL};
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{Proposal, SegmentSealed, Tick, WipeBegin, proposal::Command};
 use unibus_raft_store::env::{Clock, Env, pause, timeout};
@@ -19,10 +20,6 @@ const PERIOD: Duration = Duration::from_secs(1);
 const TICKS_MAX: usize = 16;
 /// Most segments sealed in one period.
 const SEALS_MAX: usize = 64;
-/// Feature level that introduced doubt about log time.
-const DOUBT_LEVEL: u32 = 5;
-/// Feature level from which an open segment can be cut before it is full.
-const CUT_LEVEL: u32 = 5;
 
 pub(super) async fn run<E: Env>(shards: Shards<E>) {
     loop {
@@ -72,7 +69,7 @@ impl<E: Env> Shards<E> {
             self.propose_and_see(group, Command::Tick(Tick::default())).await?;
             return Ok(true);
         }
-        let is_known = self.feature_level() >= DOUBT_LEVEL;
+        let is_known = self.feature_level() >= TIME_DOUBT_LEVEL;
         if is_known {
             self.propose_doubt(group, agreed).await?;
         }
@@ -95,7 +92,7 @@ impl<E: Env> Shards<E> {
     /// nothing more is written.
     async fn cut_spent_segment(&self, group: GroupId) -> Result<(), Failure> {
         let spent = self.group(group)?.view(|machine| machine.spent_segment());
-        if let Some(segment) = spent.filter(|_| self.feature_level() >= CUT_LEVEL) {
+        if let Some(segment) = spent.filter(|_| self.feature_level() >= SEGMENT_CUTS_LEVEL) {
             let command = Command::SegmentSealed(SegmentSealed { segment, ..SegmentSealed::default() });
             self.propose_and_see(group, command).await?;
         }

@@ -1,7 +1,7 @@
 //! Removes a room, purges its oldest entries, or erases one message.
 
 use unibus_client::{Client, ErrorCode, MessageRef, PurgeBefore};
-use unibus_machine::STATE_LEVEL;
+use unibus_proto::feature::{STATE_LEVEL, VALUE_WIPES_LEVEL};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
@@ -14,9 +14,6 @@ use crate::base::time::rfc3339;
 use crate::operations::place::{self, Place};
 use crate::operations::{Context, Summary};
 use crate::session::During;
-
-/// Feature level from which the nodes also wipe the values of keys, locks and schedules.
-const VALUES_LEVEL: u32 = 13;
 
 /// A deletion. Nobody can read the deleted part, but its bytes may still be in the nodes' files.
 pub struct Deleted {
@@ -123,10 +120,10 @@ fn kept_values(room: &Room, is_wiped: bool) -> Option<String> {
     let level = room.feature_level;
     let is_stored = room.policy.is_some_and(|policy| policy.persist);
     let messages = if is_wiped { "have left the nodes' files" } else { "leave the nodes' files within an hour" };
-    (is_stored && (STATE_LEVEL..VALUES_LEVEL).contains(&level)).then(|| {
+    (is_stored && (STATE_LEVEL..VALUE_WIPES_LEVEL).contains(&level)).then(|| {
         format!(
             "the messages {messages}, but any values of keys, locks and schedules may stay there until every node is \
-             upgraded (found feature level {level}, wiping them needs {VALUES_LEVEL})"
+             upgraded (found feature level {level}, wiping them needs {VALUE_WIPES_LEVEL})"
         )
     })
 }
@@ -193,8 +190,8 @@ mod tests {
     fn a_removal_names_the_values_that_older_nodes_keep() {
         let policy = Some(RoomPolicy { persist: true, ..RoomPolicy::default() });
         let said = |feature_level| kept_values(&Room { feature_level, policy, ..Room::default() }, true);
-        assert!(said(VALUES_LEVEL - 1).is_some_and(|said| said.contains("may stay there")));
-        assert_eq!(said(VALUES_LEVEL), None);
+        assert!(said(VALUE_WIPES_LEVEL - 1).is_some_and(|said| said.contains("may stay there")));
+        assert_eq!(said(VALUE_WIPES_LEVEL), None);
         assert_eq!(said(STATE_LEVEL - 1), None);
     }
 }

@@ -2,6 +2,7 @@
 //! check removes its room; those of encrypted checks and of `check --loop` stay for the next one.
 
 use unibus_client::{Client, Error};
+use unibus_proto::feature::REMOVALS_LEVEL;
 use unibus_proto::id::DeviceId;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -13,8 +14,6 @@ const MINUTE_MS: u64 = 60_000;
 const CHECK: RoomRetention = RoomRetention { max_age_ms: MINUTE_MS, max_bytes: 0, max_messages: 32 };
 /// Limits for `check --loop`, which continues from its position after an outage.
 const LOOP: RoomRetention = RoomRetention { max_age_ms: 60 * MINUTE_MS, max_bytes: 0, max_messages: 0 };
-/// Feature level from which rooms can be removed.
-const REMOVALS_LEVEL: u32 = 5;
 /// Limits for `bench`: `bench replay --room` can read a room again for a while.
 const BENCH: RoomRetention = LOOP;
 

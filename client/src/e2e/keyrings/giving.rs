@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use unibus_machine::STATE_LEVEL;
+use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::signed::sha256;

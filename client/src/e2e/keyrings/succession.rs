@@ -1,6 +1,6 @@
 //! Gives a member's keyrings to a successor, and accepts the room that follows one without an admin.
 
-use unibus_machine::STATE_LEVEL;
+use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, RoomMember, RoomRole};

@@ -4,7 +4,7 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use unibus_machine::STATE_LEVEL;
+use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, SharedKeys, device_letter::Content};

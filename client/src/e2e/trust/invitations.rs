@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use unibus_machine::{INVITEES_LEVEL, verify_invitation};
+use unibus_machine::verify_invitation;
+use unibus_proto::feature::INVITEES_LEVEL;
 use unibus_proto::files::{InvitationToken, Root};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};

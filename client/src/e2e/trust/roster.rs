@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use unibus_machine::{Entry, FEATURE_LEVEL, Machine, MemoryRows, mutants, uses_keyrings};
+use unibus_machine::{Entry, Machine, MemoryRows, mutants, uses_keyrings};
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{ClusterId, GroupId, Handle, RoomId};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;

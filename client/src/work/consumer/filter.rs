@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use unibus_proto::feature::WORK_QUEUES_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 use unibus_proto::v1::change_filter_request::Kind;
 use unibus_proto::v1::work_service_client::WorkServiceClient;
 
-use super::WORK_QUEUES_LEVEL;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;

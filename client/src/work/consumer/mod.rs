@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use unibus_proto::feature::{CONSUMER_CHANGES_LEVEL, JOBS_LEVEL, ORDERING_KEYS_LEVEL, WORK_QUEUES_LEVEL};
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::ACK_WAIT_MS_MIN;
 use unibus_proto::position::Sequence;
@@ -49,15 +50,6 @@ pub struct Fetched {
     /// Number of deliveries, this one included.
     pub deliveries: u32,
 }
-
-/// The feature level from which on a node supports partial changes of a consumer, and moving it.
-const PARTIAL_LEVEL: u32 = 5;
-/// The feature level from which on a node supports consumers with a key.
-const KEY_LEVEL: u32 = 6;
-/// The feature level of consumers over filters, and of shared ones.
-const WORK_QUEUES_LEVEL: u32 = 9;
-/// The feature level of rates.
-const RATES_LEVEL: u32 = 13;
 
 /// A consumer of the caller's user. Clones, and other processes, share it.
 ///
@@ -167,7 +159,8 @@ impl<P: Platform> Client<P> {
     ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
         let room = room.into();
         if !key.is_empty() {
-            self.check_level(&format!("consumer {name}"), KEY_LEVEL, "keep messages in order by a key").await?;
+            self.check_level(&format!("consumer {name}"), ORDERING_KEYS_LEVEL, "keep messages in order by a key")
+                .await?;
         } else if self.consumers(room.clone()).await?.into_iter().any(|known| known.name == name.as_str()) {
             self.check_partial_level(name).await?;
         }
@@ -338,7 +331,7 @@ impl<P: Platform> Client<P> {
     pub async fn check_consumer_rate(&self, name: &ConsumerName, rate: v1::Rate) -> Result<(), Error> {
         let step = format!("consumer {name}");
         rate.check().map_err(|why| Error::new(ErrorCode::Invalid, format!("{step}: {why}")))?;
-        self.check_level(&step, RATES_LEVEL, "limit the rate of a consumer").await
+        self.check_level(&step, JOBS_LEVEL, "limit the rate of a consumer").await
     }
 
     /// Checks that all nodes support partial changes: an older one would ignore the new fields and replace all
@@ -346,7 +339,7 @@ impl<P: Platform> Client<P> {
     async fn check_partial_level(&self, name: &ConsumerName) -> Result<(), Error> {
         self.check_level(
             &format!("consumer {name}"),
-            PARTIAL_LEVEL,
+            CONSUMER_CHANGES_LEVEL,
             "change individual settings of a consumer or move it",
         )
         .await

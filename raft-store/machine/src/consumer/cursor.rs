@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use unibus_proto::feature::{JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, WORK_QUEUES_LEVEL};
 use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, QUEUED_MAX, RETRY_MS_MAX};
 use unibus_proto::log::{EntryKeys, FetchReply, HandedOut};
 use unibus_proto::row::{ConsumerRow, FailureRow, GroupRow, RoomRow, UnackedRun};
@@ -12,7 +13,6 @@ use super::unacked::{QUEUED_DUE_MS, Unacked, end, is_queued};
 use super::{dead, in_order, rate};
 use crate::fields::invalid;
 use crate::limits::Limits;
-use crate::meta::cluster::{JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, WORK_QUEUES_LEVEL};
 use crate::mutants;
 use crate::rows::Rows;
 use crate::step::Step;

@@ -4,6 +4,7 @@
 //! [`SWEEP_ROOMS`] rooms in the entry that begins it, and in each later tick.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::WORK_QUEUES_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::limits::{FILTERS_MAX, FILTERS_PER_USER_MAX, HEADER_NAME_BYTES_MAX};
 use unibus_proto::log::{FilterChange, filter_change::Kind};
@@ -71,7 +72,9 @@ fn filters<R: Rows>(rows: &R, names: &[&str]) -> Vec<(FilterId, FilterRow)> {
 
 /// Creates, changes or removes a consumer over a filter, and begins the sweep that does the same in its rooms.
 pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, command: FilterChange) -> Result<CommandReply, Reject> {
-    require(step.knows_work_queues(), || invalid("a consumer over a filter: this shard is below feature level 9"))?;
+    require(step.knows_work_queues(), || {
+        invalid(format!("a consumer over a filter: this shard is below feature level {WORK_QUEUES_LEVEL}"))
+    })?;
     let id = FilterId { user: parse(&command.user)?, name: parse(&command.name)?, filter: parse(&command.filter)? };
     let change = command.change.clone().unwrap_or_default();
     checked(change.settings.unwrap_or_default())?;

@@ -1,6 +1,7 @@
 //! Consumers that come from a backup into the copy of their room. Each is *held* before the messages are copied, so that
 //! no worker gets a finished job, and then moves forward to its position, a page of unfinished jobs at a time.
 
+use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_LETTERS_MAX, DELAY_MS_MAX, DELIVERIES_MAX, HEADER_NAME_BYTES_MAX};
 use unibus_proto::log::ConsumerRestore;
@@ -21,7 +22,9 @@ use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
 pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, restore: ConsumerRestore) -> Result<CommandReply, Reject> {
-    require(step.knows_jobs(), || invalid("restore a consumer: this shard is below feature level 13"))?;
+    require(step.knows_jobs(), || {
+        invalid(format!("restore a consumer: this shard is below feature level {JOBS_LEVEL}"))
+    })?;
     let kind = restore.step();
     let saved = restore.consumer.unwrap_or_default();
     let room_id = RoomId::from_bytes(&restore.room_id).map_err(invalid)?;

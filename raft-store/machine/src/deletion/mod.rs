@@ -5,6 +5,7 @@ pub(crate) mod erase;
 pub(crate) mod rewrite;
 pub(crate) mod wipe;
 
+use unibus_proto::feature::WIPES_LEVEL;
 use unibus_proto::v1::Reject;
 
 use crate::fields::{invalid, require};
@@ -13,5 +14,5 @@ use crate::step::Step;
 
 /// Refuses a command of this module in a shard whose replicas may not all know it.
 fn check_level<R: Rows>(step: &Step<'_, R>) -> Result<(), Reject> {
-    require(step.knows_wipes(), || invalid(format!("group {} does not have feature level 9 yet", step.id)))
+    require(step.knows_wipes(), || invalid(format!("group {} does not have feature level {WIPES_LEVEL} yet", step.id)))
 }

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use unibus_proto::feature::VALUE_WIPES_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::WIPE_DELAY_MAX;
 use unibus_proto::log::WipeDone;
@@ -25,8 +26,6 @@ use crate::step::{CommandReply, Step, done};
 const DELAY_MIN: Duration = Duration::from_secs(10 * 60);
 /// Such wipes begin at multiples of this time in all shards, so that a node replaces its log once for all of them.
 const INTERVAL_MS: u64 = WIPE_DELAY_MAX.saturating_sub(DELAY_MIN).as_millis() as u64;
-/// Feature level from which the wipes of all nodes cover the values of keys, locks and schedules.
-const VALUES_LEVEL: u32 = 13;
 
 /// Records that something is deleted at a log time, which may be in the future.
 pub(crate) fn note_deletion<R: Rows>(step: &mut Step<'_, R>, at_ms: u64) {
@@ -45,9 +44,9 @@ pub(crate) fn note_expiry<R: Rows>(step: &mut Step<'_, R>, expires_ms: u64) {
     }
 }
 
-/// Schedules a wipe for the values that earlier wipes have left, if the shard is about to reach [`VALUES_LEVEL`].
+/// Schedules a wipe for the values that earlier wipes have left, if the shard is about to reach [`VALUE_WIPES_LEVEL`].
 pub(crate) fn note_level<R: Rows>(step: &mut Step<'_, R>, level: u32) {
-    if step.group.feature_level < VALUES_LEVEL && level >= VALUES_LEVEL && has_had_values(&step.group) {
+    if step.group.feature_level < VALUE_WIPES_LEVEL && level >= VALUE_WIPES_LEVEL && has_had_values(&step.group) {
         note_deletion(step, step.now());
     }
 }

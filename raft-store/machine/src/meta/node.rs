@@ -18,9 +18,6 @@ use crate::request::once;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// The feature level from which a node can replace the key with which it countersigns tokens.
-pub const NODE_KEYS_LEVEL: u32 = 13;
-
 pub(crate) fn add<R: Rows>(step: &mut Step<'_, R>, add: NodeAdd) -> Result<CommandReply, Reject> {
     once(step, &add, |step| add_new(step, &add))
 }

@@ -9,6 +9,7 @@
 //! void. A room's *cut* is the first sequence that it gives out afterwards. The room records it with that entry, because
 //! retention may delete the entry before a client asks.
 
+use unibus_proto::feature::RESTORES_LEVEL;
 use unibus_proto::log::{FeatureLevel, Recovery, RestoreNoticePut};
 use unibus_proto::row::{GroupRow, RestoreRow, RoomCut, RoomRow};
 use unibus_proto::v1::{Position, Reject, RestoreNotice};
@@ -16,7 +17,7 @@ use unibus_proto::v1::{Position, Reject, RestoreNotice};
 use crate::apply::Machine;
 use crate::fields::invalid;
 use crate::meta::audit;
-use crate::meta::cluster::{self, RESTORES_LEVEL};
+use crate::meta::cluster;
 use crate::meta::grant;
 use crate::meta::node;
 use crate::mutants;

@@ -21,9 +21,6 @@ use crate::request::once;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
-/// The feature level of spares, and of the first admin from a node bundle.
-pub const SPARES_LEVEL: u32 = 13;
-
 /// Adds the first admin and registers the first spares. Users are never deleted, so this takes effect at most once.
 pub(crate) fn found<R: Rows>(step: &mut Step<'_, R>, found: &ClusterFound) -> Result<CommandReply, Reject> {
     let (from, to) = range_of_kind(ordinal::USER);

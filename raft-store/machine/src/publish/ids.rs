@@ -8,6 +8,7 @@
 //! never refuses an id for lack of space, because the refusal would use up its producer's number. Admission slows the
 //! publishers down instead ([`Machine::takes_ids`]).
 
+use unibus_proto::feature::{BATCH_IDS_LEVEL, IDS_LEVEL};
 use unibus_proto::id::{Handle, ProducerId, RoomId};
 use unibus_proto::limits::{
     MESSAGE_ID_BYTES_MAX, MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX, SHARD_IDS_MAX,
@@ -22,7 +23,6 @@ use crate::apply::Machine;
 use crate::fields::{at_most, invalid, require};
 use crate::invariants::{count, each_row, ensure};
 use crate::key::{Key, ordinal, range_of_kind};
-use crate::meta::cluster::{BATCH_IDS_LEVEL, IDS_LEVEL};
 use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::Step;

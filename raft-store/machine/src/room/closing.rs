@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::REMOVED_ROOM_LIFETIME;
 use unibus_proto::log::{RoomForget, RoomPurge, RoomReclaim};
@@ -19,7 +20,6 @@ use crate::consumer;
 use crate::event::Event;
 use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_producers, range_of_room};
-use crate::meta::cluster::SUCCESSION_LEVEL;
 use crate::meta::{audit, directory, user};
 use crate::mutants;
 use crate::room;

@@ -4,6 +4,7 @@
 //! time could accept an event here that members refuse. Meta decides whether an invitation has expired or was withdrawn.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::INVITATIONS_LEVEL;
 use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::limits::INVITATION_EVENTS_MAX;
 use unibus_proto::row::{GroupRow, RoomRow, RosterRow};
@@ -14,7 +15,6 @@ use unibus_proto::v1::{
 
 use crate::fields::{hash, invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
-use crate::meta::cluster::INVITATIONS_LEVEL;
 use crate::meta::device::verify_bundle;
 use crate::room::{access, closing, roster};
 use crate::rows::{self, Rows};

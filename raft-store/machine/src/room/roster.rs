@@ -5,6 +5,7 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::SIGNED_ROOMS_LEVEL;
 use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::limits::{ROOM_MEMBERS_MAX, ROSTER_ENTRY_BYTES_MAX};
 use unibus_proto::position::Sequence;
@@ -16,7 +17,6 @@ use unibus_proto::v1::{ActorProof, Reject, RoomPolicy, RoomRetention, RoomRole, 
 use crate::e2e::keyring::uses_keyrings;
 use crate::fields::{at_most, hash, invalid, parse, public_key, reject, require, room_not_found};
 use crate::key::Key;
-use crate::meta::cluster::SIGNED_ROOMS_LEVEL;
 use crate::meta::device::{VerifiedDevice, verify_bundle};
 use crate::room::access;
 use crate::room::closing;

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::ENTRY_BYTES_TARGET;
 use unibus_proto::log::StateTick;
@@ -17,7 +18,6 @@ use super::fired::REWIND_MIN_MS;
 use super::{RoomState, bytes_of, history, schedule, suspension, writers};
 use crate::apply::Machine;
 use crate::key::{Key, ordinal, range_of};
-use crate::meta::cluster::SUCCESSION_LEVEL;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 

@@ -1,6 +1,7 @@
 //! The occurrences that a repeating schedule has fired. When clocks that were ahead are corrected, the schedule goes back
 //! to the present and later passes over these, because readers refuse a second firing of an occurrence as a replay.
 
+use unibus_proto::feature::REWINDS_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::SCHEDULE_REWIND_MIN;
 use unibus_proto::row::{FiredRow, FiredRun};
@@ -8,7 +9,6 @@ use unibus_proto::v1::{StateEntry, Timetable};
 
 use super::due;
 use crate::key::Key;
-use crate::meta::cluster::REWINDS_LEVEL;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 

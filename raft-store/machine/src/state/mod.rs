@@ -19,6 +19,7 @@ mod write;
 mod writers;
 
 use prost::Message;
+use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::log::Recovery;
 use unibus_proto::row::{GroupRow, RoomStateRow, StateSize};
@@ -35,7 +36,6 @@ use crate::e2e::keyring;
 use crate::event::Event;
 use crate::fields::{invalid, require};
 use crate::key::{Key, ordinal, range_of_room};
-use crate::meta::cluster::STATE_LEVEL;
 use crate::mutants;
 use crate::room::retention::Work;
 use crate::rows::{self, Rows};

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use unibus_proto::feature::ORPHANED_LOCKS_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::{CLOCK_SKEW_MAX, LOCK_TTL_MAX};
 use unibus_proto::log::{LocksOrphaned, OrphanedLock};
@@ -17,7 +18,6 @@ use super::{due, is_over, place};
 use crate::apply::Machine;
 use crate::fields::parse;
 use crate::key::{Key, range_of};
-use crate::meta::cluster::ORPHANED_LOCKS_LEVEL;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 

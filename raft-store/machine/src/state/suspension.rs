@@ -4,6 +4,7 @@
 //! one log entry may, and leaves its place as a deadline for the next tick.
 
 use bytes::Bytes;
+use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::ENTRY_BYTES_TARGET;
 use unibus_proto::row::{RoomRow, RoomStateRow, StateSize};
@@ -12,7 +13,6 @@ use unibus_proto::v1::{Quotas, StateEntry, StateKind};
 use super::{RoomState, due, keyring_of, place, schedule};
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
-use crate::meta::cluster::SUCCESSION_LEVEL;
 use crate::room::{access, closing};
 use crate::rows::{self, Rows};
 use crate::step::Step;

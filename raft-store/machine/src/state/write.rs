@@ -3,6 +3,7 @@
 //! have space.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::{
     LOCK_TTL_MAX, ROOM_STATE_BYTES_MAX, ROOM_STATE_ENTRIES_MAX, SHARD_STATE_BYTES_MAX, SHARD_STATE_ENTRIES_MAX,
@@ -20,7 +21,6 @@ use super::{RoomState, bytes_of, check_write, keyring_of, orphans, position, res
 use crate::e2e::keyring;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
-use crate::meta::cluster::STATE_LEVEL;
 use crate::mutants;
 use crate::publish::id_reused;
 use crate::publish::ids::{Id, Kind};

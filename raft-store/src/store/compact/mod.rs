@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use unibus_machine::{FLOORS_MAX, Omissions, WIPES_LEVEL};
+use unibus_machine::{FLOORS_MAX, Omissions};
+use unibus_proto::feature::WIPES_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::log::{Proposal, RoomSequence, SegmentRewrite, WipeDone, proposal::Command, reply::Reply};
 use unibus_proto::position::Sequence;

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use prost::Message;
-use unibus_machine::{SPARES_LEVEL, healing_obstacle, spare_holder};
+use unibus_machine::{healing_obstacle, spare_holder};
+use unibus_proto::feature::SPARES_LEVEL;
 use unibus_proto::id::{DirectoryId, GroupId, NodeId};
 use unibus_proto::log::{NodeHeal, proposal::Command};
 use unibus_proto::peer::inquiry_response::Stage;

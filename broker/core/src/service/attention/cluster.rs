@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use unibus_machine::{BACKUP_TIMES_LEVEL, CERTIFICATES_LEVEL};
+use unibus_proto::feature::{BACKUP_TIMES_LEVEL, CERTIFICATES_LEVEL};
 use unibus_proto::v1::{NodeState, NodeStatus};
 use unibus_raft_store::env::Env;
 

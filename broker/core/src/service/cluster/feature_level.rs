@@ -5,8 +5,10 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use unibus_machine::{FEATURE_LEVEL, KEYRINGS_LEVEL, WORK_QUEUES_LEVEL};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::{
+    FEATURE_LEVEL, FIRST_LEVEL, KEYRINGS_LEVEL, PRODUCER_EXPIRY_LEVEL, PRODUCER_LIMITS_LEVEL, WORK_QUEUES_LEVEL,
+};
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::PRODUCERS_PER_USER_MAX;
 use unibus_proto::log::{FeatureLevel, proposal::Command};
@@ -21,10 +23,6 @@ const PATIENCE: Duration = Duration::from_secs(8);
 const REPORT_PATIENCE: Duration = Duration::from_secs(2);
 /// Interval at which the level is checked.
 const LOOK: Duration = Duration::from_millis(100);
-/// Feature level from which entries state the limit of producers per user.
-const PRODUCERS_LEVEL: u32 = 4;
-/// Feature level from which entries state how long a producer is remembered.
-const KEPT_LEVEL: u32 = 5;
 
 impl<E: Env> Service<E> {
     /// Raises the cluster's level to the newest one that every node knows. Called on the leader of meta, and by
@@ -93,7 +91,7 @@ impl<E: Env> Service<E> {
         Ok(self.shards().feature_level() >= KEYRINGS_LEVEL)
     }
 
-    /// Fails unless every node knows the work queues of level 9, and enables them in all shards.
+    /// Fails unless every node knows work queues, and enables them in all shards.
     pub(in crate::service) async fn enable_work_queues(&self, what: &str) -> Outcome<()> {
         self.enable_level(what, WORK_QUEUES_LEVEL).await
     }
@@ -107,13 +105,13 @@ impl<E: Env> Service<E> {
 
     /// The limit of producers per user for an entry that opens one; 0 if an older node would not read it.
     pub(in crate::service) fn producers_max(&self) -> u32 {
-        if self.shards().feature_level() >= PRODUCERS_LEVEL { PRODUCERS_PER_USER_MAX } else { 0 }
+        if self.shards().feature_level() >= PRODUCER_LIMITS_LEVEL { PRODUCERS_PER_USER_MAX } else { 0 }
     }
 
     /// Time in milliseconds for which a producer is remembered, for its entry; 0, which means a day, if an older node
     /// would not read it.
     pub(in crate::service) fn producer_kept_ms(&self, asked_ms: u64) -> u64 {
-        if self.shards().feature_level() >= KEPT_LEVEL { asked_ms } else { 0 }
+        if self.shards().feature_level() >= PRODUCER_EXPIRY_LEVEL { asked_ms } else { 0 }
     }
 
     /// Fails unless every node knows a feature; waits up to 8 s for a cluster that is about to raise its level, but
@@ -150,7 +148,7 @@ fn known_to_all(nodes: &[NodeStatus]) -> u32 {
 
 /// The level of a node; 0 if it is not reachable, and 1 for versions that report none.
 fn knows(node: &NodeStatus) -> u32 {
-    if node.reachable { node.feature_level.max(1) } else { 0 }
+    if node.reachable { node.feature_level.max(FIRST_LEVEL) } else { 0 }
 }
 
 fn may_know_keyrings(node: &NodeStatus) -> bool {

@@ -15,7 +15,7 @@ pub(super) mod verify;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use unibus_machine::FEATURE_LEVEL;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{GroupId, Handle, NodeId};
 use unibus_proto::log::PlannedNode;
 use unibus_proto::peer::{node_request::Request, node_response::Response};

@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use unibus_machine::{NODE_MOVES_LEVEL, is_superseded, spare_holder};
+use unibus_machine::{is_superseded, spare_holder};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::NODE_MOVES_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::input::address;
 use unibus_proto::log::{NodeAdd, NodeDrain, NodeMove, NodeRemove, PlannedNode, proposal::Command};

@@ -1,6 +1,6 @@
 //! The cluster's policy, and the plaintext rooms that exist whatever it says.
 
-use unibus_machine::POLICY_LEVEL;
+use unibus_proto::feature::POLICY_LEVEL;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::log::{PolicySet, proposal::Command};

@@ -5,7 +5,8 @@
 //! A node that runs from a bundle always uses the derived key, so that a renewed bundle replaces all of its keys.
 
 use ed25519_dalek::SigningKey;
-use unibus_machine::{LOCAL_ACTOR, NODE_KEYS_LEVEL};
+use unibus_machine::LOCAL_ACTOR;
+use unibus_proto::feature::NODE_KEYS_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{NodeRekey, proposal::Command};
 use unibus_proto::v1::{RenewCertificatesRequest, RenewCertificatesResponse};

@@ -1,7 +1,8 @@
 //! The registration of spares: by an admin, or together with the first admin when a cluster forms from a bundle.
 
 use bytes::Bytes;
-use unibus_machine::{SPARES_LEVEL, spare_holder};
+use unibus_machine::spare_holder;
+use unibus_proto::feature::SPARES_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{ClusterFound, SparesSet, proposal::Command};
 use unibus_proto::principal::Principal;

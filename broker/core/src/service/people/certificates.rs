@@ -1,8 +1,8 @@
 //! Stores and serves the certificates of users' keys.
 
 use prost::Message;
-use unibus_machine::CERTIFICATES_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::CERTIFICATES_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::log::{CertificatePut, proposal::Command};

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use unibus_machine::KEYRINGS_LEVEL;
+use unibus_proto::feature::KEYRINGS_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::LEASE;
 use unibus_proto::log::{AccessChanged, AccessSettled, proposal::Command};

@@ -1,6 +1,7 @@
 //! Grants, and explanations of access decisions.
 
 use prost::Message;
+use unibus_proto::feature::BACKUP_RIGHT_LEVEL;
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::{GrantChange, proposal::Command, reply::Reply};
@@ -16,9 +17,6 @@ use unibus_raft_store::env::Env;
 use crate::service::check::unexpected;
 use crate::service::permit::AdminPermit;
 use crate::service::{Caller, Failure, Outcome, Service, check};
-
-/// Feature level from which there is a right to back up.
-const BACKUP_LEVEL: u32 = 5;
 
 impl<E: Env> Service<E> {
     /// Grants rights to a principal.
@@ -44,7 +42,7 @@ impl<E: Env> Service<E> {
         check::request_id(&change.request_id)?;
         let principal: Principal = change.principal.parse()?;
         if change.grant.as_ref().is_some_and(|grant| grant.rights().any(|right| right == Right::Backup)) {
-            self.needs_level("the right to back up", BACKUP_LEVEL).await?;
+            self.needs_level("the right to back up", BACKUP_RIGHT_LEVEL).await?;
         }
         let (index, reply) = self.shards().propose(GroupId::META, Command::GrantChange(change)).await?;
         self.shards().wait_applied(GroupId::META, index, PROPOSE_PATIENCE).await?;

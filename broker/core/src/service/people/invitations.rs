@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use prost::Message;
-use unibus_machine::{INVITATIONS_LEVEL, INVITEES_LEVEL, verify_invitation};
+use unibus_machine::verify_invitation;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::{INVITATIONS_LEVEL, INVITEES_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_DEFAULT;
 use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw, InviteeSet, proposal::Command};

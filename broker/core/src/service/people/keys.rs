@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use unibus_machine::KEYRINGS_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::KEYRINGS_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::limits::DEVICES_PER_REQUEST_MAX;
 use unibus_proto::log::{

@@ -8,6 +8,7 @@ use parking_lot::MutexGuard;
 use prost::Message as _;
 use unibus_machine::verify_bundle;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::FORWARDED_SIGN_INS_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle, NodeId};
 use unibus_proto::limits::{CLOCK_SKEW_MAX, TOKEN_LIFETIME_MAX};
 use unibus_proto::peer::{node_request::Request, node_response::Response};
@@ -25,8 +26,6 @@ use crate::shard::propose::node_error;
 /// Most time by which a client's clock may be ahead: it got this node's time with the challenge.
 const CLAIMS_AHEAD_MS_MAX: u64 = 5 * CLOCK_SKEW_MAX.as_millis() as u64;
 
-/// Feature level from which nodes decide on sign-ins for each other.
-const ELSEWHERE_LEVEL: u32 = 5;
 /// Most concurrent sign-ins that wait for other nodes: their callers are not authenticated yet, and the links carry
 /// proposals too.
 pub(in crate::service) const ELSEWHERE_MAX: usize = 32;
@@ -82,7 +81,7 @@ impl<E: Env> Service<E> {
     async fn exchange_at(&self, giver: NodeId, request: SignInRequest) -> Outcome<SignInResponse> {
         self.check_running()?;
         let name = self.name_of(giver);
-        if self.shards().feature_level() < ELSEWHERE_LEVEL {
+        if self.shards().feature_level() < FORWARDED_SIGN_INS_LEVEL {
             return Err(Failure::unauthenticated(format!(
                 "sign-in: {name} issued the challenge, and no other node can accept it while the nodes run different \
                  versions; sign in at {name}, or ask for a new challenge from this node"

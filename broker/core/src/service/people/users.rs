@@ -4,6 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 use unibus_machine::verify_key_change;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::REKEY_LEVEL;
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::{UserAdd, UserChange, UserRekey, proposal::Command, reply::Reply};
@@ -18,9 +19,6 @@ use unibus_raft_store::env::Env;
 
 use crate::service::check::unexpected;
 use crate::service::{Caller, Failure, Outcome, Service, check};
-
-/// Feature level that introduced the replacement of a user's key.
-const REKEY_LEVEL: u32 = 5;
 
 impl<E: Env> Service<E> {
     /// Adds a user, with a first device list if the request has one.

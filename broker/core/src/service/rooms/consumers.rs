@@ -6,9 +6,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use unibus_machine::{JOBS_LEVEL, KEYS_AHEAD_MAX, Machine, Rows, StoredDelivery, is_search, other_key};
+use unibus_machine::{KEYS_AHEAD_MAX, Machine, Rows, StoredDelivery, is_search, other_key};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
+use unibus_proto::feature::{
+    CONSUMER_CHANGES_LEVEL, CONSUMERS_LEVEL, FETCH_IDS_LEVEL, JOBS_LEVEL, ORDERING_KEYS_LEVEL,
+};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_MAX, FETCH_WAIT_MAX, PAGE_BYTES_MAX};
 use unibus_proto::log::{
@@ -33,15 +36,6 @@ use crate::service::{Caller, Failure, Outcome, Service};
 const OTHERS_LOOKED_AT: u64 = 32;
 /// Entries between two jobs of a fetch that are read with them. Each read takes whole records from the disk anyway.
 const GAP_MAX: u64 = 16;
-/// Feature level that introduced consumers.
-const CONSUMERS_LEVEL: u32 = 2;
-/// Feature level from which consumers can be moved and changed in part, and messages that wait for redelivery do not
-/// count as handed out.
-const WAITS_LEVEL: u32 = 5;
-/// Feature level that introduced consumers with a key.
-const KEYS_LEVEL: u32 = 6;
-/// Feature level that introduced fetches with an id.
-const FETCH_IDS_LEVEL: u32 = 7;
 /// Interval at which a waiting fetch checks that this node still receives entries; short against a failover.
 pub(super) const STALENESS_CHECK: Duration = Duration::from_millis(500);
 /// A message that is due by this node's clock may not be due by the leader's.
@@ -165,10 +159,10 @@ impl<E: Env> Service<E> {
             self.enable_level(&format!("consumer {}: a rate", asked.name), JOBS_LEVEL).await?;
         }
         if request.clears || must_exist || request.paused.is_some() {
-            self.needs_level(&format!("consumer {}: resetting or pausing", asked.name), WAITS_LEVEL).await?;
+            self.needs_level(&format!("consumer {}: resetting or pausing", asked.name), CONSUMER_CHANGES_LEVEL).await?;
         }
         if !request.key_header.is_empty() {
-            self.needs_level(&format!("consumer {}: ordering by key", asked.name), KEYS_LEVEL).await?;
+            self.needs_level(&format!("consumer {}: ordering by key", asked.name), ORDERING_KEYS_LEVEL).await?;
         }
         let is_partial = (request.keeps_unset || request.moves) && self.changes_in_part(&asked).await?;
         let start = match request.start.and_then(|start| start.from) {
@@ -207,7 +201,7 @@ impl<E: Env> Service<E> {
     /// Returns true if a partial change can be proposed. Fails if the consumer exists and an older node would change
     /// all of it; returns false if it does not exist, where the difference does not matter.
     async fn changes_in_part(&self, Asked { permit, user, name, .. }: &Asked) -> Outcome<bool> {
-        if self.shards().feature_level() >= WAITS_LEVEL {
+        if self.shards().feature_level() >= CONSUMER_CHANGES_LEVEL {
             return Ok(true);
         }
         let known = self.shards().group(permit.shard)?.view(|machine| machine.consumers(permit.room, user));
@@ -216,7 +210,7 @@ impl<E: Env> Service<E> {
         }
         self.needs_level(
             &format!("consumer {name}: changing individual settings or the position of an existing consumer"),
-            WAITS_LEVEL,
+            CONSUMER_CHANGES_LEVEL,
         )
         .await?;
         Ok(true)
@@ -469,7 +463,7 @@ impl<E: Env> Service<E> {
         let AckRequest { mut settlements, mut reasons, fetch_id, history, skips, unreadable, long_delays, .. } =
             request;
         let fetch_id = self.known_fetch_id(fetch_id);
-        let waits = self.shards().feature_level() >= WAITS_LEVEL;
+        let waits = self.shards().feature_level() >= CONSUMER_CHANGES_LEVEL;
         for settlement in &mut settlements {
             settlement.waits = waits;
             // An older node would hand the message out again at once, in a loop.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use unibus_machine::WIPES_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::WIPES_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::log::{MessageErase, proposal::Command};
 use unibus_proto::peer::{WipeQuery, Wiped, node_request::Request, node_response::Response};

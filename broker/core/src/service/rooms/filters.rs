@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::future::{select_all, try_join_all};
 use tokio::task::yield_now;
-use unibus_machine::{JOBS_LEVEL, Machine, Rows};
+use unibus_machine::{Machine, Rows};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::FETCH_WAIT_MAX;
 use unibus_proto::log::{FilterChange, filter_change, proposal::Command};

@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
-use unibus_machine::{KEYRINGS_LEVEL, verify_keyring};
+use unibus_machine::verify_keyring;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::KEYRINGS_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::limits::{PAGE_DEFAULT, PAGE_MAX, WRAPS_PER_REQUEST_MAX};
 use unibus_proto::log::{WrapsAdd, proposal::Command};

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt};
 use tracing::field::Empty;
-use unibus_machine::{REPLIES_LEVEL, StoredDelivery, check_id, id_level};
+use unibus_machine::{StoredDelivery, check_id, id_level};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{deleted, expired, expires_ms};
+use unibus_proto::feature::{REPLIES_LEVEL, TTL_LEVEL};
 use unibus_proto::id::{GroupId, Handle, ProducerId, RoomId};
 use unibus_proto::limits::{
     BATCH_MESSAGES_MAX, MESSAGE_ID_LIFETIME_MIN, PAGE_BYTES_MAX, PRODUCER_QUESTION, ROOM_IDS_MAX,
@@ -26,8 +27,6 @@ use crate::service::permit::{Action, Permit, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 use crate::spans::{Spans, TARGET};
 
-/// Feature level that introduced messages with a time to live.
-const TTL_LEVEL: u32 = 6;
 /// Pause for a room that is full of message ids: the interval of the ticks that forget them.
 const IDS_RETRY: Duration = Duration::from_secs(1);
 

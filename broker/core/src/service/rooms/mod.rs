@@ -22,8 +22,9 @@ mod usage;
 pub(super) mod workers;
 
 use prost::Message;
-use unibus_machine::{GUESTS_LEVEL, RosterCheck, SIGNED_ROOMS_LEVEL, uses_keyrings, verify_create, verify_roster};
+use unibus_machine::{RosterCheck, uses_keyrings, verify_create, verify_roster};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::{GUESTS_LEVEL, REMOVALS_LEVEL, ROOM_POLICIES_LEVEL, SIGNED_ROOMS_LEVEL, UNTIL_ACKED_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::{RosterAppend, proposal::Command, reply::Reply};
@@ -44,12 +45,6 @@ use super::{Caller, Failure, Outcome, Service, check};
 const SUBJECTS_PER_CALL_MAX: usize = 20_000;
 /// Subjects read from the directory at a time.
 const LOOK: usize = 1_000;
-/// Feature level that introduced encrypted ephemeral rooms and shared history.
-const POLICIES_LEVEL: u32 = 3;
-/// Feature level from which rooms can be removed and purged.
-const REMOVALS_LEVEL: u32 = 5;
-/// Feature level from which rooms can keep messages until they are acknowledged.
-const UNTIL_ACKED_LEVEL: u32 = 6;
 
 impl<E: Env> Service<E> {
     /// Creates a room from the creator's signed event; a repeated event gets the same answer.
@@ -268,10 +263,10 @@ impl<E: Env> Service<E> {
         }
         match policy {
             RoomPolicy { encrypt: true, persist: false, .. } => {
-                self.needs_level("encrypted ephemeral rooms", POLICIES_LEVEL).await
+                self.needs_level("encrypted ephemeral rooms", ROOM_POLICIES_LEVEL).await
             }
             RoomPolicy { share_history: true, .. } => {
-                self.needs_level("rooms that share their history", POLICIES_LEVEL).await
+                self.needs_level("rooms that share their history", ROOM_POLICIES_LEVEL).await
             }
             _ => Ok(()),
         }

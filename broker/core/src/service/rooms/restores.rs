@@ -1,7 +1,8 @@
 //! Restores as clients see them: where each room's timeline was cut, the signed notices, and restored consumers.
 
-use unibus_machine::{JOBS_LEVEL, mutants};
+use unibus_machine::mutants;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::{ConsumerName, GroupId, Handle};
 use unibus_proto::log::{ConsumerRestore, RestoreNoticePut, proposal::Command};
 use unibus_proto::v1::{

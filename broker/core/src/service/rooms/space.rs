@@ -7,8 +7,8 @@ use std::future::Future;
 use std::time::Duration;
 
 use prost::Message;
-use unibus_machine::QUOTAS_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::QUOTAS_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::{PublishGroup, QuotaSet, proposal::Command};

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use unibus_machine::{BATCH_IDS_LEVEL, STATE_LEVEL, check_write};
+use unibus_machine::check_write;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::{BATCH_IDS_LEVEL, STATE_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::{LOCK_TTL_MIN, PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MAX, STATE_NAME_BYTES_MAX};
 use unibus_proto::log::{LockRenew, StateWrite, proposal::Command, reply::Reply};

@@ -1,8 +1,8 @@
 //! Finds the things that depend on a user, hands consumers over, and removes rooms without a working admin.
 
 use prost::Message;
-use unibus_machine::SUCCESSION_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::{ConsumerHandOver, ConsumerRef, RoomFree, proposal::Command};

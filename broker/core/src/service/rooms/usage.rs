@@ -2,8 +2,8 @@
 //! admin of the cluster sees and may purge every room, but gets no other right in it.
 
 use prost::Message;
-use unibus_machine::QUOTAS_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::{QUOTAS_LEVEL, REMOVALS_LEVEL};
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::{RoomPurge, RoomReclaim, proposal::Command};
@@ -14,7 +14,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::{LOOK, REMOVALS_LEVEL};
+use super::LOOK;
 use crate::service::permit::{Action, AdminPermit, Permit, Wanted};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use unibus_machine::JOBS_LEVEL;
+use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, NodeId, RoomId};
 use unibus_proto::peer::{Worker, WorkerQuery, WorkerReport, node_request::Request, node_response::Response};
 use unibus_proto::subject::{SubjectFilter, matches};

@@ -2,6 +2,7 @@
 //! when joining.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::INVITEES_LEVEL;
 use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
 use unibus_proto::limits::INVITEES_MAX;
 use unibus_proto::log::InviteeSet;
@@ -13,7 +14,6 @@ use super::uses_keyrings;
 use crate::apply::Machine;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::{self, Key, ordinal};
-use crate::meta::cluster::INVITEES_LEVEL;
 use crate::room::{closing, epoch, invitation};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use unibus_proto::feature::KEYRINGS_LEVEL;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::row::{KeyPoolRow, KeyringRow, RevocationRow, TicketRow, WrapRow, WriterRow};
 use unibus_proto::v1::StoredKeyring;
@@ -11,7 +12,6 @@ use super::terms_of;
 use crate::apply::Machine;
 use crate::e2e::keys;
 use crate::key::{self, Key, ordinal};
-use crate::meta::cluster::KEYRINGS_LEVEL;
 use crate::rows::{self, Rows};
 
 impl<R: Rows> Machine<R> {

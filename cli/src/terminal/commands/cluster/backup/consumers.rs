@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use unibus_client::Client;
-use unibus_machine::JOBS_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::v1::{Delivery, SavedConsumer, SavedJob, delivery::Entry};
