@@ -7,7 +7,7 @@
 //! - `backup`: folders with backups; `stored`: the layouts of their files; `file_hash`: the hashes of these;
 //! - `input`: text and addresses as people write them;
 //! - [`limits`]: the limits of the system; [`feature`]: the feature levels;
-//! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its three answers;
+//! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its three answers; [`reason`]: the causes of errors;
 //! - [`delivery`]: batches of entries that stay encoded on their way to the subscribers;
 //! - [`request`]: the headers of requests and replies, and the subscribers that need them;
 //! - `restore`: the signed notice of a restore;
@@ -43,6 +43,7 @@ pub mod principal;
 pub mod progress;
 mod quota;
 mod rate;
+pub mod reason;
 pub mod request;
 #[cfg(feature = "files")]
 pub mod restore;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use unibus_proto::id::{GroupId, NodeId};
 
 use crate::identity::IdentityError;
+use crate::obstacle::CONFLICT;
 use crate::wal::WalError;
 
 /// Remedy for a damaged file that this node cannot rebuild alone.
@@ -93,7 +94,7 @@ pub enum Barred {
     },
     /// The other nodes went on without entries that this node has committed.
     #[error(
-        "conflict: node {with} has committed other entries than this node in {}. Nothing was changed here, and this \
+        "{CONFLICT}node {with} has committed other entries than this node in {}. Nothing was changed here, and this \
          node stays out of the cluster. One of the two histories must be given up. Copy this data directory first, \
          then choose as described in docs/operating/failures.md, \"Two histories\"",
         Stretches(groups)

@@ -10,7 +10,7 @@
 //! - [`replica`]: the applied state of a group; [`state`]: openraft's view of it;
 //! - [`export`]: snapshots for a backup;
 //! - [`repair`]: fetches what is damaged on the disk from the other nodes;
-//! - [`stream`]: the opening of streams between nodes; `network`: openraft's messages over them;
+//! - [`stream`]: the opening of streams between nodes; `obstacle`: why it fails; `network`: openraft's messages;
 //! - [`distance`]: timeouts and pipeline depths that follow the round trip; [`meter`]: recent bytes;
 //! - [`durations`]: histograms of how long commits and writes take;
 //! - [`space`]: the free space of the disk, and the limits that follow from it;
@@ -35,6 +35,8 @@ pub mod membership;
 pub mod meter;
 pub mod mutants;
 mod network;
+#[doc(hidden)]
+pub mod obstacle;
 mod os;
 mod pace;
 pub mod repair;

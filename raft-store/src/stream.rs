@@ -10,13 +10,13 @@ use unibus_proto::peer::{self, stream_open::Purpose};
 
 use crate::env::{Duplex, Env, FrameRx, FrameTx, Lane, Net, NetError, timeout};
 use crate::identity::{Agreed, Differing, Identity};
+pub use crate::obstacle::SETTINGS;
+use crate::obstacle::UNKNOWN_PURPOSE;
 
 /// The version of the peer protocol.
 pub const PEER_VERSION: u32 = 1;
 /// Time without an answer after which a peer counts as unreachable.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Stable prefix of the refusal of a node whose settings differ from the cluster's.
-pub const SETTINGS: &str = "settings: ";
 
 /// The reason why a stream was not opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -220,7 +220,8 @@ fn check_open(own: &Identity, peer: NodeId, open: peer::StreamOpen) -> Result<(D
         ));
     }
     let directory = DirectoryId::from_bytes(&open.directory_id).map_err(|e| format!("directory: {e}"))?;
-    Ok((directory, open.purpose.ok_or("purpose: the stream does not state its purpose")?))
+    let purpose = open.purpose.ok_or_else(|| format!("{UNKNOWN_PURPOSE}the stream does not state its purpose"))?;
+    Ok((directory, purpose))
 }
 
 /// Decodes a frame; it is an error if there is none.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::reason::{METADATA_KEY, Reason};
 use unibus_proto::v1::{self, Reject};
 
 /// A failed request. The message names the step, the object, what was found, what was expected, and the remedy.
@@ -15,7 +16,7 @@ pub struct Failure {
     pub message: String,
     /// Time to wait before a retry, where that helps.
     pub retry_after: Option<Duration>,
-    /// Facts for programs: `expected`, `floor`, `head`, `leader`.
+    /// Facts for programs: `cause`, `expected`, `floor`, `head`, `leader`.
     pub facts: Vec<(&'static str, String)>,
 }
 
@@ -57,14 +58,23 @@ impl Failure {
         self
     }
 
+    /// Names the cause for programs. The message must contain its phrase as well, which released clients match.
+    #[must_use]
+    pub(crate) fn because(self, reason: Reason) -> Self {
+        debug_assert!(reason.is_in(&self.message), "{self} lacks the phrase of {reason:?}");
+        self.fact(METADATA_KEY, reason.name())
+    }
+
     /// Converts the failure to an element of a publish stream.
     pub fn to_message(&self) -> v1::Failure {
+        let cause = self.facts.iter().find(|(name, _)| *name == METADATA_KEY);
         v1::Failure {
             code: self.code.as_str().into(),
             message: self.message.clone(),
             outcome: self.code.outcome().as_str().into(),
             retry_after_ms: self.retry_after.map_or(0, |wait| wait.as_millis() as u64),
             retry: self.code.retry().as_str().into(),
+            cause: cause.map(|(_, name)| name.clone()).unwrap_or_default(),
         }
     }
 }
@@ -72,7 +82,10 @@ impl Failure {
 impl From<Reject> for Failure {
     fn from(reject: Reject) -> Self {
         let code = reject.error_code();
-        let failure = Self::new(code, reject.message);
+        let failure = match reject.reason() {
+            Some(reason) => Self::new(code, reject.message).because(reason),
+            None => Self::new(code, reject.message),
+        };
         match code {
             ErrorCode::OutOfRange => failure.fact("floor", reject.floor).fact("head", reject.head),
             ErrorCode::OutOfOrder | ErrorCode::SequenceMismatch => failure.fact("expected", reject.expected),

@@ -1,13 +1,15 @@
-//! The reference of error codes.
+//! The reference of error codes and causes.
 
 use std::fmt::Write;
 
 use unibus_client::internal::allows_unknown_outcome;
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
+use unibus_proto::reason::Reason;
 
 use crate::{assert_current, introduction};
 
 const HEAD: &str = "| Code | gRPC status | Retry? | Did it happen? | Meaning |\n|---|---|---|---|---|\n";
+const CAUSES_HEAD: &str = "\n## Names of causes\n\n| Cause | Meaning | Phrase in the message |\n|---|---|---|\n";
 
 fn table() -> String {
     let mut text = HEAD.to_owned();
@@ -29,6 +31,14 @@ fn table() -> String {
     text
 }
 
+fn causes() -> String {
+    let mut text = CAUSES_HEAD.to_owned();
+    for reason in Reason::OF_NODES {
+        writeln!(text, "| `{}` | {} | {} |", reason.name(), reason.meaning(), reason.phrase()).unwrap();
+    }
+    text
+}
+
 fn upper_snake(name: &str) -> String {
     let mut text = String::new();
     for letter in name.chars() {
@@ -43,5 +53,5 @@ fn upper_snake(name: &str) -> String {
 #[test]
 fn the_docs_have_each_code_with_its_three_answers() {
     let path = "docs/reference/errors.md";
-    assert_current(path, &(introduction(path) + &table()));
+    assert_current(path, &(introduction(path) + &table() + &causes()));
 }

@@ -1445,7 +1445,10 @@ type Failure struct {
 	RetryAfterMs uint64 `protobuf:"varint,4,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
 	// "safe" or "same_id": send it again, unchanged. "after_repair": first do what the message says. "never": it would
 	// fail again. Empty: the node's version does not set this field.
-	Retry         string `protobuf:"bytes,5,opt,name=retry,proto3" json:"retry,omitempty"`
+	Retry string `protobuf:"bytes,5,opt,name=retry,proto3" json:"retry,omitempty"`
+	// The name of a cause that the code does not tell, e.g. "ROOM_FULL". Empty: there is none, or the node's
+	// version does not set this field.
+	Cause         string `protobuf:"bytes,6,opt,name=cause,proto3" json:"cause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1511,6 +1514,13 @@ func (x *Failure) GetRetryAfterMs() uint64 {
 func (x *Failure) GetRetry() string {
 	if x != nil {
 		return x.Retry
+	}
+	return ""
+}
+
+func (x *Failure) GetCause() string {
+	if x != nil {
+		return x.Cause
 	}
 	return ""
 }
@@ -3049,13 +3059,14 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x06voters\x18\x05 \x01(\rR\x06voters\x12,\n" +
 	"\afailure\x18\x06 \x01(\v2\x12.unibus.v1.FailureR\afailure\x12(\n" +
 	"\x10token_expires_ms\x18\a \x01(\x04R\x0etokenExpiresMs\x12/\n" +
-	"\tfound_ids\x18\x14 \x03(\v2\x12.unibus.v1.FoundIdR\bfoundIds\"\x8d\x01\n" +
+	"\tfound_ids\x18\x14 \x03(\v2\x12.unibus.v1.FoundIdR\bfoundIds\"\xa3\x01\n" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x18\n" +
 	"\aoutcome\x18\x03 \x01(\tR\aoutcome\x12$\n" +
 	"\x0eretry_after_ms\x18\x04 \x01(\x04R\fretryAfterMs\x12\x14\n" +
-	"\x05retry\x18\x05 \x01(\tR\x05retry\"\xe6\x01\n" +
+	"\x05retry\x18\x05 \x01(\tR\x05retry\x12\x14\n" +
+	"\x05cause\x18\x06 \x01(\tR\x05cause\"\xe6\x01\n" +
 	"\bDelivery\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x17\n" +
 	"\atime_ms\x18\x02 \x01(\x04R\x06timeMs\x124\n" +

@@ -7,11 +7,11 @@ use unibus_proto::files::{Identity, PublicCard, Root};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::limits::CERTIFICATE_LINKS_MAX;
 use unibus_proto::principal::Principal;
+use unibus_proto::reason::phrase::NOT_CERTIFIED;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, Right, Signed, UserCertificate, UserRole};
 
-use crate::error::reason::NOT_CERTIFIED;
 use crate::rpc::certificates::{check_same_root, wire};
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;

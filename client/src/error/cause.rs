@@ -3,11 +3,9 @@
 use std::error::Error;
 use std::io::{self, ErrorKind};
 
-use crate::error::Situation;
+use unibus_proto::reason::phrase::UNKNOWN_AUTHORITY;
 
-/// The cause for a node whose certificate has another issuer.
-pub(super) const UNKNOWN_AUTHORITY: &str = "its certificate is not from the certificate authority that this client \
-    trusts; use this cluster's client CA certificate";
+use crate::error::Situation;
 
 /// The cause for a certificate that is not valid at this machine's time.
 const WRONG_TIME: &str = "its certificate is expired or not yet valid by this machine's clock";

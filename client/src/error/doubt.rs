@@ -6,7 +6,7 @@
 
 use unibus_proto::code::{Outcome, Retry};
 
-use super::reason::ANSWER_LOST;
+use super::reason::lost_answer_prefix;
 use super::{Error, ErrorCode};
 
 /// Returns whether an error with this code can have an unknown outcome. A code that invites a plain retry cannot,
@@ -48,7 +48,7 @@ impl Error {
 
     fn with_lost_answer(self) -> Self {
         match self.outcome {
-            Outcome::None => Self { message: format!("{ANSWER_LOST}{}", self.message), ..self },
+            Outcome::None => Self { message: lost_answer_prefix() + &self.message, ..self },
             Outcome::Unknown => self,
         }
     }
@@ -89,7 +89,7 @@ mod tests {
     fn the_text_does_not_deny_the_effect() {
         let said = "no quorum; nothing was written to this group's log, so it is safe to retry";
         let error = Error::new(ErrorCode::NoLeader, said).after_lost_attempt();
-        assert_eq!(error.message, format!("{ANSWER_LOST}no quorum (last error: NO_LEADER)"));
+        assert_eq!(error.message, lost_answer_prefix() + "no quorum (last error: NO_LEADER)");
 
         let error = Error::new(ErrorCode::OutOfRange, "reply").into_lost_message().after_partial_effect();
         assert!(error.has(Reason::MessageLost) && !error.message.contains("nothing"), "{error}");

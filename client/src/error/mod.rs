@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 use unibus_proto::code::{GrpcCode, Outcome, Retry};
 use unibus_proto::id::NodeId;
+use unibus_proto::reason::METADATA_KEY;
 use unibus_proto::v1;
 
 pub use unibus_proto::code::ErrorCode;
@@ -139,7 +140,7 @@ impl Error {
             }),
             ..Self::new(code, status.message())
         };
-        error.with_outcome(outcome)
+        error.with_cause(info.metadata.get(METADATA_KEY).map_or("", String::as_str)).with_outcome(outcome)
     }
 
     /// Parses the failure of a request on a publish stream.
@@ -150,7 +151,8 @@ impl Error {
             leader: (leader != 0).then_some(NodeId(leader)),
             ..Self::new(code, failure.message.clone())
         };
-        error.with_outcome(if failure.outcome == "none" { Outcome::None } else { Outcome::Unknown })
+        let outcome = if failure.outcome == "none" { Outcome::None } else { Outcome::Unknown };
+        error.with_cause(&failure.cause).with_outcome(outcome)
     }
 
     /// Parses a deterministic refusal.
@@ -221,6 +223,31 @@ mod tests {
         assert_eq!((error.code, error.outcome), (ErrorCode::NotLeader, Outcome::None));
         assert_eq!((error.leader, error.expected, error.range), (Some(NodeId(3)), Some(7), Some((2, 9))));
         assert_eq!((error.retry_after, &*error.message), (Some(Duration::from_millis(30)), "said"));
+    }
+
+    #[test]
+    fn a_named_cause_holds_whatever_the_message_says() {
+        let named = |name| parse(Code::ResourceExhausted, "DISK_FULL", "unibus", [("cause", name)]);
+        assert!(named("ROOM_FULL").has(Reason::RoomFull));
+        assert_eq!(named("SOMETHING_NEW").message, "said");
+
+        let streamed = |message: &str, cause: &str| {
+            let failure = v1::Failure {
+                code: "DISK_FULL".into(),
+                message: message.into(),
+                outcome: "none".into(),
+                cause: cause.into(),
+                ..v1::Failure::default()
+            };
+            Error::from_failure(&failure, 0)
+        };
+        assert!(streamed("reworded", "ROOM_FULL").has(Reason::RoomFull));
+        assert!(!streamed("reworded", "").has(Reason::RoomFull));
+        let released = "room logs has no space left in its quota";
+        for cause in ["", "ROOM_FULL"] {
+            let error = streamed(released, cause);
+            assert!(error.has(Reason::RoomFull) && error.message == released, "{error}");
+        }
     }
 
     #[test]

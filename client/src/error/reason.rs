@@ -1,102 +1,19 @@
-//! The causes of errors that share a code. This is the only module that reads the text of an error.
+//! The causes of errors that share a code. This is the only module of the SDK that reads the text of an error.
 //!
-//! `Error` cannot gain a field without breaking programs that build one, and released nodes send nothing but a code and
-//! a text. So each cause has a fixed phrase, which its writer must keep.
+//! `Error` cannot gain a field without breaking programs that build one, so it carries a cause as the phrase that
+//! [`Reason`] has for it. A node names the cause, and the decoder makes sure that the message has the phrase. Older
+//! nodes send only the phrase.
 
 use std::path::Path;
 
 use unibus_proto::position::Sequence;
+pub use unibus_proto::reason::Reason;
+use unibus_proto::reason::credentials::{DEVICE_ENDED, SIGN_IN, SIGN_IN_DEVICE, user_revoked};
+use unibus_proto::reason::phrase::{ANSWER_LOST, MESSAGE_LOST, SOURCE_CONSUMED, WORKER_GOES_ON};
+use unibus_proto::reason::without_quotes;
 
-use super::cause::UNKNOWN_AUTHORITY;
 use super::refusal::{Outlook, Refusal};
 use super::{Error, ErrorCode, Situation};
-
-/// A cause that the code of an error does not tell. Ask for it with [`Error::has`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Reason {
-    /// An upload has failed after it took bytes from a source that it cannot rewind.
-    SourceConsumed,
-    /// A reply refers to a message that a restore has lost.
-    MessageLost,
-    /// A node's answer contradicts a signature, a pin or the trust file.
-    NodeLies,
-    /// The cluster's policy allows no plaintext room.
-    PlaintextForbidden,
-    /// The user has not accepted the invitation that this device made.
-    InvitationPending,
-    /// Clients of version 0.1 could no longer use the room.
-    LocksOutOldClients,
-    /// The room has consumers, whose workers would take a request for a job.
-    RoomHasConsumers,
-    /// The room has reached its quota. The code is `DISK_FULL`, although the disks have space.
-    RoomFull,
-    /// The user has created as many rooms as the quota allows.
-    TooManyRooms,
-    /// A file exceeds the quota of its room, even if the room is empty.
-    FileTooLarge,
-    /// The last attempt has failed, but an earlier one got no answer and may have taken effect.
-    AnswerLost,
-    /// A worker warns of jobs that no handler gets, and goes on. The message includes the remedy.
-    WorkerGoesOn,
-    /// A plaintext room has the subject of an encrypted one that this device knew. The message includes the remedy.
-    WasEncrypted,
-    /// A key or a right is not certified under the root of these credentials. The message includes the remedy.
-    NotCertified,
-    /// A node's certificate is from another certificate authority than those in the credentials.
-    UnknownAuthority,
-    /// The user has as many connections to the node as it allows.
-    TooManyConnections,
-}
-
-impl Reason {
-    fn phrase(self) -> &'static str {
-        match self {
-            Self::SourceConsumed => SOURCE_CONSUMED,
-            Self::MessageLost => MESSAGE_LOST,
-            Self::NodeLies => "a node lies",
-            Self::PlaintextForbidden => "policy forbids plaintext",
-            Self::InvitationPending => "has not accepted the invitation",
-            Self::LocksOutOldClients => "clients of version 0.1",
-            Self::RoomHasConsumers => "would receive the request and the reply",
-            Self::RoomFull => "no space left in its quota",
-            Self::TooManyRooms => "the quota for each user is",
-            Self::FileTooLarge => "it is too large for",
-            Self::AnswerLost => "an earlier attempt got no answer",
-            Self::WorkerGoesOn => "; the worker goes on",
-            Self::WasEncrypted => WAS_ENCRYPTED,
-            Self::NotCertified => NOT_CERTIFIED,
-            Self::UnknownAuthority => UNKNOWN_AUTHORITY,
-            Self::TooManyConnections => "connections to this node, which is the limit per user",
-        }
-    }
-
-    /// Returns whether the message of an error gives this reason, also after context was added to it. Quoted text is
-    /// a user's input, and does not count.
-    #[doc(hidden)]
-    pub fn is_in(self, message: &str) -> bool {
-        without_quotes(message).contains(self.phrase())
-    }
-}
-
-/// Removes the strings that `{:?}` has quoted. A quotation mark that is never closed begins no string.
-fn without_quotes(message: &str) -> String {
-    let mut kept = String::new();
-    let mut opened_at = None;
-    let mut characters = message.chars();
-    while let Some(character) = characters.next() {
-        match (character, opened_at) {
-            ('"', None) => opened_at = Some(kept.len()),
-            ('"', Some(length)) => {
-                kept.truncate(length);
-                opened_at = None;
-            }
-            ('\\', Some(_)) => kept.extend(characters.next()),
-            _ => kept.push(character),
-        }
-    }
-    kept
-}
 
 /// The beginning of a message about the key store, whose path follows.
 pub(crate) const KEY_STORE: &str = "keys of this device in ";
@@ -104,12 +21,6 @@ pub(crate) const KEY_STORE: &str = "keys of this device in ";
 /// The beginning of the error for a message that was given to a failed publisher, whose own error follows.
 pub(crate) const PUBLISHER_STOPPED: &str =
     "this publisher has stopped after an error, so open a new publisher to continue; the error was: ";
-
-/// The phrase of [`Reason::WasEncrypted`].
-pub(crate) const WAS_ENCRYPTED: &str = "this device knew the subject as encrypted";
-
-/// The phrase of [`Reason::NotCertified`].
-pub(crate) const NOT_CERTIFIED: &str = "lacks a certificate";
 
 pub(super) const REFUSALS: [Refusal; 11] = [
     Refusal::NotEncrypted,
@@ -125,18 +36,13 @@ pub(super) const REFUSALS: [Refusal; 11] = [
     Refusal::Stale,
 ];
 
-/// The end of the message of an upload that has failed after it took bytes from its source.
-const SOURCE_CONSUMED: &str = "; the source is consumed, so repeating the call with it would store a truncated file";
-
-/// The phrase of [`Reason::MessageLost`].
-const MESSAGE_LOST: &str = ", so that sequence may name another message now";
-
-/// The beginning of the error of a call with a lost answer, whose last failure follows.
-pub(super) const ANSWER_LOST: &str =
-    "the request may have been carried out, because an earlier attempt got no answer; the last failure was: ";
-
 /// Precedes the code that `OUTCOME_UNKNOWN` has replaced. A closing parenthesis follows that code.
 const LAST_CODE: &str = " (last error: ";
+
+/// Returns the beginning of the error of a call with a lost answer, whose last failure follows.
+pub(super) fn lost_answer_prefix() -> String {
+    format!("the request may have been carried out, because {ANSWER_LOST}; the last failure was: ")
+}
 
 /// Returns the end of the error message for an unreadable message.
 fn ending(refusal: Refusal) -> String {
@@ -157,6 +63,14 @@ impl Error {
         reason.is_in(&self.message)
     }
 
+    /// Takes over the cause that a node has named, however it has worded its message. Ignores an unknown name.
+    pub(super) fn with_cause(self, name: &str) -> Self {
+        match Reason::from_name(name).filter(|reason| !self.has(*reason)) {
+            Some(reason) => Self { message: format!("{} ({})", self.message, reason.phrase()), ..self },
+            None => self,
+        }
+    }
+
     /// Replaces the code with `OUTCOME_UNKNOWN`, and keeps the former one in the text.
     pub(super) fn into_unknown_code(self) -> Self {
         Self { code: ErrorCode::OutcomeUnknown, message: format!("{}{LAST_CODE}{})", self.message, self.code), ..self }
@@ -171,7 +85,7 @@ impl Error {
     /// Restores the code of the last failure, and removes the mention of a lost answer.
     pub(super) fn into_last_failure(self) -> Self {
         let code = self.last_code();
-        let message = self.message.replace(ANSWER_LOST, "").replace(&format!("{LAST_CODE}{code})"), "");
+        let message = self.message.replace(&lost_answer_prefix(), "").replace(&format!("{LAST_CODE}{code})"), "");
         Self { code, message, ..self }
     }
 
@@ -196,7 +110,7 @@ impl Error {
 
     /// The warning of a worker, for programs that handle it like an error.
     pub(crate) fn warning(code: ErrorCode, notice: &impl std::fmt::Display) -> Self {
-        Self::new(code, format!("{notice}{}", Reason::WorkerGoesOn.phrase()))
+        Self::new(code, format!("{notice}{WORKER_GOES_ON}"))
     }
 
     /// Returns the file of the key store that the error is about, with the operating system's error if there was one.
@@ -212,13 +126,13 @@ impl Error {
     /// Returns whether the nodes refuse a device that was retired or revoked.
     pub(crate) fn refuses_ended_device(&self) -> bool {
         let message = without_quotes(&self.message);
-        message.contains("sign-in: device") && message.contains("; use another device")
+        message.contains(SIGN_IN_DEVICE) && message.contains(DEVICE_ENDED)
     }
 
     /// Returns whether the nodes refuse the credentials of `user`. A revocation has the same code as a missing right.
     pub(crate) fn refuses_credentials_of(&self, user: &str) -> bool {
         let message = without_quotes(&self.message);
-        let is_revoked = message.contains("sign-in:") || message.contains(&format!("user {user} is revoked"));
+        let is_revoked = message.contains(SIGN_IN) || message.contains(&user_revoked(user));
         self.code == ErrorCode::Unauthenticated
             || matches!(self.code, ErrorCode::Forbidden | ErrorCode::DeviceNotFound) && is_revoked
     }
@@ -309,14 +223,5 @@ mod tests {
     fn a_replaced_publisher_does_not_ask_for_a_new_one() {
         let error = Error::new(ErrorCode::DiskFull, format!("{PUBLISHER_STOPPED}full")).for_replaced_publisher();
         assert_eq!(error.message, "not sent, because an earlier message has failed: full");
-    }
-
-    #[test]
-    fn quoted_input_gives_no_reason() {
-        for input in ["a node lies", "\"a node lies\"", "\\\" a node lies"] {
-            assert!(!Reason::NodeLies.is_in(&format!("file {input:?}: damaged")), "{input}");
-            assert!(Reason::NodeLies.is_in(&format!("file {input:?}: a node lies")), "{input}");
-        }
-        assert!(Reason::NodeLies.is_in("a 3.5\" disk: a node lies"));
     }
 }

@@ -30,6 +30,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{DeviceId, ProducerId, RequestId};
+use unibus_proto::reason::phrase::ROOM_HAS_CONSUMERS;
 use unibus_proto::request::{ASK, BUSY, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, TO, is_marked, kind};
 use unibus_proto::subject::Subject;
 
@@ -377,7 +378,7 @@ impl<P: Platform> Client<P> {
             count => format!("{count} consumers, whose workers"),
         };
         let message = format!(
-            "room {room} stores its messages and has {consumers} would receive the request and the reply as if they \
+            "room {room} stores its messages and has {consumers} {ROOM_HAS_CONSUMERS} as if they \
              were jobs, so the request was not sent. Use an ephemeral room, or a room without consumers"
         );
         Err(Error::new(ErrorCode::Invalid, message))

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use unibus_machine::{CertificateError, Certified, verify_certificates, verify_create};
 use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::reason::phrase::NOT_CERTIFIED;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
@@ -12,7 +13,6 @@ use unibus_proto::v1::{self, CertificatePath, GetCertificatesResponse, RoomPolic
 use super::rooms::RoomKey;
 use super::signing::lie;
 use super::spare_admin::is_for_answers;
-use crate::error::reason::NOT_CERTIFIED;
 use crate::transport::core::{CallFuture, Rpc, if_known};
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::room_service_client::RoomServiceClient;
 use unibus_proto::v1::{self, RoomInvitation, RoomPolicy, RosterEntry, RosterEvent, RosterOp, Signed};
@@ -282,8 +283,8 @@ impl<P: Platform> Client<P> {
 
 pub(crate) fn lie(what: String) -> Error {
     let message = format!(
-        "{what}. This means that a node lies (it is faulty or compromised), so nothing was signed; use another node, and \
-         tell the cluster's admins"
+        "{what}. This means that {NODE_LIES} (it is faulty or compromised), so nothing was signed; use another node, \
+         and tell the cluster's admins"
     );
     Error::new(ErrorCode::Corrupt, message)
 }

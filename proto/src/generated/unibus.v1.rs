@@ -5140,6 +5140,10 @@ pub struct Failure {
     /// fail again. Empty: the node's version does not set this field.
     #[prost(string, tag = "5")]
     pub retry: ::prost::alloc::string::String,
+    /// The name of a cause that the code does not tell, e.g. "ROOM_FULL". Empty: there is none, or the node's
+    /// version does not set this field.
+    #[prost(string, tag = "6")]
+    pub cause: ::prost::alloc::string::String,
 }
 /// An entry of a room's timeline.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -34,7 +34,8 @@ use crate::group::{Group, Inner};
 use crate::identity::Identity;
 use crate::mutants;
 use crate::network::StreamKind;
-use crate::stream::{StreamError, accept_stream, decode, open_eagerly};
+use crate::obstacle::{Cause, Refusal};
+use crate::stream::{accept_stream, decode, open_eagerly};
 use crate::types::{LogId, Vote};
 use crate::wal::{Lineage, Wal};
 use crate::watched::{WatchReceiverOf, Watched};
@@ -51,8 +52,6 @@ const RETRY: Duration = Duration::from_millis(50);
 const ASK_PATIENCE: Duration = Duration::from_millis(500);
 /// Upper bound on the random increase of terms when no peer can tell which ones this node has led.
 const TERMS_SKIPPED_MAX: u64 = 1 << 16;
-/// Prefix of the message with which an earlier version refuses an unknown purpose.
-const PURPOSE: &str = "purpose: ";
 
 /// This node's knowledge of the logs of others, and theirs of its own.
 pub(crate) struct Witness<E: Env> {
@@ -298,7 +297,9 @@ impl<E: Env> Witness<E> {
                 open_eagerly(&self.env, &self.identity, (peer, None), Purpose::Logs(LogsStream {}), Lane::Control)
                     .await;
             let (mut tx, mut rx) = match opened {
-                Err(StreamError::Refused { why, .. }) if why.starts_with(PURPOSE) => return Ok(LogsResponse::default()),
+                Err(error) if Cause::of_stream(&error) == Cause::Refused(Refusal::UnknownPurpose) => {
+                    return Ok(LogsResponse::default());
+                }
                 opened => opened.map_err(|error| error.to_string())?,
             };
             let request = LogsRequest { directory_id: self.identity.directory.to_bytes(), frames, groups };

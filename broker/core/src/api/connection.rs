@@ -17,6 +17,8 @@ use unibus_proto::id::Handle;
 use unibus_proto::limits::{
     CONNECTIONS_MAX, CONNECTIONS_PER_USER_MAX, LONG_STREAMS_PER_CONNECTION_MAX, REQUESTS_PER_CONNECTION_MAX,
 };
+use unibus_proto::reason::Reason;
+use unibus_proto::reason::phrase::TOO_MANY_CONNECTIONS;
 
 use crate::service::{Failure, Outcome, Presence};
 
@@ -179,10 +181,10 @@ impl Connection {
         let count = state.by_user.entry(user.clone()).or_default();
         if *count >= self.0.table.per_user_max {
             let message = format!(
-                "user {user} has {count} connections to this node, which is the limit per user; \
+                "user {user} has {count} {TOO_MANY_CONNECTIONS}; \
                  use another node, close some connections, or raise limits.user_connections in the node's configuration"
             );
-            return Err(Failure::new(ErrorCode::Draining, message));
+            return Err(Failure::new(ErrorCode::Draining, message).because(Reason::TooManyConnections));
         }
         *count += 1;
         users.push(user.clone());

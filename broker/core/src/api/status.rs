@@ -60,6 +60,9 @@ pub(super) fn explained(status: Status) -> Status {
 mod tests {
     use std::time::Duration;
 
+    use unibus_proto::reason::Reason;
+    use unibus_proto::v1::Reject;
+
     use super::*;
 
     #[test]
@@ -75,6 +78,18 @@ mod tests {
             assert_eq!(info.metadata["head"], "7");
             assert!(status.get_details_retry_info().is_none());
         }
+    }
+
+    #[test]
+    fn a_cause_is_named_in_a_status_and_on_a_stream() {
+        for reason in Reason::OF_NODES {
+            let failure = Failure::from(Reject::new(ErrorCode::Forbidden, format!("step: {}", reason.phrase())));
+            assert_eq!(failure.to_message().cause, reason.name());
+            let info = to_status(failure).get_details_error_info().expect("an ErrorInfo");
+            assert_eq!(info.metadata["cause"], reason.name());
+        }
+        let plain = Failure::from(Reject::new(ErrorCode::Forbidden, "why"));
+        assert_eq!((plain.to_message().cause, plain.facts), (String::new(), Vec::new()));
     }
 
     #[test]

@@ -28,10 +28,9 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::peer::{Exchange, NodeError, node_request::Request, node_response::Response};
 use unibus_proto::v1::ConfigValue;
 use unibus_raft_store::env::{Clock, Duplex, Env, InstantOf, now, spawn};
-use unibus_raft_store::stream::SETTINGS;
+use unibus_raft_store::obstacle::{Cause, Refusal};
 
 use crate::certificates::renewal::InUse;
-use crate::cluster::peer::LOOK_UP_FAILED;
 use crate::cluster::peer::exchange::Peers;
 use crate::cluster::peer::link::{self, Responder};
 pub use crate::counters::{Counted, Counters};
@@ -190,11 +189,11 @@ impl<E: Env> Service<E> {
         let (nodes, heard) = (self.nodes().len(), self.peers_reachable() + 1);
         let is_majority = 2 * heard > nodes;
         self.inner.heard.fetch_or(is_majority, Ordering::Relaxed);
-        let refusals = self.shards().peers().refusals();
-        let reason = |words: &str| refusals.iter().find(|why| why.contains(words)).cloned();
+        let obstacles = self.shards().peers().obstacles();
+        let reason = |cause: Cause| obstacles.iter().find(|it| it.cause == cause).map(|it| it.text.clone());
         // Under Kubernetes, a node that does not run has no name either.
-        let unresolved = || reason(LOOK_UP_FAILED).map(|why| format!("start the others if they are down; {why}"));
-        let remedy = reason(SETTINGS).or_else(unresolved).unwrap_or_else(|| {
+        let unresolved = || reason(Cause::Unresolved).map(|why| format!("start the others if they are down; {why}"));
+        let remedy = reason(Cause::Refused(Refusal::Settings)).or_else(unresolved).unwrap_or_else(|| {
             "start the others, or check that the firewalls pass UDP between the nodes' peer ports".into()
         });
         (!is_majority).then(|| format!("this node has heard from {heard} of {nodes} nodes, itself included; {remedy}"))

@@ -13,6 +13,7 @@ pub(super) use unibus_machine::{Action, Refusal};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle, RoomId};
 use unibus_proto::principal::Principal;
+use unibus_proto::reason::credentials::user_revoked;
 use unibus_proto::row::{DirectoryRow, MemberRow, RoomRow};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
@@ -98,7 +99,7 @@ impl Wanted {
 }
 
 fn revoked(user: &Handle) -> Failure {
-    Failure::forbidden(format!("user {user} is revoked; an admin can reinstate it"))
+    Failure::forbidden(format!("{}; an admin can reinstate it", user_revoked(user)))
 }
 
 impl<E: Env> Service<E> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use unibus_broker_core::cluster::peer::LOOK_UP_FAILED;
+use unibus_raft_store::obstacle::LOOK_UP_FAILED;
 
 /// Time for which a dial waits for a new result if it has an earlier one. A working name server answers within it.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use unibus_broker_core::cluster::peer::OTHER_ID;
+use unibus_raft_store::obstacle::Cause;
 
 use crate::api::connection::source;
 
@@ -24,7 +24,8 @@ pub(super) struct Refusals(Mutex<VecDeque<(Instant, IpAddr)>>);
 impl Refusals {
     /// Logs a failed handshake: as a warning within the limits, and at debug level beyond them.
     pub fn log(&self, from: SocketAddr, error: impl Display) {
-        if !error.to_string().contains(OTHER_ID) && self.may_warn(Instant::now(), source(from.ip())) {
+        // The search for spares dials other ids on purpose, and reports a failure itself if it matters.
+        if Cause::of_network(&error) != Cause::OtherId && self.may_warn(Instant::now(), source(from.ip())) {
             tracing::warn!(%from, %error, "peer refused: handshake failed");
         } else {
             tracing::debug!(%from, %error, "peer refused: handshake failed");

@@ -3,6 +3,7 @@
 use unibus_machine::{AccessTarget, Standing, decide};
 use unibus_proto::limits::{CONSUMERS_PER_USER_MAX, FILTERS_PER_USER_MAX, GRANTS_PER_PRINCIPAL_MAX, ROOM_MEMBERS_MAX};
 use unibus_proto::principal::Principal;
+use unibus_proto::reason::phrase::PLAINTEXT_FORBIDDEN;
 use unibus_proto::row::AccessRow;
 use unibus_proto::v1::{ClusterPolicy, Grant, Right};
 
@@ -62,7 +63,7 @@ impl<'a> Rehearsal<'a> {
                 if !room.policy().encrypt
                     && !subject.parse().is_ok_and(|subject| self.policy.allows_plaintext(&subject))
                 {
-                    return Err("the cluster's policy forbids plaintext rooms; remove `encrypted = false`".into());
+                    return Err(format!("the cluster's {PLAINTEXT_FORBIDDEN} rooms; remove `encrypted = false`"));
                 }
                 self.state.rooms.get_or_insert_default().insert(subject.clone(), created);
             }

@@ -2,6 +2,7 @@
 
 use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, RoomMember, RoomRole};
 
@@ -136,7 +137,7 @@ impl<P: Platform> Sealer<P> {
         let policy = roster.policy();
         if roster.subject() != subject.as_str() || !(policy.encrypt || policy.sign) {
             let message =
-                format!("{subject}: room {id} was not created as it is described, so a node lies; use another node");
+                format!("{subject}: room {id} was not created as it is described, so {NODE_LIES}; use another node");
             return Err(Error::new(ErrorCode::Corrupt, message));
         }
         let members = roster.member_list();

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use unibus_machine::verify_message;
 use unibus_proto::id::{ClusterId, DeviceId, RoomId};
 use unibus_proto::message_signature::Content;
+use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{MessageSignature, RoomRole};
 
@@ -87,8 +88,8 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<bool, Error> {
         let lie = |what: String| {
             let message = format!(
-                "{subject}: {what}. This means that a node lies (it is faulty or compromised), and could forge messages; \
-                 use another node, and tell the cluster's admins"
+                "{subject}: {what}. This means that {NODE_LIES} (it is faulty or compromised), and could forge \
+                 messages; use another node, and tell the cluster's admins"
             );
             Err(Error::new(ErrorCode::Corrupt, message))
         };

@@ -7,6 +7,7 @@ use ed25519_dalek::VerifyingKey;
 use serde::{Deserialize, Serialize};
 use unibus_machine::{VerifiedDevice, verify_bundle, verify_key_change};
 use unibus_proto::id::{ClusterId, Handle};
+use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::signed::{sha256, stand_in_device};
 use unibus_proto::v1::{DeviceList, GetDeviceListResponse, RestoreNotice, Signed, User};
 
@@ -228,7 +229,7 @@ fn place(user: &Handle) -> String {
 
 fn lie(user: &Handle, what: &str) -> Error {
     let message = format!(
-        "devices of {user}: {what}. Either a node lies (it is faulty or compromised), or the cluster has lost \
+        "devices of {user}: {what}. Either {NODE_LIES} (it is faulty or compromised), or the cluster has lost \
              data, for example in a restore from a backup; nothing was sent"
     );
     Error::new(ErrorCode::Corrupt, message)

@@ -2,13 +2,13 @@
 //! room for the first time. Refusals are not remembered, so a new certificate takes effect at the next attempt.
 
 use unibus_proto::id::RoomId;
+use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomMember, RoomPolicy};
 
 use super::roster::Roster;
 use crate::e2e::sealer::{Purpose, Sealer, State};
-use crate::error::reason::NOT_CERTIFIED;
 use crate::rpc::spare_admin::is_for_answers;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomCreation};
@@ -96,8 +96,8 @@ fn not_entitled(creation: &RoomCreation) -> String {
 
 fn lie(subject: &Subject, what: &str) -> Error {
     let message = format!(
-        "{subject}: the room {what}. This means that a node lies (it is faulty or compromised), so nothing was sent; use \
-         another node, and tell the cluster's admins"
+        "{subject}: the room {what}. This means that {NODE_LIES} (it is faulty or compromised), so nothing was sent; \
+         use another node, and tell the cluster's admins"
     );
     Error::new(ErrorCode::Corrupt, message)
 }

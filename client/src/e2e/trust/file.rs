@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use unibus_proto::id::{ClusterId, Handle, RoomId};
+use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::RoomPolicy;
 
@@ -15,11 +16,6 @@ use crate::{Error, ErrorCode};
 
 const FORMAT: &str = "unibus.trust.v1";
 
-/// The advice of an error that contradicts the pins of a trust file.
-pub(in crate::e2e) const REMEDY: &str = "Nothing was sent. Either a node lies (it is faulty or compromised), or the trust file is \
-    out of date, for example after a restore from a backup. Ask an admin of the cluster, and only if they confirm the \
-    change, make a new trust file as this user: unibusctl trust export --forget-pins --out FILE. If the pins are part of a \
-    credentials bundle, run instead: unibusctl service refresh --forget-pins FILE";
 /// The advice of an error that breaks a rule of a trust file. A new export would keep the rule.
 const RULE_REMEDY: &str = "Nothing was sent. Ask an admin of the cluster whether the room is genuine. If it is, have it \
     created again as the rule demands, or change the rule under \"encrypted\" in the trust file";
@@ -126,8 +122,18 @@ impl PinnedRoom {
     }
 }
 
+/// The advice of an error that contradicts the pins of a trust file.
+pub(in crate::e2e) fn pins_remedy() -> String {
+    format!(
+        "Nothing was sent. Either {NODE_LIES} (it is faulty or compromised), or the trust file is out of date, for \
+         example after a restore from a backup. Ask an admin of the cluster, and only if they confirm the change, make \
+         a new trust file as this user: unibusctl trust export --forget-pins --out FILE. If the pins are part of a \
+         credentials bundle, run instead: unibusctl service refresh --forget-pins FILE"
+    )
+}
+
 fn contradiction(object: &str, what: &str) -> Error {
-    Error::new(ErrorCode::Corrupt, format!("{object}: {what}. {REMEDY}"))
+    Error::new(ErrorCode::Corrupt, format!("{object}: {what}. {}", pins_remedy()))
 }
 
 fn broken_rule(subject: &Subject, what: &str) -> Error {

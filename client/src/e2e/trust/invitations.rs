@@ -9,6 +9,7 @@ use unibus_proto::feature::INVITEES_LEVEL;
 use unibus_proto::files::{InvitationToken, Root};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};
+use unibus_proto::reason::phrase::{INVITATION_PENDING, LOCKS_OUT_OLD_CLIENTS, NODE_LIES};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
@@ -64,7 +65,8 @@ fn invited_place(user: &Handle) -> String {
 
 fn lie(what: &str) -> Error {
     let message = format!(
-        "{what}. This means that a node lies (it is faulty or compromised); use another node, and tell the cluster's admins"
+        "{what}. This means that {NODE_LIES} (it is faulty or compromised); use another node, and tell the cluster's \
+         admins"
     );
     Error::new(ErrorCode::Corrupt, message)
 }
@@ -173,7 +175,7 @@ impl<P: Platform> Sealer<P> {
             None => return Ok(()),
         };
         let message = format!(
-            "clients of version 0.1 cannot use room {subject} once somebody has joined it by invitation, and {found}; \
+            "{LOCKS_OUT_OLD_CLIENTS} cannot use room {subject} once somebody has joined it by invitation, and {found}; \
              nothing was changed"
         );
         Err(Error::new(ErrorCode::VersionSkew, message))
@@ -227,7 +229,7 @@ impl<P: Platform> Sealer<P> {
         let acceptance = signed.and_then(|signed| signed.verify::<Acceptance>(self.client.cluster_id(), &[&key]).ok());
         let acceptance = acceptance.filter(|acceptance| acceptance.user == user.as_str()).ok_or_else(|| {
             let message = format!(
-                "{user} has not accepted the invitation that this device made, so the key that the nodes report is not \
+                "{user} {INVITATION_PENDING} that this device made, so the key that the nodes report is not \
                  trusted. If {user} has become a user in another way, ask for their device id and run: unibusctl device \
                  verify ID {user}"
             );

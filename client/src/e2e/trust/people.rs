@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::{DeviceId, Handle};
+use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::User;
 
 use super::acquaintance::{Acquaintance, Devices, ReplacedKey};
-use super::file::REMEDY;
+use super::file::pins_remedy;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
-use crate::error::reason::NOT_CERTIFIED;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
@@ -44,8 +44,8 @@ fn compared<P: Platform>(records: &Records<'_, P>, user: &Handle) -> Result<Opti
 fn not_as_compared(user: &Handle) -> Error {
     let message = format!(
         "devices of {user}: their key differs from the one that was given to this device, and no admin has signed the \
-         change; nothing was sent. Either a node lies, or a restore has lost that key. Ask {user} for their device id, and \
-         run: unibusctl device verify ID {user}"
+         change; nothing was sent. Either {NODE_LIES}, or a restore has lost that key. Ask {user} for their device id, \
+         and run: unibusctl device verify ID {user}"
     );
     Error::new(ErrorCode::Corrupt, message)
 }
@@ -155,7 +155,8 @@ impl<P: Platform> Sealer<P> {
                 Acquaintance::meet(self.shared.trust.user(&devices.user).filter(is_comparable), devices, now_ms)
             {
                 let found = error.message.split(". Either").next().unwrap_or_default();
-                return Err(Error::new(ErrorCode::Corrupt, format!("{found}, according to the trust file. {REMEDY}")));
+                let message = format!("{found}, according to the trust file. {}", pins_remedy());
+                return Err(Error::new(ErrorCode::Corrupt, message));
             }
             let comparable = before.cloned().filter(is_comparable);
             let person = match Acquaintance::meet(comparable.clone(), devices, now_ms) {

@@ -2,13 +2,13 @@
 //! remembers that room's admins, and sends plaintext only if one of them or its own user has chosen that.
 
 use unibus_proto::id::RoomId;
+use unibus_proto::reason::phrase::{NODE_LIES, WAS_ENCRYPTED};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 
 use super::roster::Lineage;
 use super::trail::is_in_period;
 use crate::e2e::sealer::{Purpose, Sealer, State};
-use crate::error::reason::WAS_ENCRYPTED;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
@@ -48,8 +48,8 @@ impl<P: Platform> Sealer<P> {
         };
         if creation.policy.encrypt {
             let message = format!(
-                "{subject}: room {id} was created encrypted, but is reported as plaintext. This means that a node lies (it \
-                 is faulty or compromised), so nothing was sent; tell the cluster's admins"
+                "{subject}: room {id} was created encrypted, but is reported as plaintext. This means that {NODE_LIES} \
+                 (it is faulty or compromised), so nothing was sent; tell the cluster's admins"
             );
             return Err(Error::new(ErrorCode::Corrupt, message));
         }

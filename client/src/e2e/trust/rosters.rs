@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ReadRosterResponse;
 
@@ -116,7 +117,7 @@ impl<P: Platform> Sealer<P> {
         let empty = || {
             format!(
                 "roster of room {room}: found no event in the membership history that the node returned, although \
-                 every room's history begins with its creation. This means that a node lies about this room (it is \
+                 every room's history begins with its creation. This means that {NODE_LIES} about this room (it is \
                  faulty or compromised); use another node, and tell the cluster's admins"
             )
         };
@@ -228,7 +229,7 @@ impl<P: Platform> Sealer<P> {
             let subject = roster.subject();
             let message = format!(
                 "{subject}: the room's membership history (roster) on the node lacks a change that this device has \
-                 seen before, such as a member's removal, so nothing was sent. Either a node lies (it is faulty or \
+                 seen before, such as a member's removal, so nothing was sent. Either {NODE_LIES} (it is faulty or \
                  compromised), or the cluster has lost data and no signed notice says so. Ask an admin of the cluster. \
                  If they confirm a restore, they can sign its notice with `unibusctl cert sign-restore`, or you can \
                  run: unibusctl room accept-restore {subject}"
@@ -311,7 +312,7 @@ impl Seen {
         }
         let message = format!(
             "roster of room {room}: in the membership history that the node returned, the room's creation event \
-             differs from the one that this device saw before. This means that a node lies (it is faulty or \
+             differs from the one that this device saw before. This means that {NODE_LIES} (it is faulty or \
              compromised), so nothing was sent. Tell the cluster's admins, and use another node"
         );
         Err(Error::new(ErrorCode::Corrupt, message))

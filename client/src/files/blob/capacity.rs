@@ -2,6 +2,7 @@
 //! must be known to fit before its first part is sent.
 
 use unibus_proto::limits::FILE_PART_BYTES;
+use unibus_proto::reason::phrase::{FILE_TOO_LARGE, ROOM_FULL};
 use unibus_proto::v1::{Room, RoomPolicy};
 
 use crate::{Error, ErrorCode};
@@ -31,12 +32,12 @@ pub(super) fn check_quota(room: &Room, limit: Option<u64>, name: &str, size: u64
     let Room { subject, size_bytes, .. } = room;
     let (code, problem) = match bytes > limit {
         true => {
-            (ErrorCode::QuotaExceeded, format!("so it is too large for room {subject}, whose quota is {limit} bytes;"))
+            (ErrorCode::QuotaExceeded, format!("so {FILE_TOO_LARGE} room {subject}, whose quota is {limit} bytes;"))
         }
         false => (
             ErrorCode::DiskFull,
             format!(
-                "but room {subject} has no space left in its quota for it, with {size_bytes} of {limit} bytes used; \
+                "but room {subject} has {ROOM_FULL} for it, with {size_bytes} of {limit} bytes used; \
                  purge the room, or"
             ),
         ),

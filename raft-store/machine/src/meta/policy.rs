@@ -3,6 +3,7 @@
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::PLAINTEXT_EXCEPTIONS_MAX;
 use unibus_proto::log::PolicySet;
+use unibus_proto::reason::phrase::PLAINTEXT_FORBIDDEN;
 use unibus_proto::row::ClusterRow;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::Reject;
@@ -39,7 +40,7 @@ pub(crate) fn check(cluster: &ClusterRow, creation: &Creation) -> Result<(), Rej
     let is_allowed = cluster.policy.as_ref().is_none_or(|policy| policy.allows_plaintext(subject));
     require(creation.policy.encrypt || is_allowed, || {
         let message = format!(
-            "the cluster's policy forbids plaintext rooms; create {subject} as an encrypted room, or ask an admin for an \
+            "the cluster's {PLAINTEXT_FORBIDDEN} rooms; create {subject} as an encrypted room, or ask an admin for an \
              exception: `unibusctl policy plaintext forbid --except FILTER`"
         );
         reject(ErrorCode::Forbidden, message)

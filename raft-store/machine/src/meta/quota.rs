@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::ROOM_QUOTAS_MAX;
 use unibus_proto::log::QuotaSet;
+use unibus_proto::reason::phrase::TOO_MANY_ROOMS;
 use unibus_proto::row::{DirectoryRow, RoomCountRow};
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::quota_change::Quota;
@@ -59,7 +60,7 @@ pub(crate) fn charge_room<R: Rows>(rows: &mut R, creator: &str) -> Result<(), Re
     let is_admin = user::find(rows, creator).is_some_and(|user| user::is_active_admin(&user));
     require(limit == 0 || count < limit || is_admin, || {
         let message = format!(
-            "{creator} has created {count} of the existing rooms, and the quota for each user is {limit}; remove rooms, \
+            "{creator} has created {count} of the existing rooms, and {TOO_MANY_ROOMS} {limit}; remove rooms, \
              or ask an admin of the cluster to raise the quota: `unibusctl policy quota --rooms-per-user ROOMS`"
         );
         reject(ErrorCode::QuotaExceeded, message)

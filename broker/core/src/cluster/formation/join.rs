@@ -18,7 +18,7 @@ use unibus_proto::v1::Spare;
 use unibus_raft_store::Group;
 use unibus_raft_store::env::{Env, sleep, timeout};
 use unibus_raft_store::identity::Promise;
-use unibus_raft_store::stream::SETTINGS;
+use unibus_raft_store::obstacle::{Cause, Obstacle, Refusal};
 
 use super::{Formation, FormationError, PAUSE};
 use crate::cluster::healing::{ROUND_PAUSE, Search};
@@ -108,11 +108,11 @@ impl<E: Env> Formation<E> {
                 Ok((State::Refused, why, _)) => {
                     return Err(FormationError::Refused { node: self.identity.node, by: peer, why });
                 }
-                Err(why) if why.starts_with(SETTINGS) => {
+                Err(Obstacle { cause: Cause::Refused(Refusal::Settings), text: why, .. }) => {
                     return Err(FormationError::Refused { node: self.identity.node, by: peer, why });
                 }
                 Ok((_, why, _)) => drop(said.insert(peer, why)),
-                Err(why) => drop(said.insert(peer, self.explain(peer, &why))),
+                Err(obstacle) => drop(said.insert(peer, self.explain(peer, &obstacle))),
             }
             let distinct: BTreeSet<&str> = said.values().map(String::as_str).collect();
             self.wait_for(Some(distinct.into_iter().collect::<Vec<_>>().join("; ")));

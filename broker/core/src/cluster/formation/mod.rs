@@ -21,7 +21,8 @@ use unibus_proto::peer::formation_response::State;
 use unibus_proto::peer::{FormationRequest, FormationResponse, FormationStream, stream_open::Purpose};
 use unibus_raft_store::env::{Env, FrameRx, FrameTx, Lane, sleep, timeout};
 use unibus_raft_store::identity::{IdentityError, Promise};
-use unibus_raft_store::stream::{SETTINGS, open_stream};
+use unibus_raft_store::obstacle::{Cause, Obstacle, Refusal};
+use unibus_raft_store::stream::open_stream;
 use unibus_raft_store::types::Member;
 use unibus_raft_store::{Group, Identity};
 
@@ -34,8 +35,6 @@ mod serve;
 
 /// Pause between two rounds of requests, and between two checks for completion.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Words by which the network reports a silent peer, as opposed to a wrong certificate or an unknown name.
-const SILENCE: [&str; 3] = ["no answer", "did not answer", "timed out"];
 
 /// The reason why this node takes no part.
 #[derive(Debug, thiserror::Error)]
@@ -179,7 +178,7 @@ impl<E: Env> Formation<E> {
                 match answer.and_then(|answer| read_promise(&answer)) {
                     Ok(Said::Promised(directory)) => drop(members.insert(peer, directory)),
                     Ok(Said::Formed) => return Err(self.not_ours(peer)),
-                    Ok(Said::Refused(why)) | Err(why) => missing.push(self.explain(peer, &why)),
+                    Err(obstacle) => missing.push(self.explain(peer, &obstacle)),
                 }
             }
             if missing.is_empty() {
@@ -279,9 +278,11 @@ impl<E: Env> Formation<E> {
             match answer.and_then(|answer| read_promise(&answer)) {
                 // During the requests, this node may have promised itself to a peer and become a member.
                 Ok(Said::Formed) if self.promise().is_none() => return Err(self.not_ours(peer)),
-                Err(why) if why.contains(SETTINGS) => drop(refused.get_or_insert(why)),
-                Err(why) if self.initializes() || peer == self.plan.initializer() => {
-                    silent = silent.or_else(|| self.explain_silence(peer, &why));
+                Err(Obstacle { cause: Cause::Refused(Refusal::Settings), text, .. }) => {
+                    refused.get_or_insert(text);
+                }
+                Err(obstacle) if self.initializes() || peer == self.plan.initializer() => {
+                    silent = silent.or_else(|| self.explain_silence(peer, &obstacle));
                 }
                 _ => {}
             }
@@ -289,28 +290,26 @@ impl<E: Env> Formation<E> {
         Ok(refused.or(silent))
     }
 
-    async fn ask_all(&self, initializer: Bytes) -> Vec<(NodeId, Result<FormationResponse, String>)> {
+    async fn ask_all(&self, initializer: Bytes) -> Vec<(NodeId, Result<FormationResponse, Obstacle>)> {
         let request = FormationRequest { plan_hash: Bytes::copy_from_slice(&self.plan.hash()), initializer };
         let others = self.plan.nodes.iter().map(|node| node.id).filter(|&node| node != self.identity.node);
         let asked = others.map(|peer| {
             let request = request.clone();
             async move {
                 let answer = timeout::<E, _>(ASK_PATIENCE, self.ask(peer, request)).await;
-                (peer, answer.unwrap_or_else(|| Err("no answer".into())))
+                (peer, answer.unwrap_or_else(|| Err(Obstacle::timeout())))
             }
         });
         futures::future::join_all(asked).await
     }
 
-    async fn ask(&self, peer: NodeId, request: FormationRequest) -> Result<FormationResponse, String> {
+    async fn ask(&self, peer: NodeId, request: FormationRequest) -> Result<FormationResponse, Obstacle> {
         let purpose = Purpose::Formation(FormationStream {});
-        let opened = open_stream::<E>(&self.env, &self.identity, peer, purpose, Lane::Control).await;
-        let (mut tx, mut rx) = opened.map_err(|error| error.to_string())?;
-        let failed = |error: unibus_raft_store::env::NetError| error.to_string();
-        tx.send(vec![request.encode_to_vec().into()]).await.map_err(failed)?;
-        let frame = rx.recv().await.map_err(failed)?.ok_or("the peer ended the stream")?;
+        let (mut tx, mut rx) = open_stream::<E>(&self.env, &self.identity, peer, purpose, Lane::Control).await?;
+        tx.send(vec![request.encode_to_vec().into()]).await?;
+        let frame = rx.recv().await?.ok_or_else(|| Obstacle::other("the peer ended the stream"))?;
         tx.finish().await.ok();
-        FormationResponse::decode(frame).map_err(|error| error.to_string())
+        FormationResponse::decode(frame).map_err(Obstacle::other)
     }
 
     fn initializes(&self) -> bool {
@@ -346,13 +345,17 @@ impl<E: Env> Formation<E> {
     }
 
     /// Describes a peer and the reason why a request to it failed.
-    fn explain(&self, peer: NodeId, why: &str) -> String {
-        format!("{}: {}", self.describe(peer), self.explain_silence(peer, why).as_deref().unwrap_or(why))
+    fn explain(&self, peer: NodeId, obstacle: &Obstacle) -> String {
+        format!(
+            "{}: {}",
+            self.describe(peer),
+            self.explain_silence(peer, obstacle).as_deref().unwrap_or(&obstacle.text)
+        )
     }
 
     /// Names the two nodes, their ports and the remedy, if a request failed because nothing came back.
-    fn explain_silence(&self, peer: NodeId, why: &str) -> Option<String> {
-        if !SILENCE.iter().any(|words| why.contains(words)) {
+    fn explain_silence(&self, peer: NodeId, obstacle: &Obstacle) -> Option<String> {
+        if obstacle.cause != Cause::Silent {
             return None;
         }
         let (own, own_port) = self.name_and_port(self.identity.node)?;
@@ -389,14 +392,13 @@ fn registered<E: Env>(shards: &Shards<E>) -> bool {
 enum Said {
     Promised(DirectoryId),
     Formed,
-    Refused(String),
 }
 
-fn read_promise(answer: &FormationResponse) -> Result<Said, String> {
+fn read_promise(answer: &FormationResponse) -> Result<Said, Obstacle> {
     match answer.state() {
-        State::Promised => DirectoryId::from_bytes(&answer.directory_id).map(Said::Promised).map_err(|e| e.to_string()),
+        State::Promised => DirectoryId::from_bytes(&answer.directory_id).map(Said::Promised).map_err(Obstacle::other),
         State::Formed => Ok(Said::Formed),
-        State::Refused => Ok(Said::Refused(answer.message.clone())),
-        State::Unspecified => Err("the node sent a response that this version does not understand".into()),
+        State::Refused => Err(Obstacle::other(&answer.message)),
+        State::Unspecified => Err(Obstacle::other("the node sent a response that this version does not understand")),
     }
 }

@@ -14,13 +14,13 @@ use unibus_proto::peer::stream_open::Purpose;
 use unibus_proto::peer::{Inquiry, InquiryResponse, InquiryStream, Registry};
 use unibus_raft_store::Identity;
 use unibus_raft_store::env::{Env, FrameRx, FrameTx, Lane, Net, sleep, timeout};
+use unibus_raft_store::obstacle::{Cause, Refusal};
 use unibus_raft_store::stream::{StreamError, open_stream};
 
 use super::Provisions;
 use crate::cluster::members::join::ASK_PATIENCE;
 use crate::cluster::members::{Members, has_left, id_of};
 use crate::cluster::peer::exchange::Peers;
-use crate::cluster::peer::{LOOK_UP_FAILED, OTHER_ID};
 use crate::cluster::plan::{Plan, PlanNode};
 
 /// Pause between two rounds of inquiries. Each wrong id costs the peer a handshake.
@@ -31,10 +31,6 @@ const NEXT_ID_AFTER: Duration = Duration::from_millis(50);
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a node that hears no member looks for their successors.
 const ISOLATED_PERIOD: Duration = Duration::from_secs(3);
-/// Prefix of the refusal with which an earlier version answers an inquiry.
-const UNKNOWN_PURPOSE: &str = "purpose: ";
-/// The words with which QUIC reports that either side has rejected a certificate.
-const TLS_FAILURE: &str = "cryptographic handshake failed";
 
 /// The remedy for a cluster without a majority.
 pub(super) const NO_MAJORITY: &str = "Start the nodes that are down, or put their disks back. If most disks are lost for \
@@ -75,12 +71,12 @@ pub(super) enum Miss {
 impl From<StreamError> for Miss {
     fn from(error: StreamError) -> Self {
         tracing::debug!(%error, "a node was not reached under one of its ids");
-        match error {
-            StreamError::Refused { why, .. } if why.starts_with(UNKNOWN_PURPOSE) => Self::Outdated,
-            StreamError::Refused { why, .. } => Self::Refused(why),
-            error if error.to_string().contains(OTHER_ID) => Self::OtherId,
-            error if error.to_string().contains(TLS_FAILURE) => Self::Untrusted,
-            error if error.to_string().contains(LOOK_UP_FAILED) => Self::Unresolved,
+        match (Cause::of_stream(&error), error) {
+            (Cause::Refused(Refusal::UnknownPurpose), _) => Self::Outdated,
+            (_, StreamError::Refused { why, .. }) => Self::Refused(why),
+            (Cause::OtherId, _) => Self::OtherId,
+            (Cause::Untrusted, _) => Self::Untrusted,
+            (Cause::Unresolved, _) => Self::Unresolved,
             _ => Self::Silent,
         }
     }

@@ -16,6 +16,7 @@ use unibus_proto::peer::{JoinRequest, JoinResponse, JoinStream};
 use unibus_proto::v1::NodeState;
 use unibus_raft_store::Identity;
 use unibus_raft_store::env::{Duplex, Env, FrameRx, FrameTx, Instant, InstantOf, Lane, now, timeout};
+use unibus_raft_store::obstacle::{Cause, Obstacle, Refusal};
 use unibus_raft_store::stream::{StreamError, open_stream};
 
 use super::{Members, directory_of, id_of, removed_text, state};
@@ -117,19 +118,20 @@ pub(crate) async fn ask<E: Env>(
     identity: &Identity,
     peer: NodeId,
     node: PlannedNode,
-) -> Result<JoinResponse, String> {
+) -> Result<JoinResponse, Obstacle> {
     let asking = async {
         let opened = open_stream::<E>(env, identity, peer, Purpose::Join(JoinStream {}), Lane::Control).await;
         let (mut tx, mut rx) = match opened {
             Ok(stream) => stream,
-            Err(StreamError::Refused { why, .. }) => return Err(why),
-            Err(error) => return Err(error.to_string()),
+            Err(StreamError::Refused { why, .. }) => {
+                return Err(Obstacle::new(Cause::Refused(Refusal::decode(&why)), why));
+            }
+            Err(error) => return Err(error.into()),
         };
-        let failed = |error: unibus_raft_store::env::NetError| error.to_string();
-        tx.send(vec![JoinRequest { node: Some(node) }.encode_to_vec().into()]).await.map_err(failed)?;
-        let frame = rx.recv().await.map_err(failed)?.ok_or("the peer ended the stream")?;
+        tx.send(vec![JoinRequest { node: Some(node) }.encode_to_vec().into()]).await?;
+        let frame = rx.recv().await?.ok_or_else(|| Obstacle::other("the peer ended the stream"))?;
         tx.finish().await.ok();
-        JoinResponse::decode(frame).map_err(|error| error.to_string())
+        JoinResponse::decode(frame).map_err(Obstacle::other)
     };
-    timeout::<E, _>(ASK_PATIENCE, asking).await.unwrap_or_else(|| Err("no answer".into()))
+    timeout::<E, _>(ASK_PATIENCE, asking).await.unwrap_or_else(|| Err(Obstacle::timeout()))
 }

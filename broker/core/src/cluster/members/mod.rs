@@ -27,6 +27,7 @@ use unibus_proto::peer::stream_open::Purpose;
 use unibus_proto::row::NodeRow;
 use unibus_proto::v1::NodeState;
 use unibus_raft_store::env::Env;
+use unibus_raft_store::obstacle::REMOVED;
 use unibus_raft_store::{Group, Identity, Store};
 
 use join::Askers;
@@ -178,9 +179,6 @@ impl<E: Env> Members<E> {
         *self.moving.write() = moving;
     }
 }
-
-/// The stable word that begins the refusal of a removed node.
-const REMOVED: &str = "removed: ";
 
 fn removed_text(node: NodeId, row: &NodeRow) -> String {
     let by = if row.replaced_by == 0 { String::new() } else { format!("; node {} has replaced it", row.replaced_by) };

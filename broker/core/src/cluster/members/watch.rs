@@ -7,8 +7,9 @@ use std::time::Duration;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::NodeState;
 use unibus_raft_store::env::{Env, Net, pause};
+use unibus_raft_store::obstacle::{Cause, Refusal};
 
-use super::{Members, REMOVED, has_left, id_of, removed_text};
+use super::{Members, has_left, id_of, removed_text};
 use crate::service::Service;
 
 /// Interval at which the registry is checked: a removed node is cut off within this time.
@@ -54,7 +55,10 @@ fn apply<E: Env>(env: &E, members: &Members<E>, service: &Service<E>) {
 fn removal<E: Env>(members: &Members<E>, service: &Service<E>, state: Option<NodeState>) -> Option<String> {
     let own = members.identity.node;
     let peers = service.shards().peers();
-    let told = peers.refusals().into_iter().find_map(|why| why.split_once(REMOVED).map(|(_, text)| text.to_owned()));
+    let told = peers.obstacles().into_iter().find_map(|obstacle| match obstacle.cause {
+        Cause::Refused(Refusal::Removed(explanation)) => Some(explanation),
+        _ => None,
+    });
     if !matches!(state, Some(NodeState::Removing | NodeState::Removed)) {
         return told;
     }

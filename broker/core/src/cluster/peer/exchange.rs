@@ -9,6 +9,7 @@ use unibus_proto::id::NodeId;
 use unibus_proto::peer::{Exchange, node_request::Request, node_response::Response};
 use unibus_proto::v1::{LinkStatus, NodeStatus};
 use unibus_raft_store::env::{Clock, Env, Instant, InstantOf, Lane, Net, now, pause, spawn};
+use unibus_raft_store::obstacle::Obstacle;
 use unibus_raft_store::space::SpaceLevel;
 use unibus_raft_store::{Identity, distance};
 
@@ -267,7 +268,12 @@ impl<E: Env> Peers<E> {
 
     /// The reasons why peers have no link, for those without one.
     pub fn refusals(&self) -> Vec<String> {
-        self.all().iter().filter_map(|peer| peer.link.down()).collect()
+        self.obstacles().into_iter().map(|obstacle| obstacle.text).collect()
+    }
+
+    /// Like [`refusals`](Self::refusals), with their causes.
+    pub(crate) fn obstacles(&self) -> Vec<Obstacle> {
+        self.all().iter().filter_map(|peer| peer.link.obstacle()).collect()
     }
 
     /// The link for publishes and other large requests to a peer.

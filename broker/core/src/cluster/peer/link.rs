@@ -22,6 +22,7 @@ use unibus_proto::peer::{
 use unibus_raft_store::Identity;
 use unibus_raft_store::distance::{allowance, peer_timeout, round_trip};
 use unibus_raft_store::env::{Duplex, Env, FrameRx, FrameTx, Lane, Net, NetError, sleep, timeout};
+use unibus_raft_store::obstacle::{Cause, Obstacle};
 use unibus_raft_store::stream::open_stream;
 
 /// Most unanswered requests to one peer.
@@ -72,7 +73,7 @@ impl Frame {
 #[derive(Default)]
 struct State {
     /// The reason why there is no stream; `None` while there is one.
-    down: Option<String>,
+    down: Option<Obstacle>,
     last_id: u64,
     waiting: BTreeMap<u64, Waiting>,
 }
@@ -112,7 +113,7 @@ impl Link {
         let allowance = Box::new(move || allowance(round_trip(&measured, peer)));
         let (outgoing, frames) = mpsc::channel(IN_FLIGHT_MAX);
         let (reset, resets) = mpsc::channel(1);
-        let state = State { down: Some("not connected yet".into()), ..State::default() };
+        let state = State { down: Some(Obstacle::other("not connected yet")), ..State::default() };
         let link =
             Arc::new(Self { peer, state: Mutex::new(state), outgoing, reset, open: Semaphore::new(0), allowance });
         let run = Arc::clone(&link).run(env, identity, lane, frames, resets);
@@ -159,13 +160,18 @@ impl Link {
 
     /// The reason why there is no stream; `None` while there is one.
     pub fn down(&self) -> Option<String> {
+        self.obstacle().map(|obstacle| obstacle.text)
+    }
+
+    /// Like [`down`](Self::down), with the cause.
+    pub(crate) fn obstacle(&self) -> Option<Obstacle> {
         self.state().down.clone()
     }
 
     fn register(&self, answer: oneshot::Sender<Result<Response, LinkError>>) -> Result<u64, LinkError> {
         let mut state = self.state();
-        if let Some(why) = &state.down {
-            return Err(LinkError::NotSent(why.clone()));
+        if let Some(obstacle) = &state.down {
+            return Err(LinkError::NotSent(obstacle.text.clone()));
         }
         if state.waiting.len() >= IN_FLIGHT_MAX {
             return Err(LinkError::NotSent(format!(
@@ -199,12 +205,12 @@ impl Link {
         while !self.open.is_closed() {
             let purpose = Purpose::Node(NodeStream {});
             let opening = open_stream::<E>(&env, &identity, self.peer, purpose, lane);
-            let why = match peer_timeout(&env, self.peer, CONNECT_PATIENCE, opening).await {
-                Some(Ok(stream)) => self.carry::<E>(stream, &mut frames, &mut resets).await,
-                Some(Err(error)) => error.to_string(),
-                None => format!("no connection within {CONNECT_PATIENCE:?}"),
+            let obstacle = match peer_timeout(&env, self.peer, CONNECT_PATIENCE, opening).await {
+                Some(Ok(stream)) => Obstacle::other(self.carry::<E>(stream, &mut frames, &mut resets).await),
+                Some(Err(error)) => error.into(),
+                None => Obstacle::new(Cause::Silent, format!("no connection within {CONNECT_PATIENCE:?}")),
             };
-            self.went_down(&why);
+            self.went_down(obstacle);
             sleep::<E>(RECONNECT_PAUSE).await;
         }
     }
@@ -256,12 +262,13 @@ impl Link {
         "the node is stopping".into()
     }
 
-    fn went_down(&self, why: &str) {
+    fn went_down(&self, obstacle: Obstacle) {
+        let why = obstacle.text.as_str();
         let mut state = self.state();
         if state.down.is_none() {
             tracing::info!(peer = %self.peer, why, "link to peer is down");
         }
-        state.down = Some(format!("node {}: {why}", self.peer));
+        state.down = Some(Obstacle::new(obstacle.cause, format!("node {}: {why}", self.peer)));
         for (_, waiting) in std::mem::take(&mut state.waiting) {
             let error = if waiting.sent { LinkError::Lost(why.into()) } else { LinkError::NotSent(why.into()) };
             drop(waiting.answer.send(Err(error)));

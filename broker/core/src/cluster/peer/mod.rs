@@ -20,10 +20,3 @@ pub(crate) fn describe_cut(one: (&str, &str), other: (&str, &str)) -> String {
         ports.join(" and ")
     )
 }
-
-/// The words of a peer that has dialled another id at this address, as the search for spares does. That peer reports
-/// the failure itself if it matters.
-pub const OTHER_ID: &str = "certificate not valid for name";
-
-/// The words with which the network reports that it has no address for a peer's name.
-pub const LOOK_UP_FAILED: &str = "its name cannot be looked up";

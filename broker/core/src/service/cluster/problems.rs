@@ -6,6 +6,7 @@ use std::time::Duration;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::CLOCK_SKEW_MAX;
 use unibus_proto::v1::{NodeStatus, ReplicaStatus};
+use unibus_raft_store::obstacle::Refusal;
 
 use crate::cluster::peer::{CUT_SILENCE, describe_cut};
 use crate::node::replica_health::name_groups;
@@ -188,7 +189,7 @@ fn differing_hashes(group: GroupId, replicas: &[(&str, &ReplicaStatus)], problem
 
 fn of_node(node: &NodeStatus, problems: &mut Problems) {
     let name = &node.name;
-    for why in node.not_ready.iter().filter(|why| !node.reachable && why.starts_with("conflict: ")) {
+    for why in node.not_ready.iter().filter(|why| !node.reachable && Refusal::decode(why) == Refusal::Conflict) {
         problems.insert((Severity::Damage, format!("{name} last reported: {why}")));
     }
     if !node.reachable {

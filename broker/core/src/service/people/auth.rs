@@ -8,6 +8,7 @@ use bytes::Bytes;
 use prost::Message;
 use unibus_proto::id::{DeviceId, GroupId, Handle, NodeId};
 use unibus_proto::limits::TOKEN_LIFETIME_MAX;
+use unibus_proto::reason::credentials::user_revoked;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceBundle, Signed, Token, TokenClaims, UserRole, UserStatus, WhoAmIResponse};
 use unibus_raft_store::env::Env;
@@ -190,7 +191,7 @@ impl<E: Env> Service<E> {
         let row =
             row.ok_or_else(|| Failure::unauthenticated(format!("user {user} is unknown; ask an admin to add it")))?;
         if row.status() != UserStatus::Active {
-            return Err(Failure::forbidden(format!("user {user} is revoked; an admin can reinstate it")));
+            return Err(Failure::forbidden(format!("{}; an admin can reinstate it", user_revoked(user))));
         }
         self.bundle(user, device)?;
         Ok(row.role())

@@ -5,6 +5,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::log::{DeviceListPut, UserAttach, proposal::Command, reply::Reply};
 use unibus_proto::peer::GroupPosition;
+use unibus_proto::reason::credentials::{DEVICE_ENDED, SIGN_IN_DEVICE};
 use unibus_proto::row::DeviceListRow;
 use unibus_proto::v1::{
     DeviceEnd, DeviceList, EndedDevice, GetDeviceListRequest, GetDeviceListResponse, KeyChange,
@@ -71,15 +72,15 @@ impl<E: Env> Service<E> {
         let replaced = self.known_user(user).ok().filter(|user| user.key_change.is_some());
         let message = match ended.iter().find(|ended| ended.device_id == device.0[..]).map(EndedDevice::reason) {
             Some(DeviceEnd::Revoked) => {
-                format!("sign-in: device {device} of user {user} was revoked; use another device")
+                format!("{SIGN_IN_DEVICE} {device} of user {user} was revoked{DEVICE_ENDED}")
             }
-            Some(_) => format!("sign-in: device {device} of user {user} was retired; use another device"),
+            Some(_) => format!("{SIGN_IN_DEVICE} {device} of user {user} was retired{DEVICE_ENDED}"),
             None => match replaced {
                 Some(owner) => {
-                    format!("sign-in: device {device} is not on the device list of user {user}: {}", why(&owner))
+                    format!("{SIGN_IN_DEVICE} {device} is not on the device list of user {user}: {}", why(&owner))
                 }
                 None => format!(
-                    "sign-in: device {device} is not on the device list of user {user}; publish a device list that \
+                    "{SIGN_IN_DEVICE} {device} is not on the device list of user {user}; publish a device list that \
                      includes it, or send the user's first device list with the sign-in"
                 ),
             },

@@ -12,6 +12,7 @@ use unibus_proto::feature::FORWARDED_SIGN_INS_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle, NodeId};
 use unibus_proto::limits::{CLOCK_SKEW_MAX, TOKEN_LIFETIME_MAX};
 use unibus_proto::peer::{node_request::Request, node_response::Response};
+use unibus_proto::reason::credentials::{SIGN_IN, user_revoked};
 use unibus_proto::signed::Document;
 use unibus_proto::v1::{
     ChallengeResponse, DeviceBundle, SignInRequest, SignInResponse, Signed, Token, TokenClaims, UserStatus,
@@ -177,7 +178,7 @@ impl<E: Env> Service<E> {
         };
         match row {
             Some(row) if is_active(&row) => Ok(()),
-            Some(_) => Err(Failure::forbidden(format!("sign-in: user {user} is revoked; an admin can reinstate it"))),
+            Some(_) => Err(Failure::forbidden(format!("{SIGN_IN} {}; an admin can reinstate it", user_revoked(user)))),
             None => Err(Failure::unauthenticated(format!("sign-in: user {user} is unknown; ask an admin to add it"))),
         }
     }

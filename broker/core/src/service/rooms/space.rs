@@ -12,6 +12,8 @@ use unibus_proto::feature::QUOTAS_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::{PublishGroup, QuotaSet, proposal::Command};
+use unibus_proto::reason::Reason;
+use unibus_proto::reason::phrase::ROOM_FULL;
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::{GetQuotasResponse, PublishOutcome, Quotas, Reject, SetQuotaRequest, SetQuotaResponse};
@@ -141,8 +143,8 @@ fn full(room: &RoomRow, limit: u64) -> Failure {
         false => "purge the room or lower its retention".into(),
     };
     let message = format!(
-        "room {subject} has no space left in its quota: found {size_bytes} bytes, at most {limit} are allowed; {remedy}, \
+        "room {subject} has {ROOM_FULL}: found {size_bytes} bytes, at most {limit} are allowed; {remedy}, \
          or ask an admin of the cluster for a larger quota"
     );
-    Failure::new(ErrorCode::DiskFull, message).after(FULL_RETRY)
+    Failure::new(ErrorCode::DiskFull, message).because(Reason::RoomFull).after(FULL_RETRY)
 }

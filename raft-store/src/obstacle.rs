@@ -1,0 +1,175 @@
+//! The reasons why a node gets no stream to a peer. This is the only module that reads the texts of such failures.
+//!
+//! On the wire, a refusal is a stable lower-case word, then ": " and an explanation. Nodes of all versions write and
+//! read these words, so they never change. The network reports its failures only as text, which partly is the peer's.
+
+use std::fmt;
+
+use crate::env::NetError;
+use crate::stream::StreamError;
+
+/// Stable prefix of the refusal of a node whose settings differ from the cluster's.
+pub const SETTINGS: &str = "settings: ";
+/// Stable prefix of the refusal of a node that was removed from the cluster.
+pub const REMOVED: &str = "removed: ";
+/// Stable prefix of the refusal of a stream whose purpose the peer's version does not know.
+pub const UNKNOWN_PURPOSE: &str = "purpose: ";
+/// Stable prefix of the report of a node that has committed other entries than its peers.
+pub const CONFLICT: &str = "conflict: ";
+/// The words with which the network reports that it has no address for a peer's name.
+pub const LOOK_UP_FAILED: &str = "its name cannot be looked up";
+
+/// The words of TLS for a peer that has dialled another id than the one at this address.
+const OTHER_ID: &str = "certificate not valid for name";
+/// The words with which QUIC reports that either side has rejected a certificate.
+const TLS_FAILURE: &str = "cryptographic handshake failed";
+/// The words with which the network reports a silent peer.
+const SILENCE: [&str; 3] = ["no answer", "did not answer", "timed out"];
+
+/// A reason that a peer has stated for not working with this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// The two nodes differ in a setting that must be the same everywhere.
+    Settings,
+    /// This node was removed from the cluster, with the peer's explanation.
+    Removed(String),
+    /// The peer runs an earlier version, which does not know the purpose of the stream.
+    UnknownPurpose,
+    /// The peer has committed other entries, and stays out of the cluster.
+    Conflict,
+    /// A reason on which no node acts.
+    Other,
+}
+
+impl Refusal {
+    /// Decodes the refusal of a stream, or a reason for which a peer is not ready.
+    pub fn decode(why: &str) -> Self {
+        match why.strip_prefix(REMOVED) {
+            Some(explanation) => Self::Removed(explanation.into()),
+            None if why.starts_with(SETTINGS) => Self::Settings,
+            None if why.starts_with(UNKNOWN_PURPOSE) => Self::UnknownPurpose,
+            None if why.starts_with(CONFLICT) => Self::Conflict,
+            None => Self::Other,
+        }
+    }
+}
+
+/// The kind of an [`Obstacle`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// The peer has refused the stream.
+    Refused(Refusal),
+    /// The node at the address has another id than the one that was dialled.
+    OtherId,
+    /// One side has rejected the certificate of the other.
+    Untrusted,
+    /// The peer's name has no address.
+    Unresolved,
+    /// Nothing came back.
+    Silent,
+    /// A failure on which no node acts.
+    Other,
+}
+
+impl Cause {
+    /// Decodes a failure of the network.
+    pub fn of_network(error: &impl fmt::Display) -> Self {
+        let why = error.to_string();
+        match why {
+            // A wrong id also fails the handshake, and a look-up can time out.
+            _ if why.contains(OTHER_ID) => Self::OtherId,
+            _ if why.contains(TLS_FAILURE) => Self::Untrusted,
+            _ if why.contains(LOOK_UP_FAILED) => Self::Unresolved,
+            _ if SILENCE.iter().any(|words| why.contains(words)) => Self::Silent,
+            _ => Self::Other,
+        }
+    }
+
+    /// Decodes the failure to open a stream.
+    pub fn of_stream(error: &StreamError) -> Self {
+        match error {
+            StreamError::Net(error) => Self::of_network(error),
+            StreamError::Refused { why, .. } => Self::Refused(Refusal::decode(why)),
+            StreamError::Rejected { .. } => Self::Other,
+        }
+    }
+}
+
+/// The reason why a request to a peer has no answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+#[non_exhaustive]
+pub struct Obstacle {
+    /// The kind, on which this node acts.
+    pub cause: Cause,
+    /// The explanation for people.
+    pub text: String,
+}
+
+impl Obstacle {
+    /// Creates an obstacle of a known kind.
+    pub fn new(cause: Cause, text: impl fmt::Display) -> Self {
+        Self { cause, text: text.to_string() }
+    }
+
+    /// Creates an obstacle on which no node acts.
+    pub fn other(text: impl fmt::Display) -> Self {
+        Self::new(Cause::Other, text)
+    }
+
+    /// The obstacle of a request whose time limit has passed.
+    pub fn timeout() -> Self {
+        Self::new(Cause::Silent, "no answer")
+    }
+}
+
+impl From<StreamError> for Obstacle {
+    fn from(error: StreamError) -> Self {
+        Self::new(Cause::of_stream(&error), error)
+    }
+}
+
+impl From<NetError> for Obstacle {
+    fn from(error: NetError) -> Self {
+        Self::new(Cause::of_network(&error), error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use unibus_proto::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn the_refusals_of_released_nodes_are_understood() {
+        let cases = [
+            ("settings: shards is 4 on node 2, 8 on node 1", Refusal::Settings),
+            ("removed: node 3 was removed", Refusal::Removed("node 3 was removed".into())),
+            ("purpose: the stream does not state its purpose", Refusal::UnknownPurpose),
+            ("conflict: node 2 has committed other entries", Refusal::Conflict),
+            ("unknown: no answer; removed: settings: ", Refusal::Other),
+        ];
+        for (why, refusal) in cases {
+            let error = StreamError::Refused { peer: NodeId(1), why: why.into() };
+            let text = format!("node 1 refused the stream: {why}");
+            assert_eq!(Obstacle::from(error), Obstacle::new(Cause::Refused(refusal), text));
+        }
+    }
+
+    #[test]
+    fn failures_of_the_network_are_told_apart() {
+        let cases = [
+            ("the cryptographic handshake failed: error 42: certificate not valid for name \"n2\"", Cause::OtherId),
+            ("the cryptographic handshake failed: error 48: UnknownIssuer", Cause::Untrusted),
+            ("its name cannot be looked up: timed out", Cause::Unresolved),
+            ("no answer within 2s on UDP", Cause::Silent),
+            ("removed: the words of a refusal", Cause::Other),
+        ];
+        for (why, cause) in cases {
+            assert_eq!(Cause::of_stream(&NetError::Unreachable(why.into()).into()), cause, "{why}");
+        }
+    }
+}
