@@ -306,13 +306,14 @@ func (b *Bus) open(ctx context.Context, subject string, found *v1.Room) (*Room, 
 	switch {
 	case b.isClosed:
 		return nil, publish.Closed()
-	case known != nil && known.protection == protection && known.info.Subject == subject &&
-		known.info.FeatureLevel == found.FeatureLevel:
+	case known != nil && known.protection == protection && known.info.Subject == subject:
+		known.level.Store(found.FeatureLevel)
 		return known, nil
 	case known != nil:
 		b.replaced = append(b.replaced, known)
 	}
 	room := &Room{bus: b, id: id, info: found, protection: protection, opening: make(chan struct{}, 1)}
+	room.level.Store(found.FeatureLevel)
 	room.publisher = publish.New(b.conn, b.keys, found, protection)
 	b.rooms[id] = room
 	return room, nil

@@ -8,13 +8,13 @@ import (
 	"time"
 
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	"unibus/internal/names"
 	v1 "unibus/v1"
 )
 
-// The feature level of rates, and the limits that the nodes set for them.
+// The limits that the nodes set for rates.
 const (
-	rateLevel     = 13
 	rateCountMax  = 1_000_000
 	ratePeriodMin = time.Second
 	ratePeriodMax = 24 * time.Hour
@@ -210,7 +210,7 @@ func (c *Consumer) checkedRate(ctx context.Context) (*v1.Rate, error) {
 		return nil, fault.Harmless(err)
 	}
 	for _, node := range status.Nodes {
-		if node.Reachable && node.FeatureLevel < rateLevel {
+		if node.Reachable && node.FeatureLevel < feature.Jobs {
 			const problem = "consumer %s: node %s has version %s, which cannot limit a rate; nothing was changed"
 			err := fault.New(fault.VersionSkew, problem, c.name, node.Name, node.Version)
 			return nil, fault.Advise(err, "upgrade the node first")

@@ -7,9 +7,6 @@ import (
 	v1 "unibus/v1"
 )
 
-// digestLevel is the feature level from which the nodes compare the digests of messages with the same id.
-const digestLevel = 13
-
 // fileDigest lets the nodes recognise a repeated file in an unencrypted room, although each upload has another key and
 // other parts. It must agree with hash_of_file in client/src/files/duplicates.rs.
 func fileDigest(name string, headers []*v1.Header, contentHash []byte) *v1.ContentDigest {

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
@@ -66,11 +67,10 @@ func (c *counter) Write(p []byte) (int, error) {
 }
 
 // unrepeatable returns a copy of err that forbids repeating the call with the same arguments.
-func unrepeatable(err error, problem, remedy string) error {
+func unrepeatable(err error, ending, remedy string) error {
 	e := *fault.Of(err)
-	e.Message += "; " + problem
-	e.Retry = fault.Never
-	return fault.Advise(&e, remedy)
+	e.Message += ending
+	return fault.Advise(fault.ForbidRetry(&e), remedy)
 }
 
 // rewind moves a reader back by a number of bytes, and reports whether it could.
@@ -99,8 +99,7 @@ func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, opti
 	file, err := r.putFile(ctx, name, io.TeeReader(content, &taken), size, options)
 	end(file.Sequence, err)
 	if err != nil && taken > 0 && !rewind(content, taken) {
-		const problem = "the source is consumed, so repeating the call with it would store a truncated file"
-		return File{}, unrepeatable(err, problem, "open the source again, and pass the new one")
+		return File{}, unrepeatable(err, fault.PhraseSourceConsumed, "open the source again, and pass the new one")
 	}
 	return file, err
 }
@@ -111,7 +110,7 @@ func (r *Room) putFile(
 ) (File, error) {
 	o := publishOptionsOf(options, WithHeader(typeHeader, fileType))
 	r.trace(ctx, &o)
-	if err := r.check(nil, o); err != nil {
+	if err := r.check(ctx, nil, o); err != nil {
 		return File{}, err
 	}
 	if !r.info.Policy.Persist || !utf8.ValidString(name) {
@@ -128,7 +127,12 @@ func (r *Room) putFile(
 		return File{}, err
 	}
 	contentHash := sha256.New()
-	hasDigest := o.id != nil && !r.Encrypted() && r.info.FeatureLevel >= digestLevel
+	hasDigest := o.id != nil && !r.Encrypted()
+	if hasDigest {
+		if hasDigest, err = r.hasLevel(ctx, feature.BatchIDs); err != nil {
+			return File{}, err
+		}
+	}
 	if hasDigest {
 		content = io.TeeReader(content, contentHash)
 	}
@@ -291,7 +295,7 @@ func (r *Room) CopyFile(ctx context.Context, sequence uint64, target io.Writer) 
 	var written counter
 	file, err := r.copyFile(ctx, sequence, io.MultiWriter(&written, target))
 	if err != nil && written > 0 {
-		return File{}, unrepeatable(err, "the target holds unverified bytes", "discard them, and pass an empty target")
+		return File{}, unrepeatable(err, "; the target holds unverified bytes", "discard them, and pass an empty target")
 	}
 	return file, err
 }

@@ -71,6 +71,6 @@ func (m *Message) checkKept(ctx context.Context) error {
 	}
 
 	const problem = "reply to message %d of %s: the cluster was restored, and has lost the room's entries from " +
-		"sequence %d on, so that sequence may name another message now; nothing was published"
+		"sequence %d on" + fault.PhraseMessageLost + "; nothing was published"
 	return publish.LostQuestion(fault.New(fault.OutOfRange, problem, m.Sequence, m.Subject, *cut.Sequence))
 }

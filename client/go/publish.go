@@ -11,6 +11,7 @@ import (
 
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	"unibus/internal/publish"
 	v1 "unibus/v1"
 )
@@ -23,8 +24,6 @@ const (
 	headersBytesMax     = 16 << 10
 	headerNameBytesMax  = 128
 	headerValueBytesMax = 4 << 10
-	// Nodes below this feature level would silently ignore an id.
-	idsLevel = 9
 )
 
 // PublishOption is an option of a single message.
@@ -154,7 +153,7 @@ func (r *Room) send(ctx context.Context, body []byte, o publishOptions) (Ack, er
 
 // submit checks and enqueues a message. Unless it fails, it calls onResult later.
 func (r *Room) submit(ctx context.Context, body []byte, o publishOptions, onResult func(uint64, error)) (*Pending, error) {
-	if err := r.check(body, o); err != nil {
+	if err := r.check(ctx, body, o); err != nil {
 		return nil, err
 	}
 	m := &publish.Message{Headers: o.headers, Body: bytes.Clone(body), ID: o.id, TTL: o.ttl, ReplyTo: o.replyTo}
@@ -173,7 +172,7 @@ func (r *Room) submit(ctx context.Context, body []byte, o publishOptions, onResu
 }
 
 // check refuses a message that the nodes would refuse together with the others in its request.
-func (r *Room) check(body []byte, o publishOptions) error {
+func (r *Room) check(ctx context.Context, body []byte, o publishOptions) error {
 	invalid := func(problem string, values ...any) error {
 		return fault.New(fault.Invalid, "publish to "+r.Subject()+": "+problem, values...)
 	}
@@ -192,10 +191,14 @@ func (r *Room) check(body []byte, o publishOptions) error {
 		return invalid("the time to live is %v, expected at least 1ms", o.ttl)
 	case needsLevel && !r.info.Policy.Persist:
 		return invalid("an ephemeral room takes neither an id nor a time to live")
-	case needsLevel && r.info.FeatureLevel < idsLevel:
-		return fault.New(fault.VersionSkew, "publish to %s: the nodes are too old for ID and TTL", r.Subject())
+	case !needsLevel:
+		return nil
 	}
-	return nil
+
+	if hasIDs, err := r.hasLevel(ctx, feature.IDs); err != nil || hasIDs {
+		return err
+	}
+	return fault.New(fault.VersionSkew, "publish to %s: the nodes are too old for ID and TTL", r.Subject())
 }
 
 func checkHeaders(step string, headers []*v1.Header) error {

@@ -319,7 +319,7 @@ func (r *Room) request(ctx context.Context, body []byte, o publishOptions) (*Mes
 	if o.id != nil || o.ttl != 0 {
 		return nil, fault.New(fault.Invalid, "request to %s: a request takes neither ID nor TTL", r.Subject())
 	}
-	if err := r.check(body, o); err != nil {
+	if err := r.check(ctx, body, o); err != nil {
 		return nil, err
 	}
 	if _, hasDeadline := ctx.Deadline(); !hasDeadline {

@@ -12,15 +12,12 @@ import (
 
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	"unibus/internal/transport"
 	v1 "unibus/v1"
 )
 
-const (
-	// stateLevel is the feature level from which rooms have state.
-	stateLevel   = 12
-	nameBytesMax = 255
-)
+const nameBytesMax = 255
 
 const (
 	keyKind      = v1.StateKind_STATE_KIND_KEY
@@ -55,7 +52,7 @@ func (r *Room) State(ctx context.Context) (*State, error) {
 	s := &State{room: r, conn: r.bus.conn, service: v1.NewStateServiceClient(r.bus.conn)}
 	s.leader.Store(r.info.Leader)
 
-	if r.info.FeatureLevel < stateLevel {
+	if r.level.Load() < feature.State {
 		// A read makes the node enable the feature, or name the nodes that are too old. A user who may only publish
 		// is not shown the room, but can still write.
 		_, err := s.service.GetState(ctx, &v1.GetStateRequest{RoomId: []byte(r.id), Kind: keyKind, Name: "-"})

@@ -103,7 +103,8 @@ func (k *Keys) loadUser(user string) (pin loadedPin, err error) {
 func userRecord(user string) string { return "user-" + user }
 
 func deviceLie(user, what string) error {
-	return fault.New(fault.Corrupt, "devices of %s: %s, so a node lies or has lost data; nothing was sent", user, what)
+	const problem = "devices of %s: %s, so " + fault.PhraseNodeLies + " or has lost data; nothing was sent"
+	return fault.New(fault.Corrupt, problem, user, what)
 }
 
 // knownKey returns the fingerprint that the pins or the trust file have for a user, or the zero hash.

@@ -33,7 +33,7 @@ func (c *creation) certifiedHash() hash {
 }
 
 func roomLie(subject, what string) error {
-	return fault.New(fault.Corrupt, "%s: the room %s, so a node lies; nothing was sent", subject, what)
+	return fault.New(fault.Corrupt, "%s: the room %s, so "+fault.PhraseNodeLies+"; nothing was sent", subject, what)
 }
 
 // fetchCreation verifies that a room was created under a subject. It takes one round trip.

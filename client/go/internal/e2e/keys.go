@@ -251,7 +251,7 @@ func (k *Keys) fetchRoster(ctx context.Context, room string, known *roster, seen
 		case err != nil:
 			return nil, err
 		case len(r.events) == 0:
-			return nil, fault.New(fault.Corrupt, "roster of room %x: it lacks its creation, so a node lies", room)
+			return nil, fault.New(fault.Corrupt, "roster of room %x: it lacks its creation, so "+fault.PhraseNodeLies, room)
 		case isLast:
 			return r, nil
 		}
@@ -269,7 +269,8 @@ func (k *Keys) compareRoster(ctx context.Context, r *roster, pin *roomPin) error
 		return roomLie(c.Subject, "is shown with two different creations")
 	}
 	if pin.Creation != (hash{}) && pin.Creation != r.events[0].hash {
-		const problem = "roster of room %x: its creation differs from the one that this device saw, so a node lies"
+		const problem = "roster of room %x: its creation differs from the one that this device saw, so " +
+			fault.PhraseNodeLies
 		return fault.New(fault.Corrupt, problem, r.room)
 	}
 
@@ -288,8 +289,8 @@ func (k *Keys) compareRoster(ctx context.Context, r *roster, pin *roomPin) error
 	return fault.Advise(fault.New(fault.Corrupt, problem, r.subject), restoreRemedy)
 }
 
-const restoreRemedy = "a node lies, or the cluster has lost data; an admin who confirms a restore can sign its " +
-	"notice with `unibusctl cert sign-restore`"
+const restoreRemedy = fault.PhraseNodeLies + ", or the cluster has lost data; an admin who confirms a restore can " +
+	"sign its notice with `unibusctl cert sign-restore`"
 
 // Protection is the way in which a room's messages are protected.
 type Protection int

@@ -41,7 +41,7 @@ func (k *Keys) fetchCertificate(ctx context.Context, key hash) (certificate, err
 func (k *Keys) verifyCertificate(key hash, answer *v1.GetCertificatesResponse) (certificate, error) {
 	certified, err := k.cluster.Certificates(*k.root, key, answer.GetPaths())
 	if err != nil && !errors.Is(err, signed.ErrMissing) {
-		const problem = "certificates of the key %x: %v, so a node lies; nothing was signed or sent"
+		const problem = "certificates of the key %x: %v, so " + fault.PhraseNodeLies + "; nothing was signed or sent"
 		const remedy = "use another node, and ask an admin of the cluster to run `unibusctl status` and to check this one"
 		return certificate{}, fault.Advise(fault.New(fault.Corrupt, problem, key, err), remedy)
 	}
@@ -133,7 +133,7 @@ func (k *Keys) invitedKey(ctx context.Context, user string, pin loadedPin) (hash
 	invitation := signed.Sum(pin.inKeyStore.invitationKey[:])
 	key, err := k.cluster.AcceptedKey(answer.Invitation.GetAcceptance(), user, invitation)
 	if err != nil {
-		const problem = "%s has not accepted the invitation that this device made, so nothing was signed"
+		const problem = "%s " + fault.PhraseInvitationPending + " that this device made, so nothing was signed"
 		remedy := "if they have become a user in another way, " + verifyRemedy(user)
 		return hash{}, fault.Advise(fault.New(fault.Forbidden, problem, user), remedy)
 	}

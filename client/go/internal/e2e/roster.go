@@ -193,7 +193,7 @@ func (r *roster) take(page *v1.ReadRosterResponse) (bool, error) {
 	before := len(r.events) + len(r.bumps)
 	for _, entry := range page.Entries {
 		if err := r.apply(entry); err != nil {
-			const problem = "roster of room %x: event %d is not valid, so a node lies: %v"
+			const problem = "roster of room %x: event %d is not valid, so " + fault.PhraseNodeLies + ": %v"
 			return false, fault.New(fault.Corrupt, problem, r.room, len(r.events), err)
 		}
 	}

@@ -254,7 +254,7 @@ func (k *Keys) checkPlaintext(ctx context.Context, c claim, source pinSource, fo
 		return nil
 	}
 
-	const problem = "%s: this device knew the subject as encrypted, but found a plaintext room, and no proof that an " +
+	const problem = "%s: " + fault.PhraseWasEncrypted + ", but found a plaintext room, and no proof that an " +
 		"admin of the encrypted room has created it; nothing was sent"
 	remedy := "if that admin confirms the new room, " + k.releaseRemedy(source, c.subject, "accept-plaintext")
 	return fault.Advise(fault.New(fault.Corrupt, problem, c.subject), remedy)

@@ -2,10 +2,10 @@
 package fault
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"strings"
 	"time"
 )
@@ -90,6 +90,10 @@ type Error struct {
 	cause error
 	// last is the failure that an unknown outcome stands in for.
 	last *Error
+	// retryIfCertain is the advice that an unknown outcome has replaced.
+	retryIfCertain Retry
+	// isFinal forbids a retry, whatever the outcome.
+	isFinal bool
 }
 
 func (e *Error) Error() string { return fmt.Sprintf("%s [%s]; %s", e.Message, e.Code, e.Remedy) }
@@ -171,6 +175,13 @@ func Because(e *Error, cause error) *Error {
 	return e
 }
 
+// ForbidRetry marks a new error as one after which the call must not be repeated, whatever its outcome.
+func ForbidRetry(e *Error) *Error {
+	e.Retry = Never
+	e.isFinal = true
+	return e
+}
+
 // Of returns the Error in err, and wraps any other error as INTERNAL.
 func Of(err error) *Error {
 	if e, ok := errors.AsType[*Error](err); ok {
@@ -189,23 +200,19 @@ func Uncertain(err error) *Error {
 // Unanswered returns a copy of err, which has ended the wait for the answer to a request, as OUTCOME_UNKNOWN.
 func Unanswered(err error) *Error { return inDoubt(Of(err), false) }
 
-// denials matches the assurances that nothing has happened, which hold only for the last attempt or step of a call.
-var denials = regexp.MustCompile(`(;|, so) nothing was (changed|published|sent|signed or sent|signed|stored|written)` +
-	`( to this group's log, so it is safe to retry)?`)
-
 // inDoubt makes the outcome of an error unknown, so that its code, its advice and its text agree.
 func inDoubt(last *Error, keepsCode bool) *Error {
 	e := *last
 	e.Happened = Unknown
-	e.Message = denials.ReplaceAllString(e.Message, "")
+	e.Message = withoutDenials(e.Message)
 	if !keepsCode && e.Code != Cancelled && advice[e.Code].retry != SameID {
 		e.last = last
 		e.Code = OutcomeUnknown
 		e.Message = fmt.Sprintf("%s (last error: %s)", e.Message, last.Code)
-		e.Retry = SameID
 		e.Remedy = advice[OutcomeUnknown].remedy
 	}
-	if e.Retry == Safe {
+	if !e.isFinal && e.Retry != SameID {
+		e.retryIfCertain = e.Retry
 		e.Retry = SameID
 	}
 	return &e
@@ -222,7 +229,8 @@ func Harmless(err error) *Error {
 		e.Code = Unreachable
 	}
 	if e.Retry == SameID {
-		e.Retry = Safe
+		e.Retry = cmp.Or(e.retryIfCertain, Safe)
+		e.retryIfCertain = ""
 		e.Remedy = strings.TrimSuffix(e.Remedy, sameID)
 	}
 	return &e
@@ -239,7 +247,13 @@ func Ended(ctx context.Context) *Error {
 // IsTransient reports whether the same call may succeed later or at another node.
 func IsTransient(err error) bool {
 	e := Of(err)
-	return e.Code != Cancelled && (e.Retry == Safe || e.Retry == SameID)
+	return e.Code != Cancelled && !e.isFinal && !IsRefusal(e)
+}
+
+// IsRefusal reports whether the code of err says that waiting does not remove its cause.
+func IsRefusal(err error) bool {
+	retry := advice[Of(err).Code].retry
+	return retry != Safe && retry != SameID
 }
 
 // IsGone reports whether err says that a room was removed or can no longer be read.

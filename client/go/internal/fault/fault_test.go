@@ -30,3 +30,24 @@ func TestTheTextOfAnUnknownOutcomeDoesNotDenyTheEffect(t *testing.T) {
 		t.Errorf("found %v, expected %v", found, refusal)
 	}
 }
+
+func TestARefusalWithAnUnknownOutcomeIsRepeatedOnlyWithTheSameID(t *testing.T) {
+	for _, code := range []Code{Invalid, AlreadyExists, SequenceMismatch} {
+		refusal := New(code, "why")
+		doubtful := Uncertain(Uncertain(refusal))
+		if doubtful.Code != code || doubtful.Retry != SameID || IsTransient(doubtful) {
+			t.Errorf("%s: found %+v", code, *doubtful)
+		}
+		if found := Harmless(doubtful); *found != *refusal {
+			t.Errorf("found %+v, expected %+v", *found, *refusal)
+		}
+	}
+}
+
+func TestAnUnknownOutcomeDoesNotPermitAForbiddenRetry(t *testing.T) {
+	for _, code := range []Code{OutOfRange, NoLeader, OutcomeUnknown} {
+		if e := Uncertain(ForbidRetry(New(code, "why"))); e.Retry != Never || IsTransient(e) {
+			t.Errorf("%s: found %+v", code, *e)
+		}
+	}
+}

@@ -90,16 +90,15 @@ func (s *sender) mayRetry(err error) bool {
 
 // failAll ends all messages, so that none is stored behind one that was given up.
 func (s *sender) failAll(err error) {
-	certain := *fault.Of(err)
-	certain.Happened = fault.No
-	if certain.Retry == fault.SameID {
-		certain = *fault.New(fault.Unreachable, "%s", certain.Message)
+	certain := fault.Harmless(err)
+	if e := fault.Of(err); e.Retry == fault.SameID && !fault.IsRefusal(e) {
+		certain = fault.New(fault.Unreachable, "%s", e.Message)
 	}
 	for _, m := range slices.Concat(s.stale, s.flight, s.waiting, s.take()) {
 		if m.isInDoubt {
 			s.finish(m, s.unanswered(err))
 		} else {
-			s.finish(m, &certain)
+			s.finish(m, certain)
 		}
 	}
 	if len(s.flight) > 0 && s.room.Policy.Persist {
@@ -342,7 +341,7 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 	}
 
 	if failure := answer.Failure; failure != nil {
-		err := transport.Failure(failure.Code, failure.Message, failure.Outcome)
+		err := transport.Failure(failure.Code, failure.Cause, failure.Message, failure.Outcome)
 		err.RetryAfter = transport.Duration(failure.RetryAfterMs)
 		if err.Code == fault.EpochStale && !s.room.Policy.Persist {
 			x.sent -= left
@@ -361,7 +360,7 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 			break
 		}
 		if reject := outcome.GetReject(); reject != nil {
-			err := transport.Failure(reject.Code, reject.Message, "")
+			err := transport.Failure(reject.Code, "", reject.Message, "")
 			if err.Code == fault.OutOfOrder || err.Code == fault.UnknownProducer {
 				s.renumber(x, answer, reject)
 				return err
@@ -393,7 +392,7 @@ func (x *exchange) isRestRefused() bool {
 		if !isOpen || slices.ContainsFunc(answer.Outcomes, mayBeStored) {
 			return false
 		}
-		if f := answer.Failure; f != nil && transport.Failure(f.Code, f.Message, f.Outcome).Happened != fault.No {
+		if f := answer.Failure; f != nil && transport.Failure(f.Code, f.Cause, f.Message, f.Outcome).Happened != fault.No {
 			return false
 		}
 	}
@@ -402,8 +401,7 @@ func (x *exchange) isRestRefused() bool {
 
 // LostQuestion completes the error of a reply to a message that a restore has lost.
 func LostQuestion(err *fault.Error) *fault.Error {
-	err.Retry = fault.Never
-	return fault.Advise(err, "drop the answer, or publish it as a message that is no reply")
+	return fault.Advise(fault.ForbidRetry(err), "drop the answer, or publish it as a message that is no reply")
 }
 
 // renumber moves the messages in flight to a new producer if the nodes have forgotten this one or lost its newest

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"math"
 	"net"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -147,8 +146,7 @@ func (n *node) translate(ctx context.Context, err error, wasSent bool) *fault.Er
 		e = fault.New(fault.Invalid, "%s", why)
 	default:
 		e = fault.New(fault.Unreachable, "node %s cannot be reached: %s", n.address, why)
-		// gRPC keeps only the text of a failed handshake.
-		if strings.Contains(why, "certificate signed by unknown authority") {
+		if fault.IsUnknownAuthority(why) {
 			e.Remedy = authorityRemedy
 		}
 	}
@@ -157,7 +155,7 @@ func (n *node) translate(ctx context.Context, err error, wasSent bool) *fault.Er
 	for _, detail := range state.Details() {
 		switch detail := detail.(type) {
 		case *errdetails.ErrorInfo:
-			e = Failure(detail.Reason, state.Message(), detail.Metadata["outcome"])
+			e = Failure(detail.Reason, detail.Metadata["cause"], state.Message(), detail.Metadata["outcome"])
 		case *errdetails.RetryInfo:
 			pause = detail.RetryDelay.AsDuration()
 		}
@@ -174,10 +172,10 @@ func (n *node) note(e *fault.Error) {
 	}
 }
 
-// Failure converts an error as nodes report it.
-func Failure(code, message, outcome string) *fault.Error {
+// Failure converts an error as nodes report it. cause is empty if the node has named none.
+func Failure(code, cause, message, outcome string) *fault.Error {
 	e := fault.New(fault.Code(code), "%s", message)
-	if strings.Contains(message, "which is the limit per user") {
+	if fault.CauseOf(cause, message) == fault.TooManyConnections {
 		e.Remedy = "raise `limits.user_connections` in the nodes' configuration, or run fewer processes as this user"
 	}
 	if outcome == "unknown" {

@@ -1,0 +1,15 @@
+// Package feature has the feature levels that this SDK needs, under the names of proto/src/feature.rs. Nodes below a
+// level would silently ignore the fields that it has introduced.
+package feature
+
+// The levels, in ascending order.
+const (
+	// IDs is the level of message ids.
+	IDs = 9
+	// State is the level of keys, locks and schedules.
+	State = 12
+	// BatchIDs is the level from which the nodes compare the digests of messages with the same id.
+	BatchIDs = 13
+	// Jobs is the level from which consumers have rates.
+	Jobs = 13
+)
