@@ -1,4 +1,5 @@
-//! The SDK's folders import and call only those below them, and one module reads the texts of errors.
+//! The SDK's folders import and call only those below them. In the whole product, only the decoders read the
+//! texts of errors, and causes and feature levels each have one table.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,16 +26,32 @@ const LAYERS: [&str; 18] = [
     "internal",
 ];
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
+const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+/// The folders with the product's Rust and Go code.
+const PRODUCT: [&str; 9] = [
+    "proto/src",
+    "raft-store/machine/src",
+    "raft-store/src",
+    "broker/core/src",
+    "broker/src",
+    "client/src",
+    "client/c/src",
+    "client/go",
+    "cli/src",
+];
+const CAUSES: &str = "proto/src/reason.rs";
+const GO_CAUSES: &str = "client/go/internal/fault/cause.go";
 
-/// The Rust files below a path, without comments and tests.
+/// The Rust and Go files below a path, without comments, line breaks, tests and generated code.
 fn sources(path: &Path) -> Vec<(PathBuf, String)> {
-    if path.file_stem().is_some_and(|name| name.to_string_lossy().ends_with("tests")) {
+    let name = path.file_stem().unwrap_or_default().to_string_lossy();
+    if ["tests", "_test", ".pb", "generated"].iter().any(|ending| name.ends_with(ending)) {
         return Vec::new();
     }
     if path.is_dir() {
         return fs::read_dir(path).unwrap().flat_map(|entry| sources(&entry.unwrap().path())).collect();
     }
-    if path.extension().is_none_or(|extension| extension != "rs") {
+    if path.extension().is_none_or(|extension| extension != "rs" && extension != "go") {
         return Vec::new();
     }
     let text = fs::read_to_string(path).unwrap();
@@ -108,15 +125,74 @@ fn calls_of_the_client_point_down() {
     }
 }
 
+fn product_sources() -> Vec<(PathBuf, String)> {
+    PRODUCT.iter().flat_map(|folder| sources(&Path::new(WORKSPACE).join(folder))).collect()
+}
+
 #[test]
-fn only_one_module_reads_the_texts_of_errors() {
-    let folders = [".", "../c/src", "../../cli/src"].map(|folder| Path::new(SOURCES).join(folder));
-    for (path, code) in folders.iter().flat_map(|folder| sources(folder)) {
-        for method in ["contains", "starts_with", "ends_with", "strip_prefix", "strip_suffix", "split_once"] {
-            // This call only avoids naming a step twice.
-            let code = code.replace(".message.starts_with(step.as_ref())", "");
-            let reads = code.contains(&format!(".message.{method}("));
-            assert!(!reads || path.ends_with("error/reason.rs"), "{}: add a `Reason` instead", path.display());
-        }
+fn only_the_decoders_read_the_texts_of_errors() {
+    let decoders = [
+        CAUSES,
+        GO_CAUSES,
+        "client/src/error/reason.rs",
+        "raft-store/src/obstacle.rs",
+        // These read the errors of libraries.
+        "client/src/error/cause.rs",
+        "broker/core/src/api/status.rs",
+        "raft-store/src/tree/sled_trees.rs",
+    ];
+    let exceptions = [
+        // These only reword a message: they avoid naming a step twice, and replace a remedy.
+        ".message.starts_with(step.as_ref())",
+        "abandoned.zip(failure.message.rsplit_once(",
+        // `unibus-node dev` reads this report from its own program.
+        "why.contains(STARTING)",
+    ];
+    let mut readings = Vec::new();
+    for method in ["contains", "starts_with", "ends_with", "strip_prefix", "strip_suffix", "split_once", "rsplit_once"]
+    {
+        readings.extend(["message", "why", "error.to_string()"].map(|text| format!("{text}.{method}(")));
+    }
+    for function in ["Contains", "HasPrefix", "HasSuffix", "Cut", "CutPrefix", "CutSuffix", "Index"] {
+        let texts = ["message", "why", "err.Error()", "err.Message", "e.Message", "failure.Message", "reject.Message"];
+        readings.extend(texts.map(|text| format!("strings.{function}({text},")));
+    }
+
+    let mut found = Vec::new();
+    for (path, code) in product_sources().iter().filter(|(path, _)| !decoders.iter().any(|it| path.ends_with(it))) {
+        let code = exceptions.iter().fold(code.clone(), |code, exception| code.replace(exception, ""));
+        found.extend(readings.iter().filter(|it| code.contains(*it)).map(|it| format!("{}: {it}", path.display())));
+    }
+    assert!(found.is_empty(), "add a `Reason`, or between nodes a `Refusal`, instead: {found:#?}");
+}
+
+#[test]
+fn no_phrase_of_a_cause_is_typed_twice() {
+    // Joins the lines of a string in Rust, and the parts of one in Go.
+    let joined = |code: &str| code.replace('\\', "").replace("\" +\"", "").replace("\"+\"", "");
+    let table = joined(&sources(&Path::new(WORKSPACE).join(CAUSES))[0].1);
+    let rows = table.rsplit_once("reasons! {").unwrap().1.split_once('}').unwrap().0;
+    let phrases: Vec<&str> =
+        rows.split('"').skip(1).step_by(2).map(|it| it.trim_start_matches([';', ',', ' '])).collect();
+    assert!(phrases.contains(&"no space left in its quota"), "{phrases:?}");
+
+    let mut found = Vec::new();
+    for (path, code) in product_sources() {
+        let code = joined(&code);
+        let allowed = usize::from(path.ends_with(CAUSES) || path.ends_with(GO_CAUSES));
+        let repeated = phrases.iter().filter(|phrase| code.matches(**phrase).count() > allowed);
+        found.extend(repeated.map(|phrase| format!("{}: {phrase}", path.display())));
+    }
+    assert!(found.is_empty(), "take these phrases from the table of causes: {found:#?}");
+}
+
+#[test]
+fn the_feature_levels_are_in_one_ordered_table() {
+    for (path, code) in product_sources() {
+        let definitions = code.split("_LEVEL: u32 = ").skip(1);
+        let levels: Vec<u32> = definitions.map(|rest| words(rest).next().unwrap().parse().unwrap_or(0)).collect();
+        let is_table = path.ends_with("proto/src/feature.rs");
+        assert_eq!(!levels.is_empty(), is_table, "{}: define levels in proto/src/feature.rs", path.display());
+        assert!(levels.is_sorted(), "the levels must ascend up to FEATURE_LEVEL: {levels:?}");
     }
 }
