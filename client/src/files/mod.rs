@@ -1,5 +1,7 @@
 //! Files of any size. A file is stored in encrypted parts, followed by a message that names the parts and holds their
 //! key. No file is in memory as a whole.
+//!
+//! `blob/` writes and reads the parts, and `duplicates.rs` compares files that have the same id.
 
 pub(crate) mod blob;
 mod duplicates;
@@ -22,7 +24,7 @@ use crate::{
 };
 use duplicates::hash_of_file;
 
-/// Bytes that are read from a source at a time: one part of a file.
+/// Number of bytes that are read from a source at a time: one part of a file.
 const READ_BYTES: usize = 256 << 10;
 
 /// A file that is stored in a room.
@@ -33,7 +35,8 @@ pub struct StoredFile {
     pub sequence: Sequence,
     /// The size of the given content in bytes, also if it was dropped as a duplicate.
     pub size: u64,
-    /// Set if the room knew the file's [id](Unibus::begin_file_with_id), so that `sequence` is that of the first file.
+    /// Set if the room already knew the file's [id](Unibus::begin_file_with_id). It says how the two files compare, and
+    /// `sequence` is then that of the first file.
     pub duplicate: Option<Comparison>,
 }
 
@@ -45,7 +48,7 @@ pub struct FileWriter<'a, P: Platform = TokioPlatform> {
     parts: BlobWriter,
     headers: Vec<Header>,
     /// True once the first write or the end of the upload has checked the headers.
-    has_begun: bool,
+    headers_checked: bool,
     id: Option<FileId>,
 }
 
@@ -58,7 +61,7 @@ struct FileId {
     size: u64,
 }
 
-/// The beginning of an upload. Parts that the cluster has acknowledged are safe only while its history stays the same.
+/// Detects a restore of the cluster during an upload, which may lose parts that were already acknowledged.
 #[derive(Clone)]
 struct Upload<P: Platform> {
     client: Client<P>,
@@ -80,8 +83,9 @@ impl<P: Platform> Upload<P> {
         Err(Error::new(ErrorCode::OutOfOrder, message))
     }
 
-    /// Names the restore if that is why the nodes have refused a part.
-    async fn explain<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+    /// Returns `result`, but replaces its error with one that names the restore if a restore made the nodes refuse a
+    /// part.
+    async fn explain_restore<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         let code = result.as_ref().err().map(Error::last_code);
         if matches!(code, Some(ErrorCode::OutOfOrder | ErrorCode::UnknownProducer)) {
             self.check_unrestored().await?;
@@ -108,8 +112,8 @@ pub struct FileReader<P: Platform = TokioPlatform> {
 impl<P: Platform> Unibus<P> {
     /// Stores all bytes of `content` as a file in a room. If `content` cannot be read, the error is `INVALID`.
     ///
-    /// The call cannot rewind `content`. Once it has taken bytes, its error says so and has the [`retry`](Error::retry)
-    /// `Never`: repeat the call only with a source that is at its start again.
+    /// The call cannot rewind `content`. If it fails after it has read bytes, the error says so, and its
+    /// [`retry`](Error::retry) is `Never`. Repeat the call only with a source that is at its start again.
     ///
     /// Not cancel safe: after a cancelled call the file is either complete or invisible to readers. The parts of an
     /// incomplete file stay in the room until retention deletes them.
@@ -201,15 +205,16 @@ impl<P: Platform> Unibus<P> {
         let parts = Box::pin(self.client.write_blob(room_id(publisher.room())?, name));
         let (parts, last_restore_ms) = try_join(parts, Box::pin(self.client.last_restore_ms())).await?;
         let upload = Upload { client: self.client.clone(), name: name.into(), last_restore_ms };
-        Ok(FileWriter { upload, publisher, parts, headers: Vec::new(), has_begun: false, id: None })
+        Ok(FileWriter { upload, publisher, parts, headers: Vec::new(), headers_checked: false, id: None })
     }
 
     /// Like [`begin_file`](Self::begin_file), but if the room remembers the id, the writer sends nothing. It only hashes
     /// the content, and [`finish`](FileWriter::finish) returns the first file as a [duplicate](StoredFile::duplicate).
     /// In a plaintext room, another name, other headers or other content fail with `ID_REUSED`.
     ///
-    /// A cluster below feature level 13 takes only the [id of a key](RoomPublisher::id_of_key). The parts are then sent
-    /// again, and a duplicate in a plaintext room has the sequence 0.
+    /// A cluster below feature level 13 refuses ordinary ids for files. It accepts only the ids that `unibusctl`
+    /// derives from an idempotency key. The parts are then sent again, and a duplicate in a plaintext room has the
+    /// sequence 0.
     ///
     /// Cancel safe.
     ///
@@ -262,8 +267,8 @@ impl<P: Platform> Unibus<P> {
         file.ok_or_else(|| invalid(&format!("get the file {room}/{sequence}"), why))
     }
 
-    /// Returns the content of a message: the file that it names, as that of a large webhook does, or else its body. The
-    /// error is `QUOTA_EXCEEDED` for a file of more than `bytes_max`.
+    /// Returns the content of a message: its body or, if it names a file as a large webhook does, the whole file. The
+    /// error is `QUOTA_EXCEEDED` for a file of more than `bytes_max` bytes.
     ///
     /// Cancel safe.
     ///
@@ -331,7 +336,7 @@ impl<P: Platform> FileWriter<'_, P> {
     /// cannot keep the file.
     ///
     /// Without this call, a file for a room that keeps up to 4 GiB is sent only once it is complete, so that a refused
-    /// file pushes out no messages. Meanwhile, all beyond 8 MiB waits in an encrypted temporary file.
+    /// file pushes out no messages. Meanwhile, everything beyond the first 8 MiB waits in an encrypted temporary file.
     ///
     /// ```no_run
     /// # async fn tour(mut writer: unibus_client::FileWriter<'_>) -> Result<(), Box<dyn std::error::Error>> {
@@ -354,7 +359,7 @@ impl<P: Platform> FileWriter<'_, P> {
     /// # }
     /// ```
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.begin().await?;
+        self.check_headers_once().await?;
         if let Some(id) = &mut self.id {
             id.content.update(bytes);
             id.size += bytes.len() as u64;
@@ -363,16 +368,16 @@ impl<P: Platform> FileWriter<'_, P> {
             return Ok(());
         }
         let written = self.parts.write(bytes).await;
-        self.upload.explain(written).await
+        self.upload.explain_restore(written).await
     }
 
-    /// Refuses bad headers before the first part can push out older messages.
-    async fn begin(&mut self) -> Result<(), Error> {
-        if !self.has_begun {
+    /// Validates the headers once, before the first part can push out older messages.
+    async fn check_headers_once(&mut self) -> Result<(), Error> {
+        if !self.headers_checked {
             let message = file_message(&Blob::default(), self.headers.clone());
             message.check()?;
             Box::pin(self.upload.client.check_reply(self.publisher.publisher.room_id(), &message)).await?;
-            self.has_begun = true;
+            self.headers_checked = true;
         }
         Ok(())
     }
@@ -397,7 +402,7 @@ impl<P: Platform> FileWriter<'_, P> {
             Some(first) => upload.check_unrestored().await.map(|()| first)?,
             None => match self.publish(Some((id.clone(), &hash))).await {
                 Ok(StoredFile { sequence, duplicate: Some(_), .. }) => sequence,
-                // Without digests, a plaintext room takes even a copy of the same file for other content.
+                // Without digests, a plaintext room treats even a copy of the same file as different content.
                 Err(error) if error.code == ErrorCode::IdReused => {
                     let first = publisher.sequence_of(&id).await;
                     first.map_err(Error::after_partial_effect)?.unwrap_or(Sequence(0))
@@ -426,23 +431,23 @@ impl<P: Platform> FileWriter<'_, P> {
         let publisher = self.publisher;
         let upload = self.upload.clone();
         let has_id = id.is_some();
-        let (message, blob, room) = self.stored().await?;
+        let (message, blob, room) = self.finish_parts().await?;
         let sent = match id {
             Some((id, hash)) => Box::pin(publisher.send_file(id, hash, message)).await,
             None => publisher.send(message).await,
         };
-        let ack = upload.explain(sent).await.map_err(|error| {
+        let ack = upload.explain_restore(sent).await.map_err(|error| {
             let effect = "the file's parts were stored, and may have pushed out older messages";
             Error { message: format!("{}; {effect}", error.message), ..error }.after_partial_effect()
         })?;
 
-        // The message may have waited out a restore.
+        // A restore may have happened while the message was being retried.
         upload.check_unrestored().await.map_err(Error::after_partial_effect)?;
 
         // Only the nodes know how many bytes the entries take, and others may have published meanwhile.
         if room.policy.is_some_and(|policy| policy.retention.is_some()) {
             let floor = upload.client.room(room_id(&room)?).await.map_or(0, |room| room.floor);
-            check_kept(&blob, floor)?;
+            check_above_floor(&blob, floor)?;
         }
         let duplicate = (has_id && ack.duplicate).then_some(Comparison::Unknown);
         Ok(StoredFile { sequence: ack.sequence, size: blob.size, duplicate })
@@ -465,27 +470,27 @@ impl<P: Platform> FileWriter<'_, P> {
             let why = "the file has an id, which its message cannot carry; call `finish` instead of `into_message`";
             return Err(invalid(&format!("store the file {:?}", self.upload.name), why));
         }
-        Ok(self.stored().await?.0)
+        Ok(self.finish_parts().await?.0)
     }
 
-    /// Waits until all parts are stored. Fails after a restore, and if the room's retention has deleted the first part
-    /// meanwhile or is certain to delete it when the file's message is stored.
-    async fn stored(mut self) -> Result<(Message, Blob, Room), Error> {
-        self.begin().await?;
+    /// Waits until all parts are stored, and returns the file's message, its blob and its room. Fails after a restore,
+    /// and if the room's retention has deleted the first part or is certain to delete it when the message is stored.
+    async fn finish_parts(mut self) -> Result<(Message, Blob, Room), Error> {
+        self.check_headers_once().await?;
         let finished = self.parts.finish().await;
-        let blob = self.upload.explain(finished).await?;
+        let blob = self.upload.explain_restore(finished).await?;
         let lookup = Box::pin(self.upload.client.room(room_id(self.publisher.room())?));
         let (room, unrestored) = join(lookup, Box::pin(self.upload.check_unrestored())).await;
         unrestored?;
 
         // A user who may only publish cannot look the room up.
         let room = room.unwrap_or_default();
-        check_kept(&blob, floor_after_message(&room, &blob))?;
+        check_above_floor(&blob, floor_after_message(&room, &blob))?;
         Ok((file_message(&blob, self.headers), blob, room))
     }
 }
 
-/// The message that names a file, with its sender's headers.
+/// Builds the message that names a file, with the headers that its sender has added.
 fn file_message(blob: &Blob, headers: Vec<Header>) -> Message {
     let mut message = Message::of_blob(blob);
     message.headers.extend(headers);
@@ -505,8 +510,8 @@ fn floor_after_message(room: &Room, blob: &Blob) -> u64 {
     }
 }
 
-/// Fails if a file has a part below a room's floor.
-fn check_kept(blob: &Blob, floor: u64) -> Result<(), Error> {
+/// Fails if a part of the file lies below `floor`, so that retention deletes it.
+fn check_above_floor(blob: &Blob, floor: u64) -> Result<(), Error> {
     if blob.parts.first().is_none_or(|first| first.first_sequence >= floor) {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Searches a room's messages from the newest one back. Bodies are not opened.
+//! Searches a room's messages backwards from the newest one, without decrypting their bodies.
 
 use std::time::Duration;
 
@@ -12,41 +12,41 @@ use crate::rpc::rooms::RoomKey;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, Item, Received, Start};
 
-/// Entries that are read together.
-const TOGETHER: u64 = 256;
+/// Maximum number of entries that one step of a search reads.
+const SEARCH_BATCH_SIZE: u64 = 256;
 /// Pause before a node that lags is asked again.
-const BEHIND: Duration = Duration::from_millis(20);
+const LAG_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The properties of a message that nodes can see.
+/// The metadata of a stored message, which is visible without decrypting it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Its place on the room's timeline.
+    /// The message's sequence in its room.
     pub sequence: Sequence,
-    /// Log time, milliseconds since the Unix epoch.
+    /// The time at which the message was stored, in milliseconds since the Unix epoch by the cluster's clock.
     pub time_ms: u64,
-    /// The producer that published it.
+    /// The producer that published the message.
     pub producer: ProducerId,
-    /// Its number among the producer's messages.
+    /// The message's number among the messages of its producer.
     pub number: u64,
 }
 
 /// The kinds of entries that producers publish.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum EntryKind {
     Message,
-    /// A part of a blob.
+    /// A part of a file.
     Part,
     /// A message that was erased, or whose time to live is over.
     Emptied,
 }
 
 impl Seen {
-    /// The properties and the kind of an entry that a producer has published.
-    fn of(delivery: &Delivery) -> Option<(Self, Kind)> {
+    /// Returns the metadata and the kind of an entry, or `None` if no producer has published it.
+    fn of(delivery: &Delivery) -> Option<(Self, EntryKind)> {
         let (message, kind) = match delivery.entry.as_ref()? {
-            delivery::Entry::Message(message) => (message, Kind::Message),
-            delivery::Entry::Part(part) if part.body.is_empty() => (part, Kind::Emptied),
-            delivery::Entry::Part(part) => (part, Kind::Part),
+            delivery::Entry::Message(message) => (message, EntryKind::Message),
+            delivery::Entry::Part(part) if part.body.is_empty() => (part, EntryKind::Emptied),
+            delivery::Entry::Part(part) => (part, EntryKind::Part),
             delivery::Entry::Roster(_) => return None,
         };
         let producer = ProducerId::from_bytes(&message.producer_id).ok()?;
@@ -56,7 +56,7 @@ impl Seen {
 }
 
 impl<P: Platform> Client<P> {
-    /// The message at a place, as the nodes store it; `None` if that entry is no message.
+    /// Returns the message at a sequence without decrypting it, or `None` if that entry is not a message.
     pub(crate) async fn message_at(&self, room: &Subject, sequence: Sequence) -> Result<Option<Received>, Error> {
         let mut page = self.scan(&room.into(), PageQuery::new(PageStart::From(Start::Sequence(sequence)), 1)).await?;
         Ok(match page.items.pop_front() {
@@ -65,8 +65,9 @@ impl<P: Platform> Client<P> {
         })
     }
 
-    /// The messages among up to `count` entries, as the nodes store them, and the sequence after those entries. This
-    /// also works for a guest, who cannot subscribe but can fetch their own messages.
+    /// Reads up to `count` entries from the sequence `from` on. Returns the messages among them, not decrypted, and the
+    /// sequence after the last entry. This also works for guests, who cannot subscribe but can fetch their own
+    /// messages.
     pub(crate) async fn messages_from(
         &self,
         room: &Room,
@@ -104,31 +105,32 @@ impl<P: Platform> Client<P> {
         room: impl Into<RoomKey>,
         mut is_wanted: impl FnMut(&Seen) -> bool,
     ) -> Result<Option<Seen>, Error> {
-        self.search_back(room.into(), 1, |seen, kind| kind != Kind::Part && is_wanted(seen)).await
+        self.search_back(room.into(), 1, |seen, kind| kind != EntryKind::Part && is_wanted(seen)).await
     }
 
-    /// Like [`look_back`](Self::look_back), also through the parts of blobs.
+    /// Like [`look_back`](Self::look_back), but `is_wanted` also sees the parts of files.
     pub(crate) async fn look_back_with_parts(
         &self,
         room: impl Into<RoomKey>,
-        is_wanted: impl FnMut(&Seen, Kind) -> bool,
+        is_wanted: impl FnMut(&Seen, EntryKind) -> bool,
     ) -> Result<Option<Seen>, Error> {
-        self.search_back(room.into(), TOGETHER, is_wanted).await
+        self.search_back(room.into(), SEARCH_BATCH_SIZE, is_wanted).await
     }
 
-    /// Searches back as far as retention keeps entries, and reads `span` of them with its first call.
+    /// Searches backwards as far as retention keeps entries. The first step reads `span` entries, and each further step
+    /// twice as many, up to `SEARCH_BATCH_SIZE`.
     async fn search_back(
         &self,
         key: RoomKey,
         mut span: u64,
-        mut is_wanted: impl FnMut(&Seen, Kind) -> bool,
+        mut is_wanted: impl FnMut(&Seen, EntryKind) -> bool,
     ) -> Result<Option<Seen>, Error> {
         let Room { mut floor, head, .. } = self.room(key.clone()).await?;
         let mut to = head.saturating_add(1);
         while to > floor {
             let from = to.saturating_sub(span).max(floor);
-            let entries = match self.seen(&key, from, to).await {
-                // Retention may have moved on again by the next call, so that one keeps a distance from the floor.
+            let entries = match self.fetch_metadata(&key, from, to).await {
+                // Retention may advance again before the next call, so that call keeps a distance from the floor.
                 Err(Error { code: ErrorCode::OutOfRange, range: Some((lowest, _)), .. }) if lowest > from => {
                     floor = lowest;
                     span = to.saturating_sub(floor).div_ceil(2);
@@ -142,13 +144,13 @@ impl<P: Platform> Client<P> {
                 }
             }
             to = from;
-            span = TOGETHER.min(2 * span);
+            span = SEARCH_BATCH_SIZE.min(2 * span);
         }
         Ok(None)
     }
 
-    /// The messages and parts from one sequence up to, but not including, another.
-    async fn seen(&self, room: &RoomKey, from: u64, to: u64) -> Result<Vec<(Seen, Kind)>, Error> {
+    /// Returns the metadata of the messages and file parts from the sequence `from` up to, but not including, `to`.
+    async fn fetch_metadata(&self, room: &RoomKey, from: u64, to: u64) -> Result<Vec<(Seen, EntryKind)>, Error> {
         let platform = &self.core.platform;
         let (mut found, mut next, begun) = (Vec::new(), from, platform.now());
         while next < to {
@@ -157,7 +159,7 @@ impl<P: Platform> Client<P> {
                 Some(last) => next = last.sequence.saturating_add(1),
                 // A node that lags behind the one that stated the head has none of these entries yet.
                 None if range.head < next && platform.now() - begun < self.core.config.patience => {
-                    platform.sleep(BEHIND).await;
+                    platform.sleep(LAG_RETRY_PAUSE).await;
                 }
                 None => break,
             }

@@ -25,9 +25,9 @@ pub struct Page {
     pub messages: Vec<Opened>,
     /// The sequence at which the next page begins.
     pub next: Sequence,
-    /// The first sequence that the page covers. [`Position::at`] turns it into the position of any of the messages.
+    /// The position of the first sequence that the page covers. All its messages were read in that room and history.
     pub first: Position,
-    /// No message lay beyond the page in its direction. If this is false, the next page may still be empty.
+    /// True if no message lay beyond the page in its direction. If this is false, the next page may still be empty.
     pub at_end: bool,
 }
 
@@ -74,8 +74,8 @@ pub struct Reader<P: Platform = TokioPlatform> {
 }
 
 impl<P: Platform> Unibus<P> {
-    /// Fails with `OUT_OF_RANGE` if a restore of the cluster has lost the message at a position. From feature
-    /// level 13 on, the nodes make this check themselves when they store a [reply](crate::Message::replying_at).
+    /// Fails with `OUT_OF_RANGE` if a restore of the cluster has lost the message at a position. From feature level 13
+    /// on, the nodes make this check themselves when they store a [reply](crate::Message::replying_at).
     ///
     /// Cancel safe.
     ///
@@ -164,8 +164,8 @@ impl<P: Platform> Unibus<P> {
         self.client.producer_named(name)
     }
 
-    /// Returns a reader, for a program that reads many pages or decrypts messages from a backup. The call sends
-    /// nothing and does not wait, so there is nothing to cancel.
+    /// Returns a reader, which keeps its keys loaded for a program that reads many pages. The call sends nothing and
+    /// does not wait, so there is nothing to cancel.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
@@ -197,8 +197,9 @@ impl<P: Platform> Reader<P> {
         self.page(room, PageStart::From(from), count).await
     }
 
-    /// Reads up to `count` messages on one side of a start, or 4 MiB of them. They are in ascending order in both
-    /// directions. A page is empty only at the end, or if `count` is 0, which just checks the start.
+    /// Reads up to `count` messages, or 4 MiB of them, forwards or backwards from `start`. The messages are in
+    /// ascending order in both directions. A page is empty only at the end, or if `count` is 0, which only checks the
+    /// start.
     ///
     /// Cancel safe.
     ///
@@ -214,7 +215,7 @@ impl<P: Platform> Reader<P> {
     /// ```
     pub async fn page(&self, room: &str, start: PageStart, count: usize) -> Result<Page, Error> {
         let page = self.client.page(&subject(room)?.into(), PageQuery::new(start, count)).await?;
-        let StoredPage { items, first, next, at_end, .. } = of_stored_room(page)?;
+        let StoredPage { items, first, next, at_end, .. } = require_stored_room(page)?;
         Ok(Page { messages: self.open_items(items.into()).await?, next, first, at_end })
     }
 
@@ -232,7 +233,8 @@ impl<P: Platform> Reader<P> {
         self.read_at(room, sequence.into()).await
     }
 
-    /// Like [`read_one`](Self::read_one), by sequence or position. A position is checked as by [`Client::resolve`].
+    /// Like [`read_one`](Self::read_one), for a sequence or a position. A position is checked as in
+    /// [`Client::resolve`].
     ///
     /// Cancel safe.
     ///
@@ -244,9 +246,10 @@ impl<P: Platform> Reader<P> {
     /// ```
     pub async fn read_at(&self, room: &str, message: MessageRef) -> Result<Entry, Error> {
         let page = self.client.scan(&subject(room)?.into(), PageQuery::new(message.into(), 1)).await?;
-        let mut page = of_stored_room(page)?;
+        let mut page = require_stored_room(page)?;
         if let MessageRef::Position(position) = message {
-            // A page may begin at a cut, but the entry there is another one.
+            // A page may begin where a restore has cut the room, but the entry there is not the one that the position
+            // names.
             self.client.check_position(&page.room, position).await?;
         }
 
@@ -296,7 +299,7 @@ impl<P: Platform> Reader<P> {
         Self { sealer: Arc::new(self.sealer.with_saved_keys(keys)), ..self }
     }
 
-    /// Opens items in a task of its own, because decryption must run to its end even if the caller stops waiting.
+    /// Decrypts items in a task of its own, because decryption must run to its end even if the caller stops waiting.
     async fn open_items(&self, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
         let sealer = self.sealer.clone();
         let (done, opened) = tokio::sync::oneshot::channel();
@@ -306,8 +309,8 @@ impl<P: Platform> Reader<P> {
     }
 }
 
-/// Refuses the page of an ephemeral room, which would look like that of an empty one.
-fn of_stored_room(page: StoredPage) -> Result<StoredPage, Error> {
+/// Returns `page`, or fails if its room is ephemeral. Such a room would otherwise look like an empty one.
+fn require_stored_room(page: StoredPage) -> Result<StoredPage, Error> {
     if page.room.policy.is_some_and(|policy| policy.persist) {
         return Ok(page);
     }
@@ -315,7 +318,7 @@ fn of_stored_room(page: StoredPage) -> Result<StoredPage, Error> {
     Err(invalid(&format!("read {}", page.room.subject), why))
 }
 
-/// Opens the messages among the items, and saves which ones were seen.
+/// Decrypts the messages among `items`, and records in the key store which ones were seen.
 async fn open_all<P: Platform>(sealer: &Sealer<P>, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
     let messages: Vec<&Received> = items.iter().filter_map(message_of).collect();
     let mut all = Vec::with_capacity(messages.len());

@@ -38,7 +38,7 @@ impl<P: Platform> Unibus<P> {
             bus: self.clone(),
             filter: filter.into(),
             start: Start::Latest,
-            last: None,
+            last_count: None,
             after: None,
             options: SubscribeOptions::default(),
         }
@@ -89,8 +89,8 @@ pub struct Subscribe<P: Platform = TokioPlatform> {
     bus: Unibus<P>,
     filter: String,
     start: Start,
-    /// The number of stored messages to begin with, in place of `start`.
-    last: Option<u64>,
+    /// If set, the subscription begins with this many of each room's newest messages, and `start` is ignored.
+    last_count: Option<u64>,
     after: Option<Position>,
     options: SubscribeOptions,
 }
@@ -114,7 +114,7 @@ impl<P: Platform> Subscribe<P> {
     ///
     /// See the example of [`Subscribe`].
     pub fn from_last(self, count: u64) -> Self {
-        Self { last: Some(count), ..self }
+        Self { last_count: Some(count), ..self }
     }
 
     /// Begins at this position in each room.
@@ -122,11 +122,12 @@ impl<P: Platform> Subscribe<P> {
     /// See the example of [`Subscribe`].
     #[doc(hidden)]
     pub fn start(self, start: Start) -> Self {
-        Self { start, last: None, ..self }
+        Self { start, last_count: None, ..self }
     }
 
-    /// Begins behind the message at a [saved position](Messages::last_position), whatever the start is. If a restore has
-    /// lost that message, the first item is an error with the [cut](Error::cut), and the subscription goes on from there.
+    /// Begins after the message at a [saved position](Messages::last_position), and overrides any other start. If a
+    /// restore has lost that message, the first item is an error with the [cut](Error::cut), and the subscription
+    /// continues from there.
     ///
     /// The filter must be the subject of the position's room. The error is `INVALID` for a wildcard, and `ROOM_CLOSED` if
     /// the subject stands for another room.
@@ -141,14 +142,14 @@ impl<P: Platform> Subscribe<P> {
         Self { after: Some(position), ..self }
     }
 
-    /// Like [`after`](Self::after), but begins with the entry at the position, such as [`Page::end`](super::reader::Page::end).
+    /// Like [`after`](Self::after), but begins with the entry at the position, such as [`Page::end`](crate::Page::end).
     ///
     /// See the example of [`after`](Self::after).
     pub fn from_position(self, position: Position) -> Self {
         self.after(position.previous())
     }
 
-    /// Replaces all options: a node, positions to resume from, a limit on waiting.
+    /// Replaces all options, such as the node to use, the positions to resume from, and the timeout.
     ///
     /// See the example of [`Subscribe`].
     #[doc(hidden)]
@@ -173,7 +174,7 @@ impl<P: Platform> Subscribe<P> {
         let opener = Opener::new(self.bus.keys());
         opener.expect(&filter).await?;
         let client = &self.bus.client;
-        let subscription = match self.last.filter(|_| self.after.is_none()) {
+        let subscription = match self.last_count.filter(|_| self.after.is_none()) {
             Some(count) => client.subscribe_from_last(&filter, count, self.options).await?,
             None => {
                 // If a restore loses the room of the position, its successor is read from the beginning.
@@ -202,27 +203,28 @@ impl<P: Platform> IntoFuture for Subscribe<P> {
     }
 }
 
-/// Most items that are opened at a time, and bytes of their bodies.
-const TOGETHER_MAX: usize = 512;
-const TOGETHER_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of received items that wait to be decrypted together.
+const BATCH_ITEMS_MAX: usize = 512;
+/// Total size of message bodies in bytes after which no more items are received for one batch.
+const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// Result of a step.
-struct Left<P: Platform> {
+/// The result of one step of decrypting or saving. It also hands back the opener that the step has used.
+struct StepResult<P: Platform> {
     opener: Opener<P>,
     opened: Vec<(Item, Option<Refusal>)>,
-    /// Items that an error kept from being opened, to be tried again.
-    rest: Vec<Item>,
-    failed: Option<Error>,
+    /// Items that are not decrypted yet, because of an error or the size of the batch. A later step takes them.
+    undecrypted: Vec<Item>,
+    failure: Option<Error>,
 }
 
-/// A wait for the next item, which returns the subscription with it.
-type Waiting<P> = BoxFuture<'static, (Box<Subscription<P>>, Option<Result<Item, Error>>)>;
+/// A future that waits for the next item. It owns the subscription meanwhile, and returns it with the item.
+type ReceiveFuture<P> = BoxFuture<'static, (Box<Subscription<P>>, Option<Result<Item, Error>>)>;
 
-/// The next step of a reader.
+/// What a caller of `poll_opened` must do next: return an item, or wait for more.
 #[allow(clippy::large_enum_variant, reason = "items are the common case")]
-enum Next {
+enum NextAction {
     Return(Option<Result<(Item, Option<Refusal>), Error>>),
-    /// Wait for the subscription.
+    /// Wait until the subscription delivers another item.
     Receive,
 }
 
@@ -231,24 +233,26 @@ enum Next {
 /// It is also a [`Stream`] with the items of [`next`](Self::next).
 pub struct Messages<P: Platform = TokioPlatform> {
     core: Arc<Core<P>>,
-    /// `None` while `waiting` uses it.
+    /// The underlying subscription; `None` while the future in `waiting` owns it.
     subscription: Option<Box<Subscription<P>>>,
-    /// The wait of the [`Stream`], which must keep its timers and its connection attempt from one poll to the next.
-    waiting: Option<Waiting<P>>,
-    /// `None` while a step uses it.
+    /// The pending wait for an item when this is polled as a [`Stream`]. It keeps its timers and its connection attempt
+    /// from one poll to the next.
+    waiting: Option<ReceiveFuture<P>>,
+    /// Decrypts the messages; `None` while the future in `step` owns it.
     opener: Option<Opener<P>>,
-    /// The current step, which opens items or saves which messages were seen. It must run to its end, so it stays
-    /// here when a caller drops its future.
-    step: Option<BoxFuture<'static, Left<P>>>,
-    /// Items as they were received, and opened ones.
+    /// The running step, which decrypts items or saves which messages were seen. It must run to its end, so it is kept
+    /// here in case the caller drops its future.
+    step: Option<BoxFuture<'static, StepResult<P>>>,
+    /// Received items that are not decrypted yet.
     received: Vec<Item>,
     opened: VecDeque<(Item, Option<Refusal>)>,
-    /// An error that follows the opened items.
-    failed: Option<Error>,
-    /// The cut of a restore, which follows the received items.
+    /// An error that is returned after the items in `opened`.
+    failure: Option<Error>,
+    /// The error that reports a restore's cut. It is returned after the items in `received`.
     cut: Option<Error>,
     has_ended: bool,
-    /// The history of the received and opened items. That of the subscription is ahead while a cut waits behind them.
+    /// The cluster's history in which the buffered items were read. The subscription's own history is already the next
+    /// one while a cut waits behind those items.
     item_history: u64,
     last_position: Option<Position>,
 }
@@ -263,7 +267,7 @@ impl<P: Platform> Messages<P> {
             step: None,
             received: Vec::new(),
             opened: VecDeque::new(),
-            failed: None,
+            failure: None,
             cut: None,
             has_ended: false,
             item_history: 0,
@@ -304,8 +308,8 @@ impl<P: Platform> Messages<P> {
         }
     }
 
-    /// The error for a message that [`next_item`](Self::next_item) has just refused. Unlike [`Error::unreadable`], it
-    /// names the remedy if the room's creator lacks a certificate.
+    /// Builds the error that [`next`](Self::next) returns for a message of this subscription that cannot be decrypted.
+    /// It names the remedy if the room's creator lacks a certificate.
     ///
     /// ```no_run
     /// # async fn tour(mut messages: unibus_client::Messages) {
@@ -322,8 +326,8 @@ impl<P: Platform> Messages<P> {
         error
     }
 
-    /// Returns the next item, which may also be a change of members or the end of stored messages. If a message
-    /// cannot be opened, the reason comes with it, and its body is empty.
+    /// Returns the next item, which may also be a change of members or the end of the stored messages. A message that
+    /// cannot be decrypted comes with the reason and an empty body.
     ///
     /// Cancel safe.
     ///
@@ -338,14 +342,15 @@ impl<P: Platform> Messages<P> {
     #[doc(hidden)]
     pub async fn next_item(&mut self) -> Option<Result<(Item, Option<Refusal>), Error>> {
         loop {
-            if let Next::Return(item) = poll_fn(|context| self.poll_opened(context)).await {
+            if let NextAction::Return(item) = poll_fn(|context| self.poll_opened(context)).await {
                 return item;
             }
-            // A borrowed wait ends with a cancelled call, so it cannot hold up a sign-in that other calls share.
+            // This wait only borrows the subscription, so it ends with a cancelled call and cannot hold up a sign-in
+            // that other calls share.
             match &mut self.subscription {
                 Some(subscription) => {
                     let received = subscription.next().await;
-                    self.note(received);
+                    self.buffer_result(received);
                 }
                 None => poll_fn(|context| self.poll_received(context)).await,
             }
@@ -370,8 +375,8 @@ impl<P: Platform> Messages<P> {
         !(self.opened.is_empty() && self.received.is_empty())
     }
 
-    /// Returns the sequence at which a stored room continues after the items that were returned. Returns `None` if
-    /// that is not known: before the room was first seen, and after a cancelled call.
+    /// Returns the sequence from which to continue reading a stored room after the items that were returned. Returns
+    /// `None` if that is unknown: before the room was first seen, and after a cancelled call.
     ///
     /// ```no_run
     /// # async fn tour(mut messages: unibus_client::Messages) -> Result<(), Box<dyn std::error::Error>> {
@@ -408,14 +413,14 @@ impl<P: Platform> Messages<P> {
         self.last_position
     }
 
-    /// The cluster's history in which the [position](Self::position) was read; see [`Subscription::history`].
+    /// Returns the cluster's history in which the [position](Self::position) was read; see [`Subscription::history`].
     #[doc(hidden)]
     pub fn history(&self) -> Option<u64> {
         self.subscription.as_ref()?.history()
     }
 
-    /// Saves which messages were seen. Call it before the program ends, if it does not read until the end: a device
-    /// takes a message of a room that stores nothing only once.
+    /// Persists the replay protection for ephemeral rooms, by saving which of their messages this device has seen. Call
+    /// it before the program ends, unless the subscription was read to its end.
     ///
     /// Not cancel safe: a cancelled call may not have saved which messages were seen.
     ///
@@ -434,8 +439,8 @@ impl<P: Platform> Messages<P> {
         }
     }
 
-    /// Opens the items that have arrived, until there is something to return or nothing left to do but wait.
-    fn poll_opened(&mut self, context: &mut Context<'_>) -> Poll<Next> {
+    /// Decrypts the items that have arrived, until there is one to return or the caller must wait for more.
+    fn poll_opened(&mut self, context: &mut Context<'_>) -> Poll<NextAction> {
         loop {
             ready!(self.poll_step(context));
             if let Some(opened) = self.opened.pop_front() {
@@ -443,22 +448,22 @@ impl<P: Platform> Messages<P> {
                     self.core.vitals.received.add(1);
                     self.last_position = (!message.ephemeral).then(|| Position::of(message, self.item_history));
                 }
-                return Poll::Ready(Next::Return(Some(Ok(opened))));
+                return Poll::Ready(NextAction::Return(Some(Ok(opened))));
             }
-            if let Some(error) = self.failed.take() {
-                return Poll::Ready(Next::Return(Some(Err(error))));
+            if let Some(error) = self.failure.take() {
+                return Poll::Ready(NextAction::Return(Some(Err(error))));
             }
             self.receive_ready();
             if !self.received.is_empty() {
-                self.open_received();
+                self.start_decrypting();
             } else if let Some(cut) = self.cut.take() {
-                return Poll::Ready(Next::Return(Some(Err(cut))));
-            } else if self.failed.is_none() {
+                return Poll::Ready(NextAction::Return(Some(Err(cut))));
+            } else if self.failure.is_none() {
                 // Messages that arrived together are saved as seen with one write.
                 if self.opener.as_ref().is_some_and(Opener::has_opened) {
-                    self.save();
+                    self.start_saving();
                 } else {
-                    return Poll::Ready(if self.has_ended { Next::Return(None) } else { Next::Receive });
+                    return Poll::Ready(if self.has_ended { NextAction::Return(None) } else { NextAction::Receive });
                 }
             }
         }
@@ -476,57 +481,57 @@ impl<P: Platform> Messages<P> {
             let (subscription, received) = ready!(waiting.poll_unpin(context));
             self.waiting = None;
             self.subscription = Some(subscription);
-            self.note(received);
+            self.buffer_result(received);
         }
         Poll::Ready(())
     }
 
     fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if let Some(step) = &mut self.step {
-            let Left { opener, opened, rest, failed } = ready!(step.poll_unpin(context));
+            let StepResult { opener, opened, undecrypted, failure } = ready!(step.poll_unpin(context));
             self.step = None;
             self.opener = Some(opener);
             self.opened.extend(opened);
-            self.received.splice(..0, rest);
-            self.failed = self.failed.take().or(failed);
+            self.received.splice(..0, undecrypted);
+            self.failure = self.failure.take().or(failure);
         }
         Poll::Ready(())
     }
 
-    /// Takes the items that have already arrived, up to a limit.
+    /// Moves the items that have already arrived into `received`, up to the limits of a batch.
     fn receive_ready(&mut self) {
         let size = |item: &Item| if let Item::Message(message) = item { message.body.len() } else { 0 };
         let mut bytes: usize = self.received.iter().map(size).sum();
-        while self.received.len() < TOGETHER_MAX
-            && bytes < TOGETHER_BYTES_MAX
-            && self.failed.is_none()
+        while self.received.len() < BATCH_ITEMS_MAX
+            && bytes < BATCH_BYTES_MAX
+            && self.failure.is_none()
             && self.cut.is_none()
             && !self.has_ended
         {
             let Some(subscription) = &mut self.subscription else { return };
             let Some(received) = subscription.next().now_or_never() else { return };
-            self.note(received);
+            self.buffer_result(received);
             bytes += self.received.last().map_or(0, size);
         }
     }
 
-    fn note(&mut self, received: Option<Result<Item, Error>>) {
+    fn buffer_result(&mut self, received: Option<Result<Item, Error>>) {
         match received {
             Some(Ok(item)) => {
                 self.item_history = self.history().unwrap_or_default();
                 self.received.push(item);
             }
             Some(Err(error)) if error.cut().is_some() => self.cut = Some(error),
-            Some(Err(error)) => self.failed = Some(error),
+            Some(Err(error)) => self.failure = Some(error),
             None => self.has_ended = true,
         }
     }
 
-    fn open_received(&mut self) {
+    fn start_decrypting(&mut self) {
         let Some(mut opener) = self.opener.take() else { return };
         let items = std::mem::take(&mut self.received);
         let step = async move {
-            let count = opener.open_first(&items, TOGETHER_MAX / 2).await;
+            let count = opener.open_first(&items, BATCH_ITEMS_MAX / 2).await;
             let mut opened = Vec::with_capacity(count);
             let mut items = items.into_iter();
             while opened.len() < count
@@ -538,21 +543,21 @@ impl<P: Platform> Messages<P> {
                     }
                     Ok(item) => opened.push(item),
                     Err(error) => {
-                        let rest = std::iter::once(item).chain(items).collect();
-                        return Left { opener, opened, rest, failed: Some(error) };
+                        let undecrypted = std::iter::once(item).chain(items).collect();
+                        return StepResult { opener, opened, undecrypted, failure: Some(error) };
                     }
                 }
             }
-            Left { opener, opened, rest: items.collect(), failed: None }
+            StepResult { opener, opened, undecrypted: items.collect(), failure: None }
         };
         self.step = Some(step.boxed());
     }
 
-    fn save(&mut self) {
+    fn start_saving(&mut self) {
         let Some(mut opener) = self.opener.take() else { return };
         let step = async move {
-            let failed = opener.finish().await.err();
-            Left { opener, opened: Vec::new(), rest: Vec::new(), failed }
+            let failure = opener.finish().await.err();
+            StepResult { opener, opened: Vec::new(), undecrypted: Vec::new(), failure }
         };
         self.step = Some(step.boxed());
     }
@@ -567,13 +572,13 @@ impl<P: Platform> Stream for Messages<P> {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
             match ready!(self.poll_opened(context)) {
-                Next::Return(None) => return Poll::Ready(None),
-                Next::Return(Some(item)) => {
+                NextAction::Return(None) => return Poll::Ready(None),
+                NextAction::Return(Some(item)) => {
                     if let Some(message) = self.message_of(item) {
                         return Poll::Ready(Some(message));
                     }
                 }
-                Next::Receive => ready!(self.poll_received(context)),
+                NextAction::Receive => ready!(self.poll_received(context)),
             }
         }
     }

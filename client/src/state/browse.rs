@@ -12,12 +12,13 @@ use super::{Change, Entry, RoomState, StateError};
 use crate::e2e::Rank;
 use crate::{Error, Platform};
 
-/// Nodes do not say how far back a room's changes reach, so ever shorter spans are tried. The last one is a second.
+/// The fractions of the maximum history lifetime that are tried in turn, down to one second. Nodes do not report how
+/// far back a room's changes reach.
 const HISTORY_DIVISORS: [u32; 6] = [1, 2, 6, 30, 360, 3_600];
-/// A revision is at least its time in milliseconds multiplied by this.
+/// Number of revisions per millisecond: a change's revision is at least its time in milliseconds multiplied by this.
 const REVISIONS_PER_MS: u64 = 1_000;
 
-/// A page of entries.
+/// One page of a listing of keys, locks or schedules.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct EntryPage {
@@ -31,9 +32,9 @@ pub struct EntryPage {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct History {
-    /// The puts and removals, newest first. Replaced values are verified, but the order is that which the node states.
+    /// The puts and removals, newest first. The values are verified, but their order is taken on trust from the node.
     pub changes: Vec<Change>,
-    /// The time after which no change is missing, in milliseconds since the Unix epoch. `None` if all are there.
+    /// The time from which `changes` is complete, in milliseconds since the Unix epoch. `None` if no change is missing.
     pub since_ms: Option<u64>,
 }
 
@@ -92,14 +93,15 @@ impl<P: Platform> RoomState<P> {
         Ok(History { changes: Vec::new(), since_ms: Some(now_ms) })
     }
 
-    /// The position of a linearizable read.
+    /// Returns the current position of the room's state, from a linearizable read of `key`.
     async fn position_now(&self, key: &str) -> Result<u64, Error> {
         let request =
             GetStateRequest { room_id: self.inner.room.to_bytes(), kind: StateKind::Key.into(), name: key.into() };
         Ok(self.core().get_state(&self.target(), request).await?.position)
     }
 
-    /// The last changes of a key between two positions, oldest first; `None` if the room no longer has them all.
+    /// Returns the last `count` changes of a key within a range of positions, oldest first. Returns `None` if the room
+    /// no longer has all changes of that range.
     async fn last_changes(
         &self,
         key: &str,

@@ -1,4 +1,4 @@
-//! The calls of `StateService`, and the writers under which a client's writes are safe to repeat.
+//! The gRPC calls of `StateService`. Each write carries a writer id and a number, which make it safe to retry.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::transport::nodes::Target;
 use crate::transport::platform::random;
 use crate::{Client, Error, ErrorCode, Platform};
 
-/// Longest time for which a write is repeated: well within the time for which nodes remember its answer.
-const REPEAT_MAX: Duration = Duration::from_secs(STATE_WRITER_LIFETIME.as_secs() / 2);
+/// Maximum time for which a write is retried. It is well within the time for which nodes remember the write's answer.
+const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(STATE_WRITER_LIFETIME.as_secs() / 2);
 
 unary!(read get_state, StateServiceClient, get_state, v1::GetStateRequest, v1::GetStateResponse);
 unary!(read list_state, StateServiceClient, list_state, v1::ListStateRequest, v1::ListStateResponse);
@@ -24,20 +24,20 @@ unary!(wait watch_state, StateServiceClient, watch_state, v1::WatchStateRequest,
 unary!(renew_lock, StateServiceClient, renew_lock, v1::RenewLockRequest, v1::RenewLockResponse);
 unary!(read find_missing_wraps, StateServiceClient, find_missing_wraps, v1::FindMissingWrapsRequest, v1::FindMissingWrapsResponse);
 
-/// The writers of a client that have no write in flight, each with the number of its last write.
+/// The writer ids of a client that have no write in flight, each with the number of its last write.
 #[derive(Default)]
 struct IdleWriters(Mutex<Vec<([u8; 8], u64)>>);
 
 impl<P: Platform> Client<P> {
-    /// Returns whether a room has keys, locks or schedules, as `kind` selects, if the node is to be believed. Unlike
-    /// opening the room's state, this needs no key store and enables no feature of the cluster.
+    /// Returns whether a room has any entries of `kind`. The node's answer is not verified. Unlike opening the room's
+    /// state, this needs no key store and enables no feature of the cluster.
     #[doc(hidden)]
     pub async fn has_state(&self, room: &v1::Room, kind: v1::StateKind) -> Result<bool, Error> {
         Ok(self.count_state(room, kind).await?.0 > 0)
     }
 
-    /// Like [`has_state`](Self::has_state), but counts the entries of the first page, which has up to 2 MiB. The flag is
-    /// true if more may follow.
+    /// Like [`has_state`](Self::has_state), but returns the number of entries on the first page, which has up to 2 MiB,
+    /// and whether more may follow.
     #[doc(hidden)]
     pub async fn count_state(&self, room: &v1::Room, kind: v1::StateKind) -> Result<(usize, bool), Error> {
         if room.feature_level < STATE_LEVEL || !room.policy.is_some_and(|policy| policy.persist) {
@@ -50,7 +50,8 @@ impl<P: Platform> Client<P> {
 }
 
 impl<P: Platform> Core<P> {
-    /// Fails unless the cluster supports state. A read makes a node enable the feature, or name the nodes that are too old.
+    /// Fails unless the cluster supports keys, locks and schedules. It sends a read, which makes the node enable the
+    /// feature or name the nodes that are too old.
     pub(crate) async fn enable_state(&self, room_id: &Bytes) -> Result<(), Error> {
         let request =
             v1::GetStateRequest { room_id: room_id.clone(), kind: v1::StateKind::Key.into(), name: "-".into() };
@@ -75,7 +76,8 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    /// Makes a write under a writer of this client. The writer of a cancelled write is not used again.
+    /// Sends a write under an idle writer id, so that retries apply it at most once. The id of a cancelled write is not
+    /// used again.
     pub(crate) async fn write_state(
         &self,
         target: &Target,
@@ -88,7 +90,7 @@ impl<P: Platform> Core<P> {
             let request = rpc.request(request.clone());
             Box::pin(async move { StateServiceClient::new(rpc.channel).write_state(request).await })
         };
-        let answer = self.call_within(REPEAT_MAX, target, attempt).await;
+        let answer = self.call_within(WRITE_RETRY_TIMEOUT, target, attempt).await;
         self.shared::<IdleWriters>().0.lock().push((writer, request.number));
         answer
     }

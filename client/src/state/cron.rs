@@ -6,12 +6,12 @@ use unibus_proto::v1::{Calendar, Timetable};
 
 use crate::{Error, ErrorCode};
 
-/// The longest expression that nodes store.
+/// Maximum length in bytes of a cron expression that nodes store.
 const BYTES_MAX: usize = 255;
-/// The fields, each with the number of its values.
+/// The five fields of a cron expression, each with its name and its number of possible values.
 const FIELDS: [(&str, u32); 5] = [("minute", 60), ("hour", 24), ("day", 31), ("month", 12), ("weekday", 7)];
 
-/// Compiles an expression into a calendar without a zone.
+/// Compiles a cron expression into a calendar that has no time zone yet.
 pub(super) fn parse(expression: &str) -> Result<Calendar, Error> {
     if expression.len() > BYTES_MAX {
         let message = format!("cron expression: found {} bytes, expected at most {BYTES_MAX} bytes", expression.len());
@@ -60,12 +60,12 @@ pub(super) fn parse(expression: &str) -> Result<Calendar, Error> {
     })
 }
 
-/// The items of a field that have a step, each as its range and its step.
+/// Returns the range and the step of each item in a cron field that has a step, such as `*` and `15` for `*/15`.
 fn steps(field: &str) -> impl Iterator<Item = (&str, &str)> {
     field.split(',').filter_map(|item| item.split_once('/'))
 }
 
-/// See [`When::warnings`](super::When::warnings).
+/// Returns the warnings about a cron expression that [`When::warnings`](super::When::warnings) describes.
 pub(super) fn warnings(calendar: &Calendar) -> Vec<String> {
     let fields: Vec<_> = calendar.expression.split_whitespace().collect();
     let [minute, hour, day, _, weekday] = fields[..] else { return Vec::new() };

@@ -13,13 +13,13 @@ use crate::e2e::{Rank, Refusal};
 /// A key, a held lock or a schedule.
 #[derive(Clone, PartialEq)]
 pub struct Entry {
-    /// Its name.
+    /// The name of the key, lock or schedule.
     pub name: String,
-    /// The revision of its last change. For a lock this is the fencing token.
+    /// The revision of the entry's last change. For a lock, this is the fencing token.
     pub revision: u64,
-    /// The user who made that change.
+    /// The user who last changed the entry.
     pub user: String,
-    /// The time of that change, in milliseconds since the Unix epoch.
+    /// The time of the entry's last change, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The time at which a key or lock expires, or a schedule fires next, in milliseconds since the Unix epoch.
     pub due_ms: Option<u64>,
@@ -43,14 +43,14 @@ impl Entry {
         }
     }
 
-    /// An entry of a plaintext room as a backup has it. Nothing is verified.
+    /// Creates an entry from one that a backup has stored for a plaintext room. Nothing is verified.
     #[doc(hidden)]
     pub fn of_plaintext(room: &Subject, stored: StateEntry) -> Self {
         let body = stored.content.as_ref().map(|content| content.body.clone()).unwrap_or_default();
         Self::new(room, stored, Ok(body))
     }
 
-    /// The kind of the entry.
+    /// Returns whether the entry is a key, a lock or a schedule.
     pub fn kind(&self) -> StateKind {
         self.stored.kind()
     }
@@ -65,7 +65,7 @@ impl Entry {
         self.stored.terms().map(|terms| Duration::from_millis(terms.ttl_ms)).filter(|ttl| !ttl.is_zero())
     }
 
-    /// The times of a schedule.
+    /// The times at which a schedule fires; `None` for a key or a lock.
     pub fn when(&self) -> Option<When> {
         self.stored.timetable().cloned().map(When)
     }

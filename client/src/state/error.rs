@@ -16,7 +16,7 @@ pub enum StateError {
     ConditionFailed {
         /// The name of the entry.
         name: String,
-        /// Its current revision; 0 if it is absent.
+        /// The entry's current revision; 0 if the entry is absent.
         revision: u64,
     },
     /// Somebody else has held the lock for the whole wait.
@@ -26,9 +26,10 @@ pub enum StateError {
         /// The holder's fencing token.
         token: u64,
     },
-    /// An earlier holder may still be running, because the cluster was restored or the room was created again.
+    /// No lock is granted for now, because the cluster was restored or the room was created again, so that an earlier
+    /// holder may still be running.
     LocksPaused {
-        /// The remaining time.
+        /// The time until locks are granted again.
         remaining: Duration,
     },
     /// The lock has expired, or was released or broken.
@@ -127,13 +128,13 @@ impl From<StateError> for Error {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Unreadable {
-    /// The subject of its room.
+    /// The subject of the entry's room.
     pub room: String,
-    /// Its kind.
+    /// Whether the entry is a key, a lock or a schedule.
     pub kind: StateKind,
-    /// Its name.
+    /// The name of the entry.
     pub name: String,
-    /// The reason.
+    /// The reason why the value cannot be read or trusted.
     pub refusal: Refusal,
 }
 

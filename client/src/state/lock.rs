@@ -1,4 +1,4 @@
-//! Acquiring a lock, and keeping it.
+//! Acquires a lock, and renews it in the background.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -13,21 +13,23 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use unibus_proto::v1::{Fence, RenewLockRequest, StateKind, WriteOutcome, WriteStateResponse};
 
-use super::watch::WAIT;
-use super::write::unexpected;
+use super::watch::WATCH_WAIT;
+use super::write::unexpected_outcome;
 use super::{RoomState, StateError, Write};
 use crate::transport::platform::timeout;
 use crate::transport::retries;
 use crate::{Error, Platform, TokioPlatform};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(15);
-/// A holder gives up this long before the lock can expire, because log time can jump that far when the leader changes.
-const MARGIN: Duration = Duration::from_secs(2);
-/// Longest sleep. Timers stand still while the machine is suspended, so the clock is read again after each.
-const NAP: Duration = Duration::from_millis(250);
+/// A holder considers its lock lost this long before it can expire, because log time can jump that far when the leader
+/// changes.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
+/// Maximum length of one sleep. Timers stand still while the machine is suspended, so the clock is read again after
+/// each sleep.
+const SLEEP_MAX: Duration = Duration::from_millis(250);
 
-/// A request for a lock, which is made when it is awaited. If that is cancelled, a lock that is granted meanwhile is
-/// released in the background.
+/// A request for a lock, which is sent when it is awaited. If the future is dropped, a lock that is granted meanwhile
+/// is released in the background.
 #[must_use = "a lock is not acquired unless this is awaited"]
 pub struct Acquire<P: Platform = TokioPlatform> {
     state: RoomState<P>,
@@ -42,7 +44,8 @@ impl<P: Platform> Acquire<P> {
         Self { state, name: name.into(), ttl: TTL_DEFAULT, value: Bytes::new(), wait: None }
     }
 
-    /// Sets the time after which the lock of a holder that has died is free: 10 to 300 s, by default 15 s.
+    /// Sets the lock's time to live, after which the lock of a holder that has died is free: 10 to 300 s, by default 15
+    /// s.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
@@ -54,22 +57,22 @@ impl<P: Platform> Acquire<P> {
         self
     }
 
-    /// Gives up with [`StateError::LockHeld`] after this time. In an outage, the call fails about five seconds later.
-    /// Zero tries once, which takes up to the client's timeout in an outage.
+    /// Limits the wait for the lock, after which the request fails with [`StateError::LockHeld`]. In an outage, it
+    /// fails about five seconds later. With zero it is tried once, which takes up to the client's timeout in an outage.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = Some(wait);
         self
     }
 
-    /// Waits for the lock until `stop` resolves, and returns `None` then. Unlike a cancellation, this awaits the answer to
-    /// a request that is under way, so a program that is about to end can release a lock that it was just granted.
+    /// Waits for the lock, or returns `None` once `stop` resolves. Unlike a cancellation, this awaits the answer to a
+    /// request that is in flight, so a program that is about to end can release a lock that it was just granted.
     pub async fn until(self, stop: impl Future<Output = ()>) -> Result<Option<Lock<P>>, StateError> {
         let platform = &self.state.core().platform;
         let ends = self.wait.and_then(|wait| platform.now().checked_add(wait)).unwrap_or(Duration::MAX);
         let retries_end = retries::end_of_wait(platform, self.wait.unwrap_or_default());
         let mut stop = pin!(stop);
         while stop.as_mut().now_or_never().is_none() {
-            let refusal = match self.ask(retries_end).await {
+            let refusal = match self.request_once(retries_end).await {
                 Ok(Ok(lock)) => return Ok(Some(lock)),
                 Ok(Err(answer)) => Ok(answer),
                 Err(error) => Err(error),
@@ -83,7 +86,8 @@ impl<P: Platform> Acquire<P> {
         Ok(None)
     }
 
-    /// Waits until the next request is worthwhile, or fails with the refusal if there is to be none.
+    /// Waits until it is worth asking for the lock again after `answer`. Fails if the error is permanent, or if the
+    /// deadline `ends` has passed.
     async fn await_turn(
         &self,
         answer: Result<WriteStateResponse, StateError>,
@@ -98,14 +102,15 @@ impl<P: Platform> Acquire<P> {
             StateError::LocksPaused { remaining } => platform.sleep(remaining.min(left)).await,
             StateError::Failed(error) => {
                 tracing::warn!(lock = self.name, %error, "a request for a lock waits for the cluster");
-                platform.sleep(NAP.min(left)).await;
+                platform.sleep(SLEEP_MAX.min(left)).await;
             }
             _ => {}
         }
         Ok(())
     }
 
-    /// Turns the nodes' refusal into an error. If the lock is held, it first waits for a change or the time `ends`.
+    /// Converts the nodes' refusal of a lock into an error. If the lock is held, it first waits until the lock is free
+    /// or the deadline `ends` has passed.
     async fn await_holder(&self, answer: WriteStateResponse, ends: Duration) -> Result<Infallible, StateError> {
         let name = &self.name;
         match answer.outcome() {
@@ -116,25 +121,25 @@ impl<P: Platform> Acquire<P> {
             WriteOutcome::LocksPaused => {
                 Err(StateError::LocksPaused { remaining: Duration::from_millis(answer.paused_ms) })
             }
-            _ => Err(unexpected(&answer)),
+            _ => Err(unexpected_outcome(&answer)),
         }
     }
 
-    /// Returns the lock, or else the nodes' answer. A task makes the request, so that a lock which is granted after the
-    /// caller has gone is dropped, and thereby released.
-    async fn ask(&self, retries_end: Duration) -> Result<Result<Lock<P>, WriteStateResponse>, StateError> {
+    /// Asks for the lock once, and returns the lock or the nodes' refusal. The request runs in a task of its own, so
+    /// that a lock that is granted after the caller has gone is dropped, and thereby released.
+    async fn request_once(&self, retries_end: Duration) -> Result<Result<Lock<P>, WriteStateResponse>, StateError> {
         let state = self.state.clone();
         let name = self.name.clone();
         let ttl = self.ttl;
         let write = Write::new(state.clone(), StateKind::Lock, &name, Some(self.value.clone())).ttl(ttl);
         let asking = async move {
             let sent = state.core().platform.now_with_suspensions();
-            let answer = retries::until(retries_end, write.decide()).await?;
+            let answer = retries::until(retries_end, write.send_for_decision()).await?;
             if answer.outcome() != WriteOutcome::Done {
                 return Ok(Err(answer));
             }
             let fence = Fence { lock: name, token: answer.revision };
-            Lock::keep(Keeper { state, fence, ttl, held_until: Mutex::default() }, sent).await.map(Ok)
+            Lock::start_renewing(LockRenewer { state, fence, ttl, held_until: Mutex::default() }, sent).await.map(Ok)
         };
 
         let (answer, answered) = oneshot::channel();
@@ -148,7 +153,7 @@ impl<P: Platform> Acquire<P> {
             if left.is_zero() {
                 return Ok(());
             }
-            let answer = self.state.changes(StateKind::Lock, &self.name, position, WAIT.min(left)).await?;
+            let answer = self.state.changes(StateKind::Lock, &self.name, position, WATCH_WAIT.min(left)).await?;
             let last = answer.changes.iter().rfind(|change| change.name == self.name);
             if answer.is_reset || last.is_some_and(|change| change.content.is_none()) {
                 return Ok(());
@@ -172,12 +177,12 @@ impl<P: Platform> IntoFuture for Acquire<P> {
 /// A holder that is paused can outlive its lock without noticing. Only a write that checks the [fence](Self::fence) is
 /// safe against that.
 pub struct Lock<P: Platform = TokioPlatform> {
-    keeper: Arc<Keeper<P>>,
-    /// Sending ends the renewals; dropping also releases the lock.
+    renewer: Arc<LockRenewer<P>>,
+    /// Tells the renewing task to end. Dropping it without sending makes the task also release the lock.
     stop: oneshot::Sender<()>,
 }
 
-struct Keeper<P: Platform> {
+struct LockRenewer<P: Platform> {
     state: RoomState<P>,
     fence: Fence,
     ttl: Duration,
@@ -185,12 +190,12 @@ struct Keeper<P: Platform> {
     held_until: Mutex<Duration>,
 }
 
-impl<P: Platform> Keeper<P> {
+impl<P: Platform> LockRenewer<P> {
     fn now(&self) -> Duration {
         self.state.core().platform.now_with_suspensions()
     }
 
-    /// Renews the lock, and returns the time of sending if it is still held.
+    /// Renews the lock once. Returns the time at which the renewal was sent, or `None` if the lock is lost.
     async fn renew(&self) -> Result<Option<Duration>, Error> {
         let sent = self.now();
         match self.state.renew_lock(self.fence.clone()).await {
@@ -205,7 +210,7 @@ impl<P: Platform> Keeper<P> {
         let platform = &self.state.core().platform;
         loop {
             while self.now() < sent + self.ttl / 3 {
-                platform.sleep(NAP).await;
+                platform.sleep(SLEEP_MAX).await;
             }
             let until = *self.held_until.lock();
             match timeout(platform, until.saturating_sub(self.now()), self.renew()).await {
@@ -213,9 +218,9 @@ impl<P: Platform> Keeper<P> {
                 _ if self.now() >= until => return,
                 Some(Ok(Some(renewed))) => {
                     sent = renewed;
-                    *self.held_until.lock() = sent + self.ttl - MARGIN;
+                    *self.held_until.lock() = sent + self.ttl - EXPIRY_MARGIN;
                 }
-                Some(Err(error)) if error.is_transient() => platform.sleep(NAP).await,
+                Some(Err(error)) if error.is_transient() => platform.sleep(SLEEP_MAX).await,
                 _ => return,
             }
         }
@@ -227,18 +232,18 @@ impl<P: Platform> Keeper<P> {
 }
 
 impl<P: Platform> Lock<P> {
-    /// Begins to renew a lock whose request was sent at `sent`.
-    async fn keep(keeper: Keeper<P>, mut sent: Duration) -> Result<Self, StateError> {
+    /// Starts the task that renews a granted lock. `sent` is the time at which the request for the lock was sent.
+    async fn start_renewing(renewer: LockRenewer<P>, mut sent: Duration) -> Result<Self, StateError> {
         // The answer may have taken most of the time to live, for example during an election.
-        while keeper.now() >= sent + keeper.ttl / 2 {
-            sent = keeper.renew().await?.ok_or_else(|| StateError::LockLost { name: keeper.fence.lock.clone() })?;
+        while renewer.now() >= sent + renewer.ttl / 2 {
+            sent = renewer.renew().await?.ok_or_else(|| StateError::LockLost { name: renewer.fence.lock.clone() })?;
         }
-        let keeper = Arc::new(keeper);
-        *keeper.held_until.lock() = sent + keeper.ttl - MARGIN;
+        let renewer = Arc::new(renewer);
+        *renewer.held_until.lock() = sent + renewer.ttl - EXPIRY_MARGIN;
         let (stop, stopped) = oneshot::channel();
 
-        let task = keeper.clone();
-        keeper.state.core().platform.spawn(Box::pin(async move {
+        let task = renewer.clone();
+        renewer.state.core().platform.spawn(Box::pin(async move {
             let is_released_by_owner = tokio::select! {
                 biased;
                 stopped = stopped => stopped.is_ok(),
@@ -252,22 +257,22 @@ impl<P: Platform> Lock<P> {
                 tracing::debug!(%error, "a dropped lock was not released, and will expire");
             }
         }));
-        Ok(Self { keeper, stop })
+        Ok(Self { renewer, stop })
     }
 
     /// The fencing token. It is higher than that of every earlier holder.
     pub fn token(&self) -> u64 {
-        self.keeper.fence.token
+        self.renewer.fence.token
     }
 
-    /// The condition for [`Write::fence`] that this lock is still held.
+    /// Returns the fence for [`Write::fence`], which makes a write succeed only while this lock is held.
     pub fn fence(&self) -> Fence {
-        self.keeper.fence.clone()
+        self.renewer.fence.clone()
     }
 
     /// The time for which the lock cannot expire, even if no further renewal succeeds; zero once it counts as lost.
     pub fn remaining(&self) -> Duration {
-        self.keeper.held_until.lock().saturating_sub(self.keeper.now())
+        self.renewer.held_until.lock().saturating_sub(self.renewer.now())
     }
 
     /// Resolves when the lock counts as lost: it was broken, or it could not be renewed and will expire in two seconds.
@@ -277,20 +282,21 @@ impl<P: Platform> Lock<P> {
         self.remains_at_most(Duration::ZERO).await;
     }
 
-    /// Resolves when at most this time [remains](Self::remaining), for a holder that needs time to stop.
+    /// Resolves when the lock's [remaining](Self::remaining) time is at most `time`, for a holder that needs time to
+    /// stop.
     ///
     /// Cancel safe.
     #[doc(hidden)]
     pub async fn remains_at_most(&self, time: Duration) {
         while self.remaining() > time {
-            self.keeper.state.core().platform.sleep(NAP.min(self.remaining().saturating_sub(time))).await;
+            self.renewer.state.core().platform.sleep(SLEEP_MAX.min(self.remaining().saturating_sub(time))).await;
         }
     }
 
     /// Releases the lock. The error is [`StateError::LockLost`] if it was no longer held.
     pub async fn release(self) -> Result<(), StateError> {
         self.stop.send(()).ok();
-        self.keeper.release().await
+        self.renewer.release().await
     }
 
     /// Ends the renewals without releasing the lock, for a holder that outlives this program or this value. The lock
@@ -298,7 +304,7 @@ impl<P: Platform> Lock<P> {
     #[doc(hidden)]
     pub fn detach(self) -> Fence {
         self.stop.send(()).ok();
-        self.keeper.fence.clone()
+        self.renewer.fence.clone()
     }
 }
 

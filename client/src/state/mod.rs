@@ -59,8 +59,8 @@ use crate::transport::core::Core;
 use crate::transport::nodes::Target;
 use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
 
-/// The keys, locks and schedules of one room. It stays with that room, even if the subject is given to another one. Clones
-/// share everything.
+/// The keys, locks and schedules of one room. The handle stays bound to that room, even if another room later gets its
+/// subject. Clones share all state.
 ///
 /// Reads are cancel safe. A cancelled write may have been applied.
 pub struct RoomState<P: Platform = TokioPlatform> {
@@ -80,10 +80,10 @@ struct Inner<P: Platform> {
     shard: GroupId,
     /// The cluster's feature level when the state was opened.
     feature_level: u32,
-    /// `None` in a room that is neither encrypted nor signed.
+    /// Encrypts, signs and verifies the entries; `None` in a room that is neither encrypted nor signed.
     seals: Option<EntrySeals<P>>,
     bases: Bases,
-    /// The position that nodes stated last.
+    /// The highest position of the room's state that a node has reported.
     position: AtomicU64,
 }
 
@@ -105,8 +105,8 @@ impl<P: Platform> Unibus<P> {
 }
 
 impl<P: Platform> RoomState<P> {
-    /// Looks up and verifies a room. In an encrypted room it also gives the keys of the state to members who lack them.
-    /// Programs call [`Unibus::state`](crate::Unibus::state).
+    /// Looks up and verifies a room. In an encrypted room, it also gives the state's encryption keys to members who
+    /// lack them. Programs call [`Unibus::state`](crate::Unibus::state) instead.
     #[doc(hidden)]
     pub async fn open(sealer: Sealer<P>, subject: &Subject) -> Result<Self, Error> {
         let client = sealer.client().clone();
@@ -236,9 +236,10 @@ impl<P: Platform> RoomState<P> {
         Write::new(self.clone(), StateKind::Lock, name, None)
     }
 
-    /// Has the cluster publish a message later, once or repeatedly. It replaces a schedule of the same name.
+    /// Schedules a message that the cluster publishes later, once or repeatedly. It replaces a schedule of the same
+    /// name.
     pub fn schedule(&self, name: &str, when: When, body: impl Into<Bytes>) -> Write<P> {
-        Write::new(self.clone(), StateKind::Schedule, name, Some(body.into())).at(when)
+        Write::new(self.clone(), StateKind::Schedule, name, Some(body.into())).with_times(when)
     }
 
     /// Removes a schedule. The revision in the result is 0 if there was none.
@@ -246,7 +247,8 @@ impl<P: Platform> RoomState<P> {
         Write::new(self.clone(), StateKind::Schedule, name, None)
     }
 
-    /// Gives the keys of an encrypted room's state to the members' devices that lack them, as far as this device has them.
+    /// Gives the encryption keys of the room's state to the members' devices that lack them, as far as this device has
+    /// those keys.
     pub async fn share(&self) -> Result<SharedState, Error> {
         match &self.inner.seals {
             Some(seals) => seals.share().await,
@@ -254,8 +256,8 @@ impl<P: Platform> RoomState<P> {
         }
     }
 
-    /// Makes this device accept values that are older than those it has seen, as is needed after a restore. It also
-    /// reaches the running programs that use the same key store.
+    /// Makes this device accept values that are older than those it has seen, as is needed after a restore. This also
+    /// applies to running programs that use the same key store.
     pub async fn accept_older(&self) -> Result<(), Error> {
         match &self.inner.seals {
             Some(seals) => self.inner.bases.forget(seals.sealer()).await,
@@ -275,7 +277,8 @@ impl<P: Platform> RoomState<P> {
         self.inner.position.fetch_max(position, Ordering::Relaxed);
     }
 
-    /// Verifies and decrypts an entry. A key whose basis is below `least_basis` is an old value.
+    /// Verifies and decrypts an entry. A key's value that ranks below `least_basis` is older than one that this device
+    /// has seen, and is refused as a rollback.
     async fn open_entry(&self, stored: StateEntry, least_basis: Rank) -> Result<Entry, Error> {
         let body = stored.content.as_ref().map(|content| content.body.clone()).unwrap_or_default();
         let is_bare_lock = stored.kind() == StateKind::Lock && body.is_empty();
@@ -301,7 +304,8 @@ impl<P: Platform> RoomState<P> {
         Ok(Entry::new(self.subject(), stored, value))
     }
 
-    /// See [`Bases::refresh`].
+    /// Drops the cached rollback protection if another program has reset it, and returns its generation. See
+    /// [`Bases::refresh`].
     async fn refresh_bases(&self) -> Result<u64, Error> {
         match &self.inner.seals {
             Some(seals) => self.inner.bases.refresh(seals.sealer()).await,
@@ -309,7 +313,8 @@ impl<P: Platform> RoomState<P> {
         }
     }
 
-    /// A key store that cannot be written costs only the protection of later programs, so it does not fail the call.
+    /// Saves which values this device has seen, as protection against rollbacks. A failure is only logged, because it
+    /// affects only later programs.
     async fn save_bases(&self) {
         if let Some(seals) = &self.inner.seals
             && let Err(error) = self.inner.bases.save(seals.sealer()).await

@@ -25,8 +25,8 @@ pub struct Resealed {
 }
 
 impl<P: Platform> RoomState<P> {
-    /// Encrypts again, for the current members only, every key and each of this user's schedules that was encrypted for
-    /// others. Values and times stay.
+    /// Re-encrypts, for the current members only, every key and each of this user's schedules that was encrypted for a
+    /// different set of readers. Values and times do not change.
     pub async fn reseal(&self) -> Result<Resealed, StateError> {
         let mut resealed = Resealed::default();
         let Some(seals) = &self.inner.seals else { return Ok(resealed) };
@@ -65,8 +65,9 @@ impl<P: Platform> RoomState<P> {
         Ok(resealed)
     }
 
-    /// Puts a key or a schedule of another room, such as one of a backup, with this user as its author. A key expires, and
-    /// a delayed message fires, at its original time. Returns false if the name is taken, or the schedule was copied before.
+    /// Copies a key or a schedule from another room, such as one in a backup, with this user as its author. A key
+    /// expires, and a delayed message fires, at its original time. Returns false if the name is taken, or if the
+    /// schedule was copied before.
     #[doc(hidden)]
     pub async fn put_copy(&self, entry: &Entry) -> Result<bool, StateError> {
         let value = entry.value()?.clone();

@@ -6,11 +6,16 @@ use unibus_proto::v1::timetable::Times;
 use super::{Entry, RoomState, StateError, When, Write, Written};
 use crate::{Error, ErrorCode, Handover, Platform};
 
-/// Tolerated difference between the signing of a schedule and its start, as readers tolerate for its messages.
-pub(super) const SKEW_MS: u64 = 5 * 60_000;
+/// Maximum difference in milliseconds between the time at which a schedule is signed and its start. Readers tolerate
+/// the same difference for its messages.
+pub(super) const CLOCK_SKEW_MAX_MS: u64 = 5 * 60_000;
 
 impl<P: Platform> RoomState<P> {
-    /// Resumes a schedule or a delayed message by [signing it again](Self::sign_again). `None` if it does not exist.
+    /// Resumes a schedule or a delayed message by putting it again, with this user as its author and signed by this
+    /// device. Returns `None` if it does not exist.
+    ///
+    /// The body, the headers and the due time stay the same. An overdue single message is published at once, and a
+    /// suspended repeating schedule continues with its next occurrence.
     pub async fn resume(&self, name: &str) -> Result<Option<Written>, StateError> {
         let Some(schedule) = self.get_of(StateKind::Schedule, name).await? else { return Ok(None) };
         self.sign_again(&schedule).await.map(Some)
@@ -26,7 +31,8 @@ impl<P: Platform> RoomState<P> {
         self.copy_schedule(schedule)?.if_revision(schedule.revision).await
     }
 
-    /// [Signs schedules again](Self::sign_again), and records each one in `done`. An error concerns the whole room.
+    /// [Signs schedules again](Self::sign_again), and records each success or failure in `done`. Fails only with an
+    /// error that concerns the whole room.
     #[doc(hidden)]
     pub async fn sign_all_again(&self, schedules: Vec<Entry>, done: &mut Handover) -> Result<(), Error> {
         for schedule in schedules {
@@ -41,16 +47,16 @@ impl<P: Platform> RoomState<P> {
         Ok(())
     }
 
-    /// The write of a schedule with the name, content and due time of one that may belong to another room. Fails unless
-    /// this device has read and verified that schedule.
+    /// Prepares a write that copies the name, content and due time of `schedule`, which may belong to another room.
+    /// Fails unless this device could read and verify that schedule.
     pub(super) fn copy_schedule(&self, schedule: &Entry) -> Result<Write<P>, StateError> {
         let body = schedule.value()?.clone();
-        Ok(self.schedule(&schedule.name, fixed_times(schedule)?, body).stored_headers(schedule.headers()))
+        Ok(self.schedule(&schedule.name, absolute_times(schedule)?, body).stored_headers(schedule.headers()))
     }
 }
 
-/// The times of a schedule, with a delay turned into its end, because it would otherwise begin anew.
-fn fixed_times(schedule: &Entry) -> Result<When, Error> {
+/// Returns the times of a schedule. A delay is converted to its absolute end, because a new put would restart it.
+fn absolute_times(schedule: &Entry) -> Result<When, Error> {
     let name = &schedule.name;
     let when = schedule.when().ok_or_else(|| Error::new(ErrorCode::Invalid, format!("{name:?} is not a schedule")))?;
     let Some(Times::AfterMs(delay_ms)) = when.timetable().times else { return Ok(when) };
@@ -58,7 +64,7 @@ fn fixed_times(schedule: &Entry) -> Result<When, Error> {
     // Only the nodes state the start of a delay.
     let is_signed = schedule.stored.content.as_ref().is_some_and(|content| !content.signature.is_empty());
     let apart_ms = schedule.stored.terms().map_or(0, |terms| terms.signed_ms).abs_diff(schedule.time_ms);
-    if is_signed && apart_ms > SKEW_MS {
+    if is_signed && apart_ms > CLOCK_SKEW_MAX_MS {
         let message = format!(
             "schedule {name:?}: the nodes and its author's signature differ by {} s about the start of its delay; put it \
              again with the time that you want",

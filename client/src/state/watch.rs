@@ -11,21 +11,23 @@ use super::{Entry, RoomState, StateError};
 use crate::e2e::{Rank, Refusal};
 use crate::{Error, ErrorCode, Platform, TokioPlatform};
 
-/// Wait of one call. It is shorter than the silence after which a call is given up.
-pub(super) const WAIT: Duration = Duration::from_secs(2);
-/// Pause after the cluster could not be reached for the whole time limit of a call.
+/// Time for which one call waits for changes. It is shorter than the silence after which a call is abandoned.
+pub(super) const WATCH_WAIT: Duration = Duration::from_secs(2);
+/// Pause before a watch tries again after a call has timed out in an outage.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
-/// Attempts at a snapshot. One fails if the room drops changes faster than its pages are read.
-const SNAPSHOTS_MAX: u32 = 8;
+/// Maximum number of attempts to read a snapshot. An attempt fails if the room drops changes faster than the pages are
+/// read.
+const SNAPSHOT_ATTEMPTS_MAX: u32 = 8;
 
-/// Missing keyrings that a watch keeps looking for. A member gives all that it has at once, so a few suffice.
-const PENDING_MAX: usize = 8;
+/// Maximum number of missing keyrings that a watch keeps checking for. A member shares all its keyrings at once, so a
+/// few suffice.
+const MISSING_KEYRINGS_MAX: usize = 8;
 
 /// Entries as they were at one moment.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Snapshot {
-    /// The moment, from which [`Watch::after`] continues.
+    /// The revision at which the snapshot was taken. [`Watch::after`] continues from it.
     pub revision: u64,
     /// The entries in ascending order of name, including those whose values cannot be read.
     pub entries: Vec<Entry>,
@@ -35,15 +37,15 @@ pub struct Snapshot {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Change {
-    /// All entries. They replace whatever the program knew. A watch begins with this, and sends it again if it has fallen
-    /// behind the changes that the room keeps, if the cluster was restored, or if values that were unreadable for want of a
-    /// key, or because they were older, can now be read.
+    /// All entries, which replace whatever the program knew. A watch begins with a snapshot. It sends another one if it
+    /// has fallen behind the changes that the room keeps, if the cluster was restored, or if values can now be read
+    /// that were refused because their key was missing or because they were rolled back.
     Snapshot(Snapshot),
     /// An entry was put.
     Put(Box<Entry>),
     /// An entry was removed.
     Removed {
-        /// Its name.
+        /// The name of the removed entry.
         name: String,
         /// The revision of the removal.
         revision: u64,
@@ -53,7 +55,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The change for a stored one that has no content.
+    /// Converts a stored change that has no content into `Removed`.
     pub(super) fn removal(change: StateEntry) -> Self {
         let user = Some(change.user).filter(|user| !user.is_empty());
         Self::Removed { name: change.name, revision: change.revision, user }
@@ -68,7 +70,8 @@ impl Change {
     }
 }
 
-/// Follows entries through failures of nodes, and misses no change without saying so.
+/// A stream of the changes to keys, locks or schedules. It survives node failures, and sends a new snapshot if it has
+/// missed changes.
 pub struct Watch<P: Platform = TokioPlatform> {
     state: RoomState<P>,
     kind: StateKind,
@@ -76,14 +79,15 @@ pub struct Watch<P: Platform = TokioPlatform> {
     /// The position after the changes in `fetched`; `None` if a snapshot comes next.
     position: Option<u64>,
     fetched: VecDeque<StateEntry>,
-    /// The least basis that the next value of each key may have.
+    /// For each key, the lowest rank that its next value may have. A lower one is refused as a rollback.
     least_bases: BTreeMap<String, Rank>,
     /// For each keyring that this device lacked, an entry that was delivered as unreadable for that reason.
-    pending: BTreeMap<Bytes, StateEntry>,
-    /// The generation of `least_bases`.
+    missing_keyrings: BTreeMap<Bytes, StateEntry>,
+    /// The generation of the rollback protection from which `least_bases` was loaded. It rises when a program accepts
+    /// older values.
     generation: u64,
     /// True if a value was delivered as `ROLLBACK` since the last snapshot began.
-    has_refused_old: bool,
+    has_seen_rollback: bool,
     has_begun: bool,
 }
 
@@ -92,14 +96,14 @@ impl<P: Platform> Watch<P> {
         let prefix = prefix.into();
         Self {
             generation: state.inner.bases.generation(),
-            has_refused_old: false,
+            has_seen_rollback: false,
             state,
             kind,
             prefix,
             position: None,
             fetched: VecDeque::new(),
             least_bases: BTreeMap::new(),
-            pending: BTreeMap::new(),
+            missing_keyrings: BTreeMap::new(),
             has_begun: false,
         }
     }
@@ -139,12 +143,14 @@ impl<P: Platform> Watch<P> {
         let Some(position) = self.position else {
             return self.snapshot().await.map(|snapshot| Some(Change::Snapshot(snapshot)));
         };
-        if self.has_got_keys().await? || (self.has_refused_old && self.state.refresh_bases().await? > self.generation) {
+        if self.has_received_keyring().await?
+            || (self.has_seen_rollback && self.state.refresh_bases().await? > self.generation)
+        {
             self.position = None;
             return Ok(None);
         }
         self.state.save_bases().await;
-        let answer = self.state.changes(self.kind, &self.prefix, position, WAIT).await?;
+        let answer = self.state.changes(self.kind, &self.prefix, position, WATCH_WAIT).await?;
         self.has_begun = true;
         self.position = (!answer.is_reset).then_some(answer.position);
         self.fetched = answer.changes.into();
@@ -156,23 +162,24 @@ impl<P: Platform> Watch<P> {
             return Ok(Change::removal(change));
         }
         let entry = self.open_put(change).await?;
-        self.expect_above(&entry);
+        self.require_newer_than(&entry);
         Ok(Change::Put(entry.into()))
     }
 
     async fn open_put(&mut self, stored: StateEntry) -> Result<Entry, Error> {
         let least_basis = self.least_bases.get(&stored.name).copied().unwrap_or_default();
         let entry = self.state.open_entry(stored.clone(), least_basis).await?;
-        self.has_refused_old |= entry.is_refused_as(Refusal::Rollback);
-        if entry.is_refused_as(Refusal::KeyPending) && self.pending.len() < PENDING_MAX {
-            self.pending.insert(stored.terms().map(|terms| terms.keyring_id.clone()).unwrap_or_default(), stored);
+        self.has_seen_rollback |= entry.is_refused_as(Refusal::Rollback);
+        if entry.is_refused_as(Refusal::KeyPending) && self.missing_keyrings.len() < MISSING_KEYRINGS_MAX {
+            self.missing_keyrings
+                .insert(stored.terms().map(|terms| terms.keyring_id.clone()).unwrap_or_default(), stored);
         }
         Ok(entry)
     }
 
-    /// Returns whether this device has been given a keyring that it lacked for an entry that was delivered.
-    async fn has_got_keys(&self) -> Result<bool, Error> {
-        for stored in self.pending.values() {
+    /// Returns whether this device has since received a keyring whose absence made a delivered entry unreadable.
+    async fn has_received_keyring(&self) -> Result<bool, Error> {
+        for stored in self.missing_keyrings.values() {
             if !self.state.open_entry(stored.clone(), Rank::default()).await?.is_refused_as(Refusal::KeyPending) {
                 return Ok(true);
             }
@@ -180,8 +187,8 @@ impl<P: Platform> Watch<P> {
         Ok(false)
     }
 
-    /// Notes that the next value of a key must be a newer one.
-    fn expect_above(&mut self, entry: &Entry) {
+    /// Records that the next value of this entry's key must be newer than this one.
+    fn require_newer_than(&mut self, entry: &Entry) {
         if self.kind == StateKind::Key && self.state.inner.seals.is_some() && entry.value().is_ok() {
             if self.least_bases.len() as u64 >= 2 * ROOM_STATE_ENTRIES_MAX {
                 self.least_bases.pop_first();
@@ -196,17 +203,17 @@ impl<P: Platform> Watch<P> {
             self.generation = self.state.refresh_bases().await?;
             self.least_bases = self.state.inner.bases.of_prefix(seals.sealer(), &self.prefix).await?;
         }
-        for _ in 0..SNAPSHOTS_MAX {
+        for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
             let Some((revision, stored)) = self.read_pages().await? else { continue };
-            self.pending.clear();
-            self.has_refused_old = false;
+            self.missing_keyrings.clear();
+            self.has_seen_rollback = false;
             let mut entries = Vec::with_capacity(stored.len());
             for entry in stored.into_values() {
                 entries.push(self.open_put(entry).await?);
             }
             self.state.save_bases().await;
 
-            entries.iter().for_each(|entry| self.expect_above(entry));
+            entries.iter().for_each(|entry| self.require_newer_than(entry));
             self.position = Some(revision);
             self.has_begun = true;
             return Ok(Snapshot { revision, entries });
@@ -218,7 +225,8 @@ impl<P: Platform> Watch<P> {
         Err(Error::new(ErrorCode::Overloaded, message))
     }
 
-    /// Reads all pages, and applies the changes that were made meanwhile. `None` if the room no longer has those.
+    /// Reads all pages of entries, and applies the changes that were made meanwhile. Returns the resulting position and
+    /// entries, or `None` if the room no longer has those changes.
     async fn read_pages(&self) -> Result<Option<(u64, BTreeMap<String, StateEntry>)>, Error> {
         let room_id = self.state.inner.room.to_bytes();
         let mut request =
@@ -257,7 +265,7 @@ impl<P: Platform> Watch<P> {
 }
 
 impl<P: Platform> RoomState<P> {
-    /// Makes one call for the changes after a position.
+    /// Fetches the changes after the position `after` with one call, which waits up to `wait` if there are none.
     pub(super) async fn changes(
         &self,
         kind: StateKind,
@@ -281,7 +289,8 @@ impl<P: Platform> RoomState<P> {
     }
 }
 
-/// Refuses entries that were not asked for. Their signatures may be good, so that only this check notices them.
+/// Fails if a node has returned entries of another kind or prefix. Their signatures may be valid, so only this check
+/// notices them.
 pub(super) fn check_selected(entries: &[StateEntry], kind: StateKind, prefix: &str) -> Result<(), Error> {
     let Some(other) = entries.iter().find(|entry| entry.kind() != kind || !entry.name.starts_with(prefix)) else {
         return Ok(());

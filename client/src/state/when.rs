@@ -21,23 +21,24 @@ impl When {
         Self(Timetable { times: Some(times) })
     }
 
-    /// Once, after a delay.
+    /// Fires once, after a delay.
     pub fn after(delay: Duration) -> Self {
         Self::of(Times::AfterMs(millis(delay)))
     }
 
-    /// Once, at a time in milliseconds since the Unix epoch. A time in the past fires at once.
+    /// Fires once, at a time in milliseconds since the Unix epoch. A time in the past fires at once.
     pub fn at(time_ms: u64) -> Self {
         Self::of(Times::AtMs(time_ms))
     }
 
-    /// At each multiple of a period since the Unix epoch, so that an hourly schedule fires on the hour.
+    /// Fires at each multiple of a period since the Unix epoch, so that an hourly schedule fires on the hour.
     pub fn every(period: Duration) -> Self {
         Self::of(Times::EveryMs(millis(period)))
     }
 
-    /// At the times that a cron expression of five fields selects in a zone such as `Europe/Berlin` or `UTC`. The zone's
-    /// rules for the ten years from `now_ms` on are those of [`time_zone`](super::time_zone).
+    /// Fires at the times that a five-field cron expression selects in a time zone such as `Europe/Berlin` or `UTC`.
+    /// The schedule stores the zone's rules for the ten years from `now_ms` on, as [`time_zone`](super::time_zone)
+    /// returns them.
     pub fn cron(expression: &str, zone: &str, now_ms: u64) -> Result<Self, Error> {
         let fields = cron::parse(expression)?;
         let calendar = Calendar { zone: zone.into(), offsets: zone::offsets(zone, now_ms)?, ..fields };
@@ -51,31 +52,33 @@ impl When {
         Ok(when)
     }
 
-    /// The ways in which a cron expression may not mean what its author expects: Debian's cron would fire at other times,
-    /// or a step exceeds its field. Each text ends with a remedy.
+    /// Returns warnings about a cron expression that may not mean what its author expects, because Debian's cron would
+    /// fire at other times or a step exceeds its field. Each warning ends with a remedy.
     pub fn warnings(&self) -> Vec<String> {
         let Some(Times::Calendar(calendar)) = &self.0.times else { return Vec::new() };
         cron::warnings(calendar)
     }
 
-    /// Returns whether this machine has other rules for the schedule's zone, within two years from `now_ms`, than the
-    /// schedule has stored. Putting it again with [`cron`](Self::cron) stores this machine's. False for an unknown zone.
+    /// Returns whether this machine's rules for the schedule's time zone differ from the stored ones within two years
+    /// from `now_ms`. Putting the schedule again with [`cron`](Self::cron) stores this machine's rules. Returns false
+    /// for an unknown zone.
     #[doc(hidden)]
     pub fn has_other_zone_rules(&self, now_ms: u64) -> bool {
         let Some(Times::Calendar(calendar)) = &self.0.times else { return false };
-        zone::offsets(&calendar.zone, now_ms).is_ok_and(|present| zone::differ(&calendar.offsets, &present, now_ms))
+        zone::offsets(&calendar.zone, now_ms)
+            .is_ok_and(|present| zone::offsets_differ(&calendar.offsets, &present, now_ms))
     }
 
-    /// The times as the API describes them.
+    /// Returns the times as the Protobuf message of the API.
     #[doc(hidden)]
     pub fn timetable(&self) -> &Timetable {
         &self.0
     }
 }
 
-/// The times as a repeated put gives them. That leaves out what may depend on the moment of the put: the length of a
-/// delay, and the offsets of a zone.
-pub(super) fn comparable(timetable: &Timetable) -> String {
+/// Describes a timetable in a text that is the same for a repeated put. The text omits what may depend on the moment of
+/// the put: the length of a delay, and the offsets of a time zone.
+pub(super) fn stable_description(timetable: &Timetable) -> String {
     match &timetable.times {
         None | Some(Times::AfterMs(_)) => "after".into(),
         Some(Times::AtMs(time_ms)) => format!("at {time_ms}"),

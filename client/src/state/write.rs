@@ -12,22 +12,23 @@ use unibus_proto::v1::{
     Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest, WriteStateResponse,
 };
 
-use super::resume::SKEW_MS;
-use super::when::{comparable, millis};
+use super::resume::CLOCK_SKEW_MAX_MS;
+use super::when::{millis, stable_description};
 use super::{RoomState, StateError, When};
 use crate::e2e::Rank;
 use crate::e2e::digest::{Digester, hash_of};
 use crate::{Comparison, Error, ErrorCode, Message, MessageId, Platform, TokioPlatform};
 
-/// A write that is sent when it is awaited. The SDK repeats it at other nodes, and it is applied at most once.
+/// A write of a key, a lock or a schedule, which is sent when it is awaited. The SDK retries it at other nodes, and it
+/// is applied at most once.
 #[must_use = "a write does nothing unless it is awaited"]
 pub struct Write<P: Platform = TokioPlatform> {
     state: RoomState<P>,
     request: WriteStateRequest,
     terms: StateTerms,
-    /// The caller's headers, which join the terms once their positions are checked.
+    /// The caller's headers. They move into `terms` once a reply position in them is checked.
     headers: Vec<Header>,
-    /// `None` deletes the entry.
+    /// The new value; `None` deletes the entry.
     body: Option<Bytes>,
     ttl: Option<Duration>,
 }
@@ -40,8 +41,8 @@ pub struct Written {
     pub revision: u64,
     /// The time at which the key expires, or the schedule fires first, in milliseconds since the Unix epoch.
     pub due_ms: Option<u64>,
-    /// Set if the room knew the write's [id](Write::id). Nothing has changed then, and the other fields describe the first
-    /// put.
+    /// Set if the room already knew the write's [id](Write::id). Nothing has changed then, and the other fields
+    /// describe the first put.
     pub duplicate: Option<Comparison>,
 }
 
@@ -53,12 +54,12 @@ impl<P: Platform> Write<P> {
         Self { state, request, terms: StateTerms::default(), headers: Vec::new(), body, ttl: None }
     }
 
-    pub(super) fn at(mut self, when: When) -> Self {
+    pub(super) fn with_times(mut self, when: When) -> Self {
         self.terms.timetable = Some(when.0);
         self
     }
 
-    /// Writes only if the entry has this revision, or is absent if it is 0.
+    /// Writes only if the entry has this revision. With 0, it writes only if the entry is absent.
     pub fn if_revision(mut self, revision: u64) -> Self {
         self.request.if_revision = Some(revision);
         self
@@ -81,7 +82,7 @@ impl<P: Platform> Write<P> {
         self
     }
 
-    /// Keeps the headers of a stored schedule as they are.
+    /// Sets headers that were copied from a stored schedule, without checking them again.
     pub(super) fn stored_headers(mut self, headers: &[Header]) -> Self {
         self.terms.headers = headers.to_vec();
         self
@@ -93,8 +94,9 @@ impl<P: Platform> Write<P> {
         self
     }
 
-    /// Puts a schedule only if the room does not remember this id, which it does even after the schedule has fired or was
-    /// removed. The ids of schedules are separate from those of published messages. Needs feature level 13.
+    /// Gives the put of a schedule an id. The put is dropped as a duplicate if the room remembers that id, which it
+    /// does even after the schedule has fired or was removed. These ids are separate from the ids of published
+    /// messages. Needs feature level 13.
     ///
     /// The nodes compare the name, the headers, the body and the times, except for the length of a delay. In a plaintext
     /// room, other content fails with `ID_REUSED`. In an encrypted room, they can compare only the puts of one device.
@@ -103,8 +105,8 @@ impl<P: Platform> Write<P> {
         self
     }
 
-    /// Checks the positions in the headers, and replaces them with sequences. A later restore that keeps the schedule also
-    /// keeps the messages before it.
+    /// Checks the reply position in the headers, and replaces it with a plain sequence. That is safe because a later
+    /// restore that keeps the schedule also keeps the messages before it.
     async fn prepare_headers(&mut self) -> Result<(), Error> {
         let mut message = Message { headers: std::mem::take(&mut self.headers), body: Bytes::new() };
         Box::pin(self.state.inner.client.check_reply(self.state.room_id(), &message)).await?;
@@ -123,14 +125,15 @@ impl<P: Platform> Write<P> {
         }
         let digester = if self.state.is_encrypted() { Digester::secret(client, room) } else { Digester::Public };
         let message = Message { headers: self.terms.headers.clone(), body: self.body.clone().unwrap_or_default() };
-        let times = self.terms.timetable.as_ref().map(comparable).unwrap_or_default();
+        let times = self.terms.timetable.as_ref().map(stable_description).unwrap_or_default();
         let hash = hash_of(&[self.request.name.clone().into(), times.into(), message]);
         self.request.id = Some(digester.attach(MessageId(id), &hash).0);
         Ok(())
     }
 
-    /// Sends the write until nodes have decided it. They know the room by its id, and the caller by its subject.
-    pub(super) async fn decide(self) -> Result<WriteStateResponse, Error> {
+    /// Sends the write, and returns the nodes' decision. In an error message, the room's id is replaced by its subject,
+    /// which is what the caller knows.
+    pub(super) async fn send_for_decision(self) -> Result<WriteStateResponse, Error> {
         let state = self.state.clone();
         self.seal_and_send().await.map_err(|error| Error {
             message: error.message.replace(&state.room_id().to_string(), state.subject().as_str()),
@@ -138,7 +141,8 @@ impl<P: Platform> Write<P> {
         })
     }
 
-    /// The time from which a schedule counts. No occurrence from before it fires, even if the nodes' agreed time is behind.
+    /// Returns the time from which a schedule counts, in milliseconds since the Unix epoch. No earlier occurrence
+    /// fires, even if the nodes' agreed time is behind.
     async fn schedule_start_ms(&self) -> Result<u64, Error> {
         let core = self.state.core();
         let own_ms = core.signing_ms();
@@ -150,17 +154,17 @@ impl<P: Platform> Write<P> {
         // Readers refuse a firing that is early by the signed time, so a node must not be able to move that time back.
         let times = self.terms.timetable.as_ref().and_then(|timetable| timetable.times.as_ref());
         let counts_from_start = !matches!(times, None | Some(Times::AtMs(_)));
-        if counts_from_start && own_ms.saturating_sub(core.cluster_ms()) > SKEW_MS {
+        if counts_from_start && own_ms.saturating_sub(core.cluster_ms()) > CLOCK_SKEW_MAX_MS {
             // The time of the last sign-in is outdated if this machine was suspended since.
             let ahead_ms = own_ms.saturating_sub(self.state.inner.client.node_time_ms().await?);
-            if ahead_ms > SKEW_MS {
+            if ahead_ms > CLOCK_SKEW_MAX_MS {
                 let message = format!(
                     "schedule {:?}: this machine's clock is {} s ahead of the nodes' clocks, expected at most {} s, \
                      because the schedule would be late by that time; nothing was written. Correct the clock that is \
                      wrong, which `date -u` shows here and on the nodes",
                     self.request.name,
                     ahead_ms / 1_000,
-                    SKEW_MS / 1_000
+                    CLOCK_SKEW_MAX_MS / 1_000
                 );
                 return Err(Error::new(ErrorCode::Invalid, message));
             }
@@ -168,7 +172,8 @@ impl<P: Platform> Write<P> {
         Ok(own_ms)
     }
 
-    /// Content is sealed again if the room or the key has changed meanwhile.
+    /// Validates the write, encrypts or signs it if the room requires that, and sends it. It is sealed and sent again
+    /// if the room's members or the key's value have changed meanwhile.
     async fn seal_and_send(mut self) -> Result<WriteStateResponse, Error> {
         let name = &self.request.name;
         if self.ttl == Some(Duration::ZERO) {
@@ -244,7 +249,7 @@ impl<P: Platform> RoomState<P> {
     }
 }
 
-pub(super) fn unexpected(answer: &WriteStateResponse) -> StateError {
+pub(super) fn unexpected_outcome(answer: &WriteStateResponse) -> StateError {
     let message =
         format!("the node answered a write with the unexpected outcome {}; upgrade this client", answer.outcome);
     Error::new(ErrorCode::VersionSkew, message).into()
@@ -258,7 +263,7 @@ impl<P: Platform> IntoFuture for Write<P> {
         Box::pin(async move {
             let name = self.request.name.clone();
             let lock = self.request.fence.as_ref().map(|fence| fence.lock.clone());
-            let answer = self.decide().await?;
+            let answer = self.send_for_decision().await?;
             let revision = answer.revision;
             match answer.outcome() {
                 WriteOutcome::Done => {
@@ -267,7 +272,7 @@ impl<P: Platform> IntoFuture for Write<P> {
                 }
                 WriteOutcome::ConditionFailed => Err(StateError::ConditionFailed { name, revision }),
                 WriteOutcome::LockLost => Err(StateError::LockLost { name: lock.unwrap_or_default() }),
-                _ => Err(unexpected(&answer)),
+                _ => Err(unexpected_outcome(&answer)),
             }
         })
     }

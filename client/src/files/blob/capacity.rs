@@ -1,5 +1,5 @@
-//! The largest file that a room's retention keeps. Each stored part may push older messages out of the room, so a file
-//! must be known to fit before its first part is sent.
+//! Checks whether a file fits within a room's retention and quota. Each stored part may push older messages out of the
+//! room, so a file must be known to fit before its first part is sent.
 
 use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::reason::phrase::{FILE_TOO_LARGE, ROOM_FULL};
@@ -7,12 +7,12 @@ use unibus_proto::v1::{Room, RoomPolicy};
 
 use crate::{Error, ErrorCode};
 
-/// Upper bound of the bytes that an entry takes beside its content: the sender, numbers, and a part's tag.
-const ENTRY_BYTES: u64 = 192;
-/// Upper bound of the bytes of a file's message beside the name: its header, the key and the hash.
-const DESCRIPTION_BYTES: u64 = 160;
-/// Upper bound of the bytes that encryption or a signature adds to that message.
-const PROTECTION_BYTES: u64 = 2 << 10;
+/// Upper bound on the overhead of one entry in bytes: its sender, its numbers, and a part's authentication tag.
+const ENTRY_OVERHEAD_BYTES: u64 = 192;
+/// Upper bound on the size in bytes of the message that names a file, without the name: its header, key and hash.
+const FILE_MESSAGE_BYTES: u64 = 160;
+/// Upper bound on the bytes that encryption or a signature adds to the message that names a file.
+const ENCRYPTION_OVERHEAD_BYTES: u64 = 2 << 10;
 
 /// Returns whether a room keeps all parts of a file of `size` bytes, together with the message that names it.
 pub(super) fn fits(policy: RoomPolicy, name: &str, size: u64) -> bool {
@@ -24,8 +24,8 @@ pub(super) fn fits(policy: RoomPolicy, name: &str, size: u64) -> bool {
     !(1..entries).contains(&limits.max_messages) && !(1..bytes).contains(&limits.max_bytes)
 }
 
-/// Refuses a file for which a room has no space below its quota of `limit` bytes. The parts of an unfinished upload would
-/// keep the room full.
+/// Fails if a file would take a room beyond its quota of `limit` bytes. The parts of an unfinished upload would
+/// otherwise keep the room full.
 pub(super) fn check_quota(room: &Room, limit: Option<u64>, name: &str, size: u64) -> Result<(), Error> {
     let (_, bytes) = stored_size(room.policy.unwrap_or_default(), name, size);
     let Some(limit) = limit.filter(|limit| room.size_bytes.saturating_add(bytes) > *limit) else { return Ok(()) };
@@ -49,16 +49,17 @@ pub(super) fn check_quota(room: &Room, limit: Option<u64>, name: &str, size: u64
     Err(Error::new(code, message))
 }
 
-/// The entries of a file with its message, and an upper bound of their bytes.
+/// Returns the number of entries that a file takes, including its message, and an upper bound on their bytes.
 fn stored_size(policy: RoomPolicy, name: &str, size: u64) -> (u64, u64) {
     let entries = size.div_ceil(FILE_PART_BYTES as u64).max(1) + 1;
-    let protection = if policy.encrypt || policy.sign { PROTECTION_BYTES } else { 0 };
-    let bytes = size.saturating_add(entries * ENTRY_BYTES + DESCRIPTION_BYTES + name.len() as u64 + protection);
+    let protection = if policy.encrypt || policy.sign { ENCRYPTION_OVERHEAD_BYTES } else { 0 };
+    let bytes =
+        size.saturating_add(entries * ENTRY_OVERHEAD_BYTES + FILE_MESSAGE_BYTES + name.len() as u64 + protection);
     (entries, bytes)
 }
 
-/// Describes the limits of a room, as in `1048576 bytes`.
-pub(super) fn in_words(policy: RoomPolicy) -> String {
+/// Describes the retention limits of a room for an error message, as in `1048576 bytes`.
+pub(super) fn describe_limits(policy: RoomPolicy) -> String {
     let limits = policy.retention.unwrap_or_default();
     let limits = [(limits.max_bytes, "bytes"), (limits.max_messages, "messages or parts of 256 KiB")];
     let set = limits.iter().filter(|(limit, _)| *limit > 0).map(|(limit, unit)| format!("{limit} {unit}"));

@@ -1,4 +1,4 @@
-//! Downloads the sealed parts of a blob, with as many calls in flight as the path needs.
+//! Downloads the encrypted parts of a file, with as many calls in flight as the connection's latency requires.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,19 +7,20 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use unibus_proto::v1::{Delivery, PartRun, delivery};
 
-use super::{FILE_PART_BYTES, altered};
+use super::{FILE_PART_BYTES, corrupt_blob};
 use crate::rpc::rooms::RoomKey;
 use crate::transport::flight::FlightLimit;
 use crate::transport::platform::Platform;
 use crate::transport::trace;
 use crate::{Client, Error};
 
-/// Calls among which the parts in flight are divided, so that the path stays full while one is replaced.
-const CALLS: usize = 8;
-/// Maximum number of parts in flight on a short path, where more would only cost memory.
+/// Number of calls among which the parts in flight are divided, so that the connection stays busy while one call is
+/// replaced.
+const PARALLEL_CALLS: usize = 8;
+/// Maximum number of parts in flight on a low-latency connection, where more would only cost memory.
 const SHORT_PATH_PARTS_MAX: usize = 8;
 /// Pause before a node that lags is asked again.
-const BEHIND: Duration = Duration::from_millis(20);
+const LAG_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) struct Download<P: Platform> {
     client: Client<P>,
@@ -30,12 +31,13 @@ pub(super) struct Download<P: Platform> {
     limit: FlightLimit,
 }
 
-/// A call in a task of its own, which goes on while the reader is busy. Dropping it ends the task.
+/// One running fetch of consecutive parts. It has a task of its own, so it goes on while the reader is busy. Dropping
+/// it ends the task.
 struct Call {
     run: PartRun,
-    /// Parts in flight when it began, its own included.
+    /// Total number of parts in flight when the call began, including its own.
     parts_in_flight: usize,
-    /// The parts, and the time that they took.
+    /// Receives the parts, and the time that their download took.
     answer: oneshot::Receiver<Result<(Vec<Bytes>, Duration), Error>>,
 }
 
@@ -44,7 +46,8 @@ impl<P: Platform> Download<P> {
         Self { client, room, runs: runs.into(), calls: VecDeque::new(), limit: FlightLimit::default() }
     }
 
-    /// The next parts; none after the last. Cancel safe. After an error, the same parts are requested again.
+    /// Returns the next parts, or an empty list after the last one. After an error, the next call requests the same
+    /// parts again. Cancel safe.
     pub async fn next(&mut self) -> Result<Vec<Bytes>, Error> {
         self.request_more();
         let Some(call) = self.calls.front_mut() else { return Ok(Vec::new()) };
@@ -71,7 +74,7 @@ impl<P: Platform> Download<P> {
         while parts_in_flight < allowed
             && let Some(rest) = self.runs.pop_front()
         {
-            let count = rest.count.min(allowed.div_ceil(CALLS).min(allowed - parts_in_flight) as u32);
+            let count = rest.count.min(allowed.div_ceil(PARALLEL_CALLS).min(allowed - parts_in_flight) as u32);
             if count < rest.count {
                 let first_sequence = rest.first_sequence.saturating_add(count.into());
                 self.runs.push_front(PartRun { first_sequence, count: rest.count - count });
@@ -95,7 +98,7 @@ impl<P: Platform> Download<P> {
     }
 }
 
-/// All parts of a run, and the time that they took.
+/// Fetches all parts of a run, and returns them with the time that this took.
 async fn fetch<P: Platform>(
     client: Client<P>,
     room: RoomKey,
@@ -109,19 +112,19 @@ async fn fetch<P: Platform>(
         // A node that lags behind the one that named the blob has none of its parts yet.
         let is_behind = range.deliveries.is_empty() && range.head < run.first_sequence;
         if is_behind && platform.now() - begun <= client.core.config.patience {
-            platform.sleep(BEHIND).await;
+            platform.sleep(LAG_RETRY_PAUSE).await;
             continue;
         }
         let received = take_parts(&mut run, range.deliveries);
         if received.is_empty() {
-            return Err(altered("a part is missing"));
+            return Err(corrupt_blob("a part is missing"));
         }
         parts.extend(received);
     }
     Ok((parts, platform.now() - begun))
 }
 
-/// The next parts of a run, as far as a node has sent them, and no others.
+/// Returns the deliveries that are the next parts of `run`, and advances `run` past them. It stops at any other entry.
 fn take_parts(run: &mut PartRun, deliveries: Vec<Delivery>) -> Vec<Bytes> {
     let mut parts = Vec::new();
     for Delivery { sequence, entry, .. } in deliveries.into_iter().take(run.count as usize) {

@@ -1,5 +1,8 @@
-//! Blobs: files of any size in a room. Each is sealed part by part with a key of its own, which only readers of the
-//! message that names the blob get.
+//! Blobs: the stored content of files. A blob is encrypted part by part with a key of its own, which only the readers
+//! of the message that names the blob get.
+//!
+//! `capacity.rs` checks that a blob fits into its room, `spool.rs` holds its parts back until that is known, and
+//! `download.rs` fetches parts.
 
 mod capacity;
 mod download;
@@ -24,21 +27,23 @@ use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
 use download::Download;
 use spool::Spool;
 
-/// Maximum number of parts that wait for their receipts: 8 MiB. The publisher decides how many of them are in flight.
-const UNSETTLED_MAX: usize = 32;
+/// Maximum number of parts that wait for their acknowledgements: 8 MiB. The publisher decides how many of them are in
+/// flight.
+const UNACKED_PARTS_MAX: usize = 32;
 
-/// Seals and opens the parts of a blob. The nonce of a part has its number, and whether it is the last.
-struct Parts {
+/// Encrypts or decrypts the parts of a blob in order, and hashes the ciphertext. The nonce of a part includes its
+/// number, and whether it is the last part.
+struct PartCipher {
     cipher: XChaCha20Poly1305,
     prefix: [u8; 19],
     next: u32,
-    sum: digest::Context,
+    ciphertext_hash: digest::Context,
 }
 
-impl Parts {
+impl PartCipher {
     fn new(key: [u8; 32], prefix: [u8; 19]) -> Self {
         let cipher = XChaCha20Poly1305::new(&Key::from(key));
-        Self { cipher, prefix, next: 0, sum: digest::Context::new(&digest::SHA256) }
+        Self { cipher, prefix, next: 0, ciphertext_hash: digest::Context::new(&digest::SHA256) }
     }
 
     fn nonce(&mut self, is_last: bool) -> Result<XNonce, Error> {
@@ -54,19 +59,19 @@ impl Parts {
     fn seal(&mut self, part: &[u8], is_last: bool) -> Result<Bytes, Error> {
         let nonce = self.nonce(is_last)?;
         let sealed: Bytes = self.cipher.encrypt(&nonce, part).expect("a part is short").into();
-        self.sum.update(&sealed);
+        self.ciphertext_hash.update(&sealed);
         Ok(sealed)
     }
 
     fn open(&mut self, sealed: &[u8], is_last: bool) -> Result<Bytes, Error> {
         let (number, nonce) = (self.next, self.nonce(is_last)?);
-        self.sum.update(sealed);
+        self.ciphertext_hash.update(sealed);
         let opened = self.cipher.decrypt(&nonce, sealed);
-        opened.map(Bytes::from).map_err(|_| altered(&format!("part {number} was altered or replaced")))
+        opened.map(Bytes::from).map_err(|_| corrupt_blob(&format!("part {number} was altered or replaced")))
     }
 }
 
-fn altered(what: &str) -> Error {
+fn corrupt_blob(what: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("blob: {what}; discard the data that was already read"))
 }
 
@@ -75,21 +80,21 @@ fn altered(what: &str) -> Error {
 #[doc(hidden)]
 pub struct BlobWriter {
     publisher: Publisher,
-    cipher: Parts,
+    cipher: PartCipher,
     blob: Blob,
-    /// Bytes that are not sent yet. After the first write at least one stays here, as the last part is sealed
-    /// differently.
-    held: BytesMut,
-    waiting: VecDeque<Receipt>,
+    /// Bytes that are not sent yet. After the first write, at least one byte stays here, because the last part is
+    /// encrypted with a different nonce.
+    unsent: BytesMut,
+    receipts: VecDeque<Receipt>,
     policy: RoomPolicy,
     /// The room's quota in bytes.
-    limit: Option<u64>,
-    /// The parts so far, while the blob may still turn out too large for the room.
+    quota_bytes: Option<u64>,
+    /// Holds the encrypted parts back while the blob may still turn out too large for the room.
     spool: Option<Spool>,
 }
 
 impl<P: Platform> Client<P> {
-    /// Begins a blob; `name` is the name of the file.
+    /// Begins to write a blob into a room. `name` is the name of the file.
     #[doc(hidden)]
     pub async fn write_blob(&self, room: impl Into<RoomKey>, name: &str) -> Result<BlobWriter, Error> {
         let (key, prefix) = (random::<P, 32>(&self.core.platform), random::<P, 19>(&self.core.platform));
@@ -100,30 +105,39 @@ impl<P: Platform> Client<P> {
             ..Blob::default()
         };
         let (publisher, quotas) = try_join(self.publisher(room).open(), self.quotas()).await?;
-        let held = BytesMut::with_capacity(2 * FILE_PART_BYTES);
-        let waiting = VecDeque::new();
+        let unsent = BytesMut::with_capacity(2 * FILE_PART_BYTES);
+        let receipts = VecDeque::new();
         let policy = publisher.room().policy.unwrap_or_default();
-        let limit = quotas.limit(&publisher.room().subject, Some(policy));
+        let quota_bytes = quotas.limit(&publisher.room().subject, Some(policy));
         let is_ample = capacity::fits(policy, name, spool::BYTES_MAX)
-            && capacity::check_quota(publisher.room(), limit, name, spool::BYTES_MAX).is_ok();
+            && capacity::check_quota(publisher.room(), quota_bytes, name, spool::BYTES_MAX).is_ok();
         let spool = (!is_ample).then(Spool::default);
-        Ok(BlobWriter { publisher, cipher: Parts::new(key, prefix), blob, held, waiting, policy, limit, spool })
+        Ok(BlobWriter {
+            publisher,
+            cipher: PartCipher::new(key, prefix),
+            blob,
+            unsent,
+            receipts,
+            policy,
+            quota_bytes,
+            spool,
+        })
     }
 
-    /// Begins to read a blob of a room, as a message of that room describes it.
+    /// Begins to read the blob that a message of `room` describes.
     #[doc(hidden)]
     pub fn read_blob(&self, room: impl Into<RoomKey>, blob: Blob) -> Result<BlobReader<P>, Error> {
         let fields = (<[u8; 32]>::try_from(&blob.key[..]), <[u8; 19]>::try_from(&blob.nonce_prefix[..]));
-        let (Ok(key), Ok(prefix)) = fields else { return Err(altered("its key is malformed")) };
+        let (Ok(key), Ok(prefix)) = fields else { return Err(corrupt_blob("its key is malformed")) };
         let parts: u64 = blob.parts.iter().map(|run| u64::from(run.count)).sum();
         if blob.parts.iter().any(|run| run.count == 0) || parts != blob.size.div_ceil(FILE_PART_BYTES as u64).max(1) {
-            return Err(altered("its size does not match its number of parts"));
+            return Err(corrupt_blob("its size does not match its number of parts"));
         }
         let download = Download::new(self.clone(), room.into(), blob.parts);
         Ok(BlobReader {
             download,
-            cipher: Parts::new(key, prefix),
-            left: parts,
+            cipher: PartCipher::new(key, prefix),
+            parts_left: parts,
             fetched: VecDeque::new(),
             hash: blob.hash,
         })
@@ -131,7 +145,8 @@ impl<P: Platform> Client<P> {
 }
 
 impl BlobWriter {
-    /// See [`FileWriter::expect_size`](crate::FileWriter::expect_size).
+    /// Announces the blob's size, and fails if it does not fit. See
+    /// [`FileWriter::expect_size`](crate::FileWriter::expect_size).
     pub(crate) fn expect_size(&mut self, size: u64) -> Result<(), Error> {
         self.check_fits(size)?;
         if self.blob.size == 0 {
@@ -142,28 +157,28 @@ impl BlobWriter {
 
     fn check_fits(&self, size: u64) -> Result<(), Error> {
         if capacity::fits(self.policy, &self.blob.name, size) {
-            return capacity::check_quota(self.publisher.room(), self.limit, &self.blob.name, size);
+            return capacity::check_quota(self.publisher.room(), self.quota_bytes, &self.blob.name, size);
         }
-        let is_unsent = self.waiting.is_empty();
+        let is_unsent = self.receipts.is_empty();
         let effect =
             if is_unsent { "nothing was stored" } else { "its first parts may have pushed out older messages" };
         let message = format!(
             "store the file {:?}: found at least {size} bytes, but the room's retention cannot keep all its parts and its \
              message within {}; {effect}; raise the limit with `unibusctl room update`",
             self.blob.name,
-            capacity::in_words(self.policy)
+            capacity::describe_limits(self.policy)
         );
         let error = Error::new(ErrorCode::QuotaExceeded, message);
         Err(if is_unsent { error } else { error.after_partial_effect() })
     }
 
-    /// Adds bytes. Waits while too many are on their way.
+    /// Appends bytes to the blob. Waits while too many parts are unacknowledged.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.blob.size += bytes.len() as u64;
         self.check_fits(self.blob.size)?;
-        self.held.extend_from_slice(bytes);
-        while self.held.len() > FILE_PART_BYTES {
-            let part = self.held.split_to(FILE_PART_BYTES);
+        self.unsent.extend_from_slice(bytes);
+        while self.unsent.len() > FILE_PART_BYTES {
+            let part = self.unsent.split_to(FILE_PART_BYTES);
             self.store(&part, false).await?;
         }
         Ok(())
@@ -188,16 +203,16 @@ impl BlobWriter {
     }
 
     async fn send(&mut self, sealed: Bytes) -> Result<(), Error> {
-        self.waiting.push_back(self.publisher.enqueue_part(sealed).await?);
-        while self.waiting.len() > UNSETTLED_MAX {
-            self.settle().await?;
+        self.receipts.push_back(self.publisher.enqueue_part(sealed).await?);
+        while self.receipts.len() > UNACKED_PARTS_MAX {
+            self.await_oldest_part().await?;
         }
         Ok(())
     }
 
     /// Waits until the oldest part is stored.
-    async fn settle(&mut self) -> Result<(), Error> {
-        let Some(receipt) = self.waiting.pop_front() else { return Ok(()) };
+    async fn await_oldest_part(&mut self) -> Result<(), Error> {
+        let Some(receipt) = self.receipts.pop_front() else { return Ok(()) };
         let first_sequence = receipt.await?.sequence.0;
         match self.blob.parts.last_mut() {
             Some(run) if run.first_sequence.saturating_add(u64::from(run.count)) == first_sequence => run.count += 1,
@@ -210,18 +225,18 @@ impl BlobWriter {
     /// it. Unlike a [`FileWriter`](crate::FileWriter), this writer does not notice that a restore has lost parts.
     pub async fn finish(mut self) -> Result<Blob, Error> {
         self.check_fits(self.blob.size)?;
-        let last = self.held.split();
+        let last = self.unsent.split();
         self.store(&last, true).await?;
-        while !self.waiting.is_empty() {
-            self.settle().await?;
+        while !self.receipts.is_empty() {
+            self.await_oldest_part().await?;
         }
         self.publisher.close().await?;
-        Ok(Blob { hash: Bytes::copy_from_slice(self.cipher.sum.finish().as_ref()), ..self.blob })
+        Ok(Blob { hash: Bytes::copy_from_slice(self.cipher.ciphertext_hash.finish().as_ref()), ..self.blob })
     }
 }
 
 impl Message {
-    /// The message that names a blob. It holds the blob's key.
+    /// Creates the message that names a blob. Its body holds the blob's key.
     #[doc(hidden)]
     pub fn of_blob(blob: &Blob) -> Self {
         Self::new(blob.encode_to_vec()).header(TYPE.0, TYPE.1)
@@ -229,7 +244,7 @@ impl Message {
 }
 
 impl Received {
-    /// The blob that the message names.
+    /// Returns the blob that this message names, or `None` for an ordinary message.
     #[doc(hidden)]
     pub fn blob(&self) -> Option<Blob> {
         let is_named = |header: &Header| (&*header.name, &*header.value) == TYPE;
@@ -239,35 +254,35 @@ impl Received {
     }
 }
 
-/// Reads a blob.
+/// Downloads and decrypts a blob part by part.
 #[doc(hidden)]
 pub struct BlobReader<P: Platform> {
     download: Download<P>,
-    cipher: Parts,
-    /// Parts that were not returned yet.
-    left: u64,
+    cipher: PartCipher,
+    /// Number of parts that were not returned yet.
+    parts_left: u64,
     fetched: VecDeque<Bytes>,
     hash: Bytes,
 }
 
 impl<P: Platform> BlobReader<P> {
-    /// The next bytes; `None` after the last. Do not use the bytes before `None` has come: an error may still follow
-    /// the last of them.
+    /// Returns the next part, or `None` after the last one. Do not use the bytes before `None` is returned, because the
+    /// hash is verified only then.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        if self.left == 0 {
-            let sum = self.cipher.sum.clone().finish();
-            return if sum.as_ref() == &self.hash[..] {
+        if self.parts_left == 0 {
+            let ciphertext_hash = self.cipher.ciphertext_hash.clone().finish();
+            return if ciphertext_hash.as_ref() == &self.hash[..] {
                 Ok(None)
             } else {
-                Err(altered("its content does not match its hash, so a member has replaced it"))
+                Err(corrupt_blob("its content does not match its hash, so a member has replaced it"))
             };
         }
         if self.fetched.is_empty() {
             self.fetched = self.download.next().await?.into();
         }
-        let sealed = self.fetched.pop_front().ok_or_else(|| altered("a part is missing"))?;
-        self.left -= 1;
-        self.cipher.open(&sealed, self.left == 0).map(Some)
+        let sealed = self.fetched.pop_front().ok_or_else(|| corrupt_blob("a part is missing"))?;
+        self.parts_left -= 1;
+        self.cipher.open(&sealed, self.parts_left == 0).map(Some)
     }
 }
 
@@ -277,17 +292,17 @@ mod tests {
 
     #[test]
     fn parts_open_in_their_order_only_and_the_last_is_the_last() {
-        let parts_of = || Parts::new([1; 32], [2; 19]);
+        let parts_of = || PartCipher::new([1; 32], [2; 19]);
         let mut writer = parts_of();
         let parts = [writer.seal(b"one", false), writer.seal(b"two", true)].map(|part| part.expect("sealed"));
         let mut reader = parts_of();
         assert_eq!(reader.open(&parts[0], false).expect("the first"), "one");
         assert_eq!(reader.open(&parts[1], true).expect("the last"), "two");
-        assert_eq!(reader.sum.finish().as_ref(), writer.sum.finish().as_ref());
+        assert_eq!(reader.ciphertext_hash.finish().as_ref(), writer.ciphertext_hash.finish().as_ref());
         assert!(parts_of().open(&parts[1], true).is_err(), "another place");
         assert!(parts_of().open(&parts[0], true).is_err(), "cut off after the first");
-        let mut altered = parts[0].to_vec();
-        altered[1] ^= 1;
-        assert!(parts_of().open(&altered, false).is_err());
+        let mut corrupt_blob = parts[0].to_vec();
+        corrupt_blob[1] ^= 1;
+        assert!(parts_of().open(&corrupt_blob, false).is_err());
     }
 }

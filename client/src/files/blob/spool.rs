@@ -7,12 +7,13 @@ use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 
-/// Largest file that is held back, in bytes. A larger one might fill the temporary directory.
+/// Size in bytes of the largest file that is spooled. A larger one might fill the temporary directory.
 pub(super) const BYTES_MAX: u64 = 4 << 30;
 /// Number of parts that stay in memory: 8 MiB, as much as an upload has in flight.
-const IN_MEMORY: usize = 32;
+const PARTS_IN_MEMORY: usize = 32;
 
-/// A queue of parts that is first filled and then emptied. Later parts go into a temporary file without a name.
+/// A queue of parts that is first filled and then emptied. The first parts stay in memory, and the rest go into an
+/// unnamed temporary file.
 #[derive(Default)]
 pub(super) struct Spool {
     memory: VecDeque<Bytes>,
@@ -24,7 +25,7 @@ pub(super) struct Spool {
 impl Spool {
     /// Appends a part. After an error, the earlier parts are still there.
     pub fn push(&mut self, part: &Bytes) -> io::Result<()> {
-        if self.memory.len() < IN_MEMORY {
+        if self.memory.len() < PARTS_IN_MEMORY {
             self.memory.push_back(part.clone());
             return Ok(());
         }

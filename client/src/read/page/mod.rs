@@ -1,4 +1,5 @@
-//! Pages of stored messages, as the nodes store them. A node finds each page and checks its start.
+//! Reads pages of stored messages without decrypting them. A node finds each page and checks its start. For nodes that
+//! cannot do so, `older_nodes.rs` builds the page from a subscription.
 
 mod older_nodes;
 
@@ -13,19 +14,19 @@ use super::subscription::{item_of, malformed};
 use crate::transport::nodes::Target;
 use crate::{Client, Error, ErrorCode, Item, MessageRef, Platform, Position, Received, RoomKey, Start};
 
-/// Bytes of bodies after which a page ends, so that a large count cannot exhaust memory.
+/// Total size of message bodies in bytes after which a page ends, so that a large count cannot exhaust memory.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The start and the direction of a page.
 ///
-/// A position fails with `ROOM_CLOSED` if it is of another room, and with a [cut](Error::cut) if a restore has lost
-/// entries before it.
+/// A read from a position fails with `ROOM_CLOSED` if the position belongs to another room, and with a
+/// [cut](Error::cut) if a restore has lost entries before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PageStart {
-    /// Forwards from this start. A sequence that retention has deleted fails with `OUT_OF_RANGE`.
+    /// Reads forwards from this start. A sequence that retention has deleted fails with `OUT_OF_RANGE`.
     From(Start),
-    /// Forwards from this position, inclusive. One that retention has deleted fails with `OUT_OF_RANGE`.
+    /// Reads forwards from this position, inclusive. A position that retention has deleted fails with `OUT_OF_RANGE`.
     FromPosition(Position),
     /// Forwards from this sequence, or from the earliest message if retention has deleted the sequence.
     FromKept(Sequence),
@@ -45,7 +46,7 @@ impl From<MessageRef> for PageStart {
 }
 
 impl PageStart {
-    /// The start without its direction and its checks.
+    /// Converts this to a plain [`Start`], which has no direction and is not checked against a room or a restore.
     #[doc(hidden)]
     pub fn unchecked(self) -> Start {
         match self {
@@ -73,7 +74,7 @@ impl PageStart {
 pub(crate) struct PageQuery {
     start: PageStart,
     count: u64,
-    /// The caller needs only the extent of the page.
+    /// True if the caller needs only the page's range of sequences and its number of messages, not the messages.
     count_only: bool,
 }
 
@@ -97,7 +98,7 @@ impl PageQuery {
     }
 }
 
-/// The messages and roster events from `first` up to, but not including, `next`.
+/// A page as the nodes store it: the messages and roster changes from `first` up to, but not including, `next`.
 pub(crate) struct StoredPage {
     pub room: v1::Room,
     pub first: Position,
@@ -114,7 +115,7 @@ impl StoredPage {
         Ok(Self { room, first, next: at, items: VecDeque::new(), at_end: false, messages: 0, bytes: 0 })
     }
 
-    /// Decodes the answer of a node, which must not pass off other entries as those requested.
+    /// Decodes a node's answer, and checks that it holds the requested room and range. Fails with `CORRUPT` otherwise.
     fn decode(wanted: &RoomKey, query: PageQuery, response: v1::FetchRangeResponse) -> Result<Self, Error> {
         let v1::PageExtent { room, first_sequence, next_sequence, messages, at_end } =
             response.page.unwrap_or_default();
@@ -166,7 +167,7 @@ impl StoredPage {
         self.messages >= query.count || self.bytes >= PAGE_BYTES_MAX
     }
 
-    /// Adds the page that follows in the direction of the query.
+    /// Adds `further`, the next page in the direction of the query, to this page.
     fn join(&mut self, mut further: Self, query: PageQuery) {
         if query.start.is_backward() {
             self.first.sequence = further.first.sequence;
@@ -181,7 +182,7 @@ impl StoredPage {
         self.trim(query);
     }
 
-    /// Ends a full page at the message that fills it.
+    /// Drops the items beyond the query's limits, so that a full page ends at the message that fills it.
     fn trim(&mut self, query: PageQuery) {
         let is_backward = query.start.is_backward();
         while self.is_full(query) {
@@ -220,14 +221,15 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// The message that is nearest to a start in its direction, as the nodes store it.
+    /// Returns the first message from `start` in its direction, without decrypting it.
     #[doc(hidden)]
     pub async fn nearest_message(&self, room: impl Into<RoomKey>, start: PageStart) -> Result<Option<Received>, Error> {
         let page = self.page(&room.into(), PageQuery::new(start, 1)).await?;
         Ok(page.items.into_iter().find_map(|item| if let Item::Message(message) = item { Some(message) } else { None }))
     }
 
-    /// Reads a page. Unless its count is 0, it has a message or is at the end.
+    /// Reads a whole page, with as many calls as that takes. Unless the query's count is 0, the page has a message or
+    /// is at the end of the room.
     pub(crate) async fn page(&self, room: &RoomKey, query: PageQuery) -> Result<StoredPage, Error> {
         let mut page = self.scan(room, query).await?;
         while !page.at_end && !page.is_full(query) {

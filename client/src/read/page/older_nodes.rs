@@ -1,4 +1,4 @@
-//! Pages from nodes of version 0.2 and earlier, which only deliver subscriptions from a start on.
+//! Builds pages from subscriptions, for nodes of version 0.2 and earlier, which cannot find pages themselves.
 
 use bytes::Bytes;
 use unibus_proto::position::Sequence;
@@ -8,12 +8,13 @@ use super::{PageQuery, PageStart, StoredPage};
 use crate::read::subscription::malformed;
 use crate::{Client, Error, ErrorCode, Item, Platform, RoomKey, Start};
 
-/// Limits of the entries that a backward page reads at a time. It downloads them all, also those that do not fit.
-const WINDOW_MIN: u64 = 16;
-const WINDOW_MAX: u64 = 256;
+/// Minimum and maximum number of entries that a backward page reads at a time. All of them are downloaded, even those
+/// that do not fit on the page.
+const BACKWARD_ENTRIES_MIN: u64 = 16;
+const BACKWARD_ENTRIES_MAX: u64 = 256;
 
 impl<P: Platform> Client<P> {
-    /// Does the work of [`scan`](Self::scan) in the client.
+    /// Reads a part of a page like [`scan`](Self::scan), but through a subscription.
     pub(super) async fn scan_by_subscription(&self, room: &RoomKey, query: PageQuery) -> Result<StoredPage, Error> {
         let room = self.room(room.clone()).await?;
         if let Some(position) = query.start.position() {
@@ -34,7 +35,8 @@ impl<P: Platform> Client<P> {
             return Ok(StoredPage { at_end, ..StoredPage::empty(room, boundary)? });
         }
 
-        let window = query.count.clamp(WINDOW_MIN, if query.count_only { u64::MAX } else { WINDOW_MAX });
+        let window =
+            query.count.clamp(BACKWARD_ENTRIES_MIN, if query.count_only { u64::MAX } else { BACKWARD_ENTRIES_MAX });
         let start = match boundary.0.saturating_sub(window) {
             _ if !is_backward => query.start.unchecked(),
             first if first > room.floor => Start::Sequence(Sequence(first)),

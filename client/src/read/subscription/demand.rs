@@ -6,23 +6,24 @@ use std::collections::BTreeMap;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
-/// The factor by which requests grow while entries that are no messages keep a page from filling.
-const GROWTH: u32 = 4;
+/// Factor by which the limit on entries grows whenever a stream ends before the page is full, as happens when entries
+/// are not messages.
+const ENTRIES_GROWTH_FACTOR: u32 = 4;
 
-/// The messages that a reader still wants.
+/// Tracks how many messages a reader still wants, in order to limit the entries that each stream requests.
 pub(super) struct Demand {
     messages: u32,
     entries_min: u32,
     /// The positions at which the last stream ended.
-    reached: BTreeMap<RoomId, Sequence>,
+    last_end_positions: BTreeMap<RoomId, Sequence>,
 }
 
 impl Demand {
     pub fn new(messages: usize) -> Self {
-        Self { messages: messages.try_into().unwrap_or(u32::MAX), entries_min: 1, reached: BTreeMap::new() }
+        Self { messages: messages.try_into().unwrap_or(u32::MAX), entries_min: 1, last_end_positions: BTreeMap::new() }
     }
 
-    /// The limit of the next stream.
+    /// Returns the maximum number of entries that the next stream requests.
     pub fn entries_max(&self) -> u32 {
         self.messages.max(self.entries_min)
     }
@@ -31,14 +32,14 @@ impl Demand {
         self.messages = self.messages.saturating_sub(1);
     }
 
-    /// Records that a stream has ended before the room's head. Returns whether it has advanced, which tells a limit
-    /// from a node that lags.
+    /// Records that a stream has ended before the room's head. Returns true if the stream has made progress, which
+    /// means that it ended at its limit and not because the node lags.
     pub fn note_end(&mut self, positions: BTreeMap<RoomId, Sequence>) -> bool {
-        if positions == self.reached {
+        if positions == self.last_end_positions {
             return false;
         }
-        self.reached = positions;
-        self.entries_min = self.entries_min.saturating_mul(GROWTH);
+        self.last_end_positions = positions;
+        self.entries_min = self.entries_min.saturating_mul(ENTRIES_GROWTH_FACTOR);
         true
     }
 }

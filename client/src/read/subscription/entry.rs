@@ -1,4 +1,4 @@
-//! Entries of a timeline as they were received, decoded only when they are taken.
+//! Received entries of a timeline. They stay encoded until the reader takes them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,28 +14,28 @@ use unibus_proto::v1::{Delivery, Header, RosterEvent, delivery};
 use crate::message::received::{Item, Received, RosterChange};
 use crate::{Error, ErrorCode};
 
-/// Consecutive entries of a room that were not taken yet.
+/// Consecutive entries of a room, still encoded, that the reader has not taken yet.
 #[derive(Clone, Debug)]
-pub(super) struct Run {
+pub(super) struct EntryRun {
     pub room: RoomId,
     pub subject: Arc<str>,
-    /// Whole entries, joined as in `unibus_proto::delivery`.
+    /// The encoded entries, concatenated as `unibus_proto::delivery` describes.
     pub chunk: Bytes,
-    /// The rest of the chunk, from the next entry to the end of the last one.
-    pub place: Range<usize>,
+    /// The byte range of `chunk` that holds the entries that are left.
+    pub byte_range: Range<usize>,
     /// Sequence of the next entry; unused in an ephemeral room.
     pub next: u64,
-    /// The entries are messages of an ephemeral room.
+    /// True if the entries are messages of an ephemeral room.
     pub ephemeral: bool,
 }
 
-/// The messages of a batch; other entries are skipped.
+/// Decodes the messages of a batch, and skips all other entries.
 pub(crate) fn messages(batch: DeliveryBatch) -> Result<Vec<Received>, Error> {
     let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
     let (subject, mut user, mut messages) = (batch.subject.clone(), Arc::default(), Vec::new());
     for chunk in batch.into_chunks() {
-        let (subject, place) = (subject.clone(), 0..chunk.len());
-        let mut run = Run { room, subject, chunk, place, next: 0, ephemeral: false };
+        let (subject, byte_range) = (subject.clone(), 0..chunk.len());
+        let mut run = EntryRun { room, subject, chunk, byte_range, next: 0, ephemeral: false };
         while !run.is_empty() {
             if let Some(Item::Message(message)) = run.take(&mut user)? {
                 messages.push(message);
@@ -45,29 +45,32 @@ pub(crate) fn messages(batch: DeliveryBatch) -> Result<Vec<Received>, Error> {
     Ok(messages)
 }
 
-impl Run {
+impl EntryRun {
     /// Returns whether no entry is left.
     pub fn is_empty(&self) -> bool {
-        self.place.is_empty()
+        self.byte_range.is_empty()
     }
 
-    /// Takes the next entry; one that cannot be read stays. `user` is the publisher of the previous message, who is
-    /// often the same. `None` for a part of a blob, which is read with the blob.
+    /// Decodes and removes the next entry. An entry that cannot be decoded is not removed. Returns `None` for a part of
+    /// a file, which is read with its file.
+    ///
+    /// `user` is the publisher of the previous message. It is often the same, so its allocation is reused.
     pub fn take(&mut self, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
-        let entry = entry_at(&self.chunk, self.place.start).map_err(malformed)?;
+        let entry = entry_at(&self.chunk, self.byte_range.start).map_err(malformed)?;
         let end = entry.end;
-        let item = match self.message(entry.clone(), user) {
+        let item = match self.decode_message_fast(entry.clone(), user) {
             Some(message) => Some(Item::Message(message)),
-            None => self.any(self.chunk.slice(entry), user)?,
+            None => self.decode_with_prost(self.chunk.slice(entry), user)?,
         };
-        self.place.start = end;
+        self.byte_range.start = end;
         self.next = self.next.saturating_add(1);
         Ok(item)
     }
 
-    /// A message as nodes encode it, which is nearly every entry: no copy, no allocation.
-    fn message(&self, entry: Range<usize>, user: &mut Arc<str>) -> Option<Received> {
-        let mut fields = Fields::new(&self.chunk, entry);
+    /// The fast path for nearly every entry: decodes a message in the field order that nodes use, without copying its
+    /// body. Returns `None` for anything else.
+    fn decode_message_fast(&self, entry: Range<usize>, user: &mut Arc<str>) -> Option<Received> {
+        let mut fields = FieldReader::new(&self.chunk, entry);
         let sequence = Sequence(fields.number(1)?);
         let time_ms = fields.number(2)?;
         let mut message = fields.nested(3)?;
@@ -87,13 +90,14 @@ impl Run {
         })
     }
 
-    fn any(&self, entry: Bytes, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
+    fn decode_with_prost(&self, entry: Bytes, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
         let delivery = Delivery::decode(entry).map_err(malformed)?;
         item_of(delivery, self.room, self.subject.clone(), self.ephemeral, user)
     }
 }
 
-/// The item of a decoded entry; `None` for a part of a blob. `user` is the publisher of the previous message.
+/// Converts a decoded entry into an item; `None` for a part of a file. `user` is the publisher of the previous message,
+/// whose allocation is reused.
 pub(crate) fn item_of(
     delivery: Delivery,
     room_id: RoomId,
@@ -144,8 +148,9 @@ fn set_user(user: &mut Arc<str>, name: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Reads fields in ascending order; `None` at anything else, which is then left to prost.
-struct Fields<'a> {
+/// A minimal Protobuf reader that expects fields in ascending order. Its methods return `None` at anything else, and
+/// the entry is then decoded by prost.
+struct FieldReader<'a> {
     chunk: &'a [u8],
     at: usize,
     end: usize,
@@ -154,9 +159,9 @@ struct Fields<'a> {
 const VARINT: u8 = 0;
 const LENGTH_DELIMITED: u8 = 2;
 
-impl<'a> Fields<'a> {
-    fn new(chunk: &'a [u8], place: Range<usize>) -> Self {
-        Self { chunk, at: place.start, end: place.end }
+impl<'a> FieldReader<'a> {
+    fn new(chunk: &'a [u8], byte_range: Range<usize>) -> Self {
+        Self { chunk, at: byte_range.start, end: byte_range.end }
     }
 
     fn varint(&mut self) -> Option<u64> {
@@ -182,27 +187,27 @@ impl<'a> Fields<'a> {
             return None;
         }
         let length = usize::try_from(self.varint()?).ok()?;
-        let place = self.at..self.at.checked_add(length).filter(|end| *end <= self.end)?;
-        self.at = place.end;
-        Some(place)
+        let byte_range = self.at..self.at.checked_add(length).filter(|end| *end <= self.end)?;
+        self.at = byte_range.end;
+        Some(byte_range)
     }
 
-    /// The field that ends the message; empty if it is missing.
+    /// Reads a bytes field that must be the last one of the message. The range is empty if the field is missing.
     fn last_bytes(&mut self, field: u8) -> Option<Range<usize>> {
-        let place = if self.at == self.end { Some(self.at..self.at) } else { self.bytes(field) };
-        place.filter(|_| self.at == self.end)
+        let byte_range = if self.at == self.end { Some(self.at..self.at) } else { self.bytes(field) };
+        byte_range.filter(|_| self.at == self.end)
     }
 
-    /// A nested message that ends the one around it.
-    fn nested(&mut self, field: u8) -> Option<Fields<'a>> {
-        let place = self.bytes(field)?;
-        (self.at == self.end).then(|| Fields::new(self.chunk, place))
+    /// Reads a nested message that must be the last field of the enclosing message.
+    fn nested(&mut self, field: u8) -> Option<FieldReader<'a>> {
+        let byte_range = self.bytes(field)?;
+        (self.at == self.end).then(|| FieldReader::new(self.chunk, byte_range))
     }
 
     fn headers(&mut self) -> Option<Vec<Header>> {
         let mut headers = Vec::new();
-        while let Some(place) = self.bytes(5) {
-            headers.push(Header::decode(&self.chunk[place]).ok()?);
+        while let Some(byte_range) = self.bytes(5) {
+            headers.push(Header::decode(&self.chunk[byte_range]).ok()?);
         }
         Some(headers)
     }
@@ -226,12 +231,12 @@ mod tests {
         Delivery { sequence: 7, time_ms: 1_709_210_096_789, entry: Some(delivery::Entry::Message(message)) }
     }
 
-    fn run(delivery: &Delivery) -> Run {
+    fn run(delivery: &Delivery) -> EntryRun {
         let chunk = DeliveryBatch::of(Bytes::new(), "", std::slice::from_ref(delivery)).into_chunks().remove(0);
-        Run {
+        EntryRun {
             room: RoomId([9; 16]),
             subject: "ops.log".into(),
-            place: 0..chunk.len(),
+            byte_range: 0..chunk.len(),
             chunk,
             next: 7,
             ephemeral: false,
@@ -294,7 +299,7 @@ mod tests {
     fn a_run_is_taken_to_its_end() {
         let deliveries = [stored(b"a", vec![]), Delivery { sequence: 8, ..stored(b"b", vec![]) }];
         let chunk = DeliveryBatch::of(Bytes::new(), "", &deliveries).into_chunks().remove(0);
-        let mut run = Run { place: 0..chunk.len(), chunk, ..run(&deliveries[0]) };
+        let mut run = EntryRun { byte_range: 0..chunk.len(), chunk, ..run(&deliveries[0]) };
         let mut user = Arc::default();
         let mut bodies = Vec::new();
         while !run.is_empty() {

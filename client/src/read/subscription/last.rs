@@ -5,7 +5,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::Room;
 
-use super::track::Track;
+use super::track::PositionTracker;
 use super::{Start, SubscribeOptions, Subscription};
 use crate::transport::platform::Platform;
 use crate::{Client, Error};
@@ -21,22 +21,22 @@ impl<P: Platform> Client<P> {
         count: u64,
         options: SubscribeOptions,
     ) -> Result<Subscription<P>, Error> {
-        let mut track = Track::new(Start::Latest, &options.resume);
+        let mut track = PositionTracker::new(Start::Latest, &options.resume);
         for (id, room) in self.readable_rooms(filter).await? {
             if options.resume.contains_key(&id) {
                 continue;
             }
             if room.policy.is_some_and(|policy| policy.persist) {
-                track.start_if_kept(id, self.start_of_last(id, &room, count).await?);
+                track.start_tentatively(id, self.start_of_last(id, &room, count).await?);
             } else if filter.as_subject().is_none() {
                 // Without a position, its roster would be replayed once another room starts at its earliest entry.
-                track.start_if_kept(id, Sequence(room.head.saturating_add(1)));
+                track.start_tentatively(id, Sequence(room.head.saturating_add(1)));
             }
         }
         self.open_subscription(filter, track, options, None).await
     }
 
-    /// The start of a room's last `count` messages.
+    /// Returns the sequence at which a room's last `count` messages begin.
     async fn start_of_last(&self, id: RoomId, room: &Room, count: u64) -> Result<Sequence, Error> {
         let end = room.head.saturating_add(1);
         if count == 0 {

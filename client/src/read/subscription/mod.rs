@@ -1,19 +1,23 @@
-//! Subscribing: history from a position on, then live messages, without a gap or a duplicate in any room, even if any
-//! node dies.
+//! Subscriptions without decryption: the stored messages from a start on, then live ones, without a gap or a duplicate
+//! in any room, even if a node dies.
 //!
-//! After a break the next node is told the next sequence of each room that was read; `track` checks each entry
-//! against it, so that the promise does not depend on the node. Rooms that appear on a later connection without a
-//! position from the end of history are newer than the subscription, and start at their first sequence.
+//! After a broken connection, the client tells the next node the next sequence of each room that it has read.
+//! `track.rs` checks each entry against that sequence, so the guarantee does not depend on the node. A room that first
+//! appears after the subscription has caught up is newer than the subscription, and starts at its first sequence.
 //!
 //! Messages of ephemeral rooms are delivered live or never, and reach the subscriber reliably only after
-//! [`Item::CaughtUp`]. A change of node may miss some and delivers none twice (`seen`).
+//! [`Item::CaughtUp`]. A change of node may miss some, but delivers none twice (`seen.rs`).
 //!
-//! **Restores.** The next node is also told the cluster's history in which the positions were read. If a restore has lost
-//! entries that were delivered, the subscription returns an error with the [cut](Error::cut), and goes on from there.
+//! **Restores.** The next node is also told the cluster's history in which the positions were read. If a restore has
+//! lost entries that were delivered, the subscription returns an error with the [cut](Error::cut), and goes on from
+//! there.
 //!
-//! **Until the end.** Before subscribing, the client asks the cluster for the head of each room. The subscription
-//! ends when a node has delivered everything that it knows *and* each room has reached that head: a lagging node, or
-//! a failover half way, never makes it end early. Messages that were stored meanwhile may be delivered too.
+//! **Until the end.** Before subscribing, the client asks the cluster for the head of each room. The subscription ends
+//! when a node has delivered everything that it knows *and* each room has reached that head, so neither a lagging node
+//! nor a failover makes it end early. Messages that were stored meanwhile may be delivered too.
+//!
+//! `entry.rs` decodes the entries, `last.rs` starts at each room's last messages, and `demand.rs` limits what is
+//! downloaded for a page.
 
 mod demand;
 mod entry;
@@ -32,7 +36,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::request::Selector;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::message_service_client::MessageServiceClient;
-use unibus_proto::v1::subscribe_response::Item as Wire;
+use unibus_proto::v1::subscribe_response::Item as WireItem;
 use unibus_proto::v1::{SubscribeResponse, start_from};
 use unibus_proto::{progress, v1};
 
@@ -45,22 +49,24 @@ use crate::transport::nodes::{Node, Seat, Target};
 use crate::transport::platform::Platform;
 use crate::{Client, ClientEvent, Error, ErrorCode, Item, Position};
 use demand::Demand;
-use track::{Queue, Track};
+use track::{ItemQueue, PositionTracker};
 
-/// Connections in a row with a gap. More than all voters (at most five) show one, so it is not the fault of one node.
+/// Number of connections in a row that deliver a gap before the subscription fails. It exceeds the number of nodes (at
+/// most five), so the gap is then not the fault of one node.
 const GAPS_MAX: u32 = 6;
 
-/// The start of a subscription in rooms that [`SubscribeOptions::resume`] does not name.
+/// Where a subscription, a read or a consumer begins in a room.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Start {
-    /// Only entries that are stored after the subscription.
+    /// After the newest entry, so that only entries that are stored from now on are delivered.
     #[default]
     Latest,
-    /// The lowest sequence that can be read.
+    /// At the lowest sequence that can still be read.
     Earliest,
-    /// This sequence.
+    /// At this sequence, inclusive.
     Sequence(Sequence),
-    /// The first entry stored at or after this log time, milliseconds since the Unix epoch.
+    /// At the first entry that was stored at or after this time, in milliseconds since the Unix epoch by the cluster's
+    /// clock.
     TimeMs(u64),
 }
 
@@ -76,7 +82,7 @@ impl Start {
     }
 }
 
-/// Options of a subscription beside filter and start.
+/// The options of a subscription other than its filter and its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[doc(hidden)]
 pub struct SubscribeOptions {
@@ -86,8 +92,8 @@ pub struct SubscribeOptions {
     pub pin: Option<String>,
     /// The next sequence in rooms that were read before, from [`Subscription::positions`].
     pub resume: BTreeMap<RoomId, Sequence>,
-    /// Time without a node that serves the subscription after which it fails; `None`: it never does. The first
-    /// connection is limited by the client's own time in any case.
+    /// How long the subscription may be without a working node before it fails; `None` means no limit. The client's own
+    /// timeout always applies to the first connection.
     pub patience: Option<Duration>,
 }
 
@@ -108,22 +114,22 @@ pub struct Subscription<P: Platform> {
     client: Client<P>,
     filter: SubjectFilter,
     options: SubscribeOptions,
-    track: Track,
-    /// Heads that must be reached; only with `until_end`.
-    ends: BTreeMap<RoomId, u64>,
-    /// Set if the reader will stop after a few messages.
+    track: PositionTracker,
+    /// The last sequence of each room that must be delivered before the subscription ends. Empty without `until_end`.
+    end_sequences: BTreeMap<RoomId, u64>,
+    /// Limits the download if the reader wants only a few messages.
     demand: Option<Demand>,
-    queue: Queue,
+    queue: ItemQueue,
     connection: Option<Connection>,
-    /// No node has more to deliver.
-    over: bool,
-    /// An error was returned, and nothing follows it.
+    /// True once a subscription with `until_end` has received everything up to its end.
+    is_complete: bool,
+    /// True once an error has ended the subscription.
     failed: bool,
     failover: Failover,
     /// The pause before the next connection.
     pause: Option<Duration>,
-    trouble_since: Option<Duration>,
-    gaps: u32,
+    failing_since: Option<Duration>,
+    gaps_in_a_row: u32,
 }
 
 impl<P: Platform> Client<P> {
@@ -146,7 +152,7 @@ impl<P: Platform> Client<P> {
         options: SubscribeOptions,
         after: Option<Position>,
     ) -> Result<Subscription<P>, Error> {
-        let mut track = Track::new(start, &options.resume);
+        let mut track = PositionTracker::new(start, &options.resume);
         if let Some(Position { room_id, history, sequence }) = after {
             track.continue_after(room_id, filter.as_str(), history, sequence);
         }
@@ -161,17 +167,18 @@ impl<P: Platform> Client<P> {
         count: usize,
     ) -> Result<Subscription<P>, Error> {
         let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-        self.open_subscription(room, Track::new(start, &options.resume), options, Some(Demand::new(count))).await
+        self.open_subscription(room, PositionTracker::new(start, &options.resume), options, Some(Demand::new(count)))
+            .await
     }
 
-    /// Subscribes from now on, as a requester or a replier.
+    /// Subscribes to the new messages of a room that `selector` selects for one requester or replier.
     pub(crate) async fn subscribe_as(
         &self,
         room: &SubjectFilter,
         selector: Selector,
     ) -> Result<Subscription<P>, Error> {
         let options = SubscribeOptions::default();
-        let mut track = Track::new(Start::Latest, &options.resume);
+        let mut track = PositionTracker::new(Start::Latest, &options.resume);
         track.selector = Some(selector);
         self.open_subscription(room, track, options, None).await
     }
@@ -179,12 +186,12 @@ impl<P: Platform> Client<P> {
     async fn open_subscription(
         &self,
         filter: &SubjectFilter,
-        track: Track,
+        track: PositionTracker,
         options: SubscribeOptions,
         demand: Option<Demand>,
     ) -> Result<Subscription<P>, Error> {
         let rooms = if options.until_end { self.readable_rooms(filter).await? } else { BTreeMap::new() };
-        let ends = rooms.into_iter().map(|(id, room)| (id, room.head)).collect();
+        let end_sequences = rooms.into_iter().map(|(id, room)| (id, room.head)).collect();
         let starts_at_latest = track.starts_at_latest();
         let mut subscription = Subscription {
             core: self.core.clone(),
@@ -192,16 +199,16 @@ impl<P: Platform> Client<P> {
             filter: filter.clone(),
             track,
             options,
-            ends,
+            end_sequences,
             demand,
-            queue: Queue::new(),
+            queue: ItemQueue::new(),
             connection: None,
-            over: false,
+            is_complete: false,
             failed: false,
             failover: Failover::default(),
             pause: None,
-            trouble_since: None,
-            gaps: 0,
+            failing_since: None,
+            gaps_in_a_row: 0,
         };
         let patience = Some(self.core.config.patience);
         subscription.connect(patience).await?;
@@ -227,13 +234,13 @@ impl<P: Platform> Client<P> {
 }
 
 impl<P: Platform> Subscription<P> {
-    /// The next item. `None` after the end, and after any error but that of a [cut](Error::cut).
+    /// Waits for the next item. Returns `None` after the end, and after any error other than a [cut](Error::cut).
     pub async fn next(&mut self) -> Option<Result<Item, Error>> {
         loop {
             if let Some(item) = self.received() {
                 return Some(item);
             }
-            if self.over || self.failed {
+            if self.is_complete || self.failed {
                 return None;
             }
             let patience = self.options.patience;
@@ -246,7 +253,8 @@ impl<P: Platform> Subscription<P> {
         }
     }
 
-    /// The next item that was already received. Readers of many items need to wait only if there is none.
+    /// Returns the next item that has already arrived, without waiting. A reader of many items needs to await `next`
+    /// only when this returns `None`.
     pub fn received(&mut self) -> Option<Result<Item, Error>> {
         if self.failed {
             return None;
@@ -259,8 +267,8 @@ impl<P: Platform> Subscription<P> {
         Some(item)
     }
 
-    /// The next sequence of each room, after the items that [`Subscription::next`] has returned: for
-    /// [`SubscribeOptions::resume`].
+    /// Returns the next sequence of each room, after the items that [`Subscription::next`] has returned. Pass the
+    /// result to [`SubscribeOptions::resume`] in order to continue there.
     pub fn positions(&self) -> BTreeMap<RoomId, Sequence> {
         self.track.positions(&self.queue)
     }
@@ -271,17 +279,17 @@ impl<P: Platform> Subscription<P> {
         self.track.history
     }
 
-    /// The node that serves the subscription.
+    /// The address of the node that serves the subscription; `None` between connections.
     pub fn node(&self) -> Option<&str> {
         self.connection.as_ref().map(|connection| &*connection.node.address)
     }
 
-    /// Returns whether a message has arrived in part.
+    /// Returns whether a message is still being downloaded.
     pub(crate) fn is_downloading(&self) -> bool {
         self.connection.as_ref().is_some_and(|connection| connection.watch.is_downloading())
     }
 
-    /// The progress of the current stream, for a task that does not own the subscription.
+    /// Returns a handle with which another task can observe the progress of the current stream.
     pub(crate) fn watch(&self) -> Option<Watch> {
         self.connection.as_ref().map(|connection| connection.watch.clone())
     }
@@ -306,29 +314,33 @@ impl<P: Platform> Subscription<P> {
         };
         let heard = until(&self.core.platform, ends, stream.message()).await;
         match heard {
-            Some(Ok(Some(response))) => self.take(response),
-            Some(Ok(None)) => self.ended().await,
-            Some(Err(status)) => self.broken(status.into()).await,
+            Some(Ok(Some(response))) => self.handle_response(response),
+            Some(Ok(None)) => self.handle_stream_end().await,
+            Some(Err(status)) => self.handle_stream_error(status.into()).await,
             None => {
                 self.core.note_silence(&node.address);
-                self.broken(Error::new(ErrorCode::Unreachable, "subscription: the node has stopped responding")).await
+                self.handle_stream_error(Error::new(
+                    ErrorCode::Unreachable,
+                    "subscription: the node has stopped responding",
+                ))
+                .await
             }
         }
     }
 
-    fn take(&mut self, response: SubscribeResponse) -> Result<(), Error> {
+    fn handle_response(&mut self, response: SubscribeResponse) -> Result<(), Error> {
         let accepted = match response.item {
-            Some(Wire::Batch(batch)) => {
+            Some(WireItem::Batch(batch)) => {
                 let checked = self.track.check_room(&self.filter, &batch);
                 checked.and_then(|()| self.track.accept(batch, &mut self.queue))
             }
-            Some(Wire::Ephemeral(batch)) => {
+            Some(WireItem::Ephemeral(batch)) => {
                 let checked = self.track.check_room(&self.filter, &batch);
                 checked.and_then(|()| self.track.accept_ephemeral(batch, &mut self.queue))
             }
-            Some(Wire::CaughtUp(caught_up)) => self.track.catch_up(caught_up, &mut self.queue),
-            Some(Wire::Heartbeat(v1::Heartbeat { restore: Some(restore) })) => self.note_restore(restore),
-            Some(Wire::Heartbeat(_)) | None => Ok(()),
+            Some(WireItem::CaughtUp(caught_up)) => self.track.catch_up(caught_up, &mut self.queue),
+            Some(WireItem::Heartbeat(v1::Heartbeat { restore: Some(restore) })) => self.note_restore(restore),
+            Some(WireItem::Heartbeat(_)) | None => Ok(()),
         };
         self.track.note_response();
         match accepted {
@@ -336,8 +348,8 @@ impl<P: Platform> Subscription<P> {
                 self.note_progress();
                 Ok(())
             }
-            Err(error) if self.doubt(&error) => {
-                self.lose(error);
+            Err(error) if self.note_gap(&error) => {
+                self.drop_connection(error);
                 Ok(())
             }
             Err(error) => Err(error),
@@ -347,16 +359,17 @@ impl<P: Platform> Subscription<P> {
     fn note_restore(&mut self, restore: v1::Restore) -> Result<(), Error> {
         if self.track.accept_restore(restore, &mut self.queue)? {
             // The heads of the earlier history may never be reached.
-            self.ends.clear();
+            self.end_sequences.clear();
         }
         Ok(())
     }
 
-    /// Returns whether to ask another node for entries that this one has lost or omitted.
-    fn doubt(&mut self, error: &Error) -> bool {
-        let is_doubted = error.code == ErrorCode::Corrupt && self.gaps + 1 < GAPS_MAX;
+    /// Returns whether `error` reports lost or omitted entries that another node should be asked for. If so, it counts
+    /// the gap and avoids the current node.
+    fn note_gap(&mut self, error: &Error) -> bool {
+        let is_doubted = error.code == ErrorCode::Corrupt && self.gaps_in_a_row + 1 < GAPS_MAX;
         if is_doubted {
-            self.gaps += 1;
+            self.gaps_in_a_row += 1;
             self.avoid_node();
         }
         is_doubted
@@ -365,7 +378,7 @@ impl<P: Platform> Subscription<P> {
     fn note_progress(&mut self) {
         self.failover.succeed();
         if !self.queue.is_empty() {
-            (self.trouble_since, self.gaps) = (None, 0);
+            (self.failing_since, self.gaps_in_a_row) = (None, 0);
         }
         if let Some(connection) = &self.connection {
             self.core.nodes().note_success(&connection.node.address);
@@ -373,12 +386,12 @@ impl<P: Platform> Subscription<P> {
     }
 
     /// Handles a stream that the node has closed without an error.
-    async fn ended(&mut self) -> Result<(), Error> {
+    async fn handle_stream_end(&mut self) -> Result<(), Error> {
         if !self.options.until_end {
-            self.lose(Error::new(ErrorCode::Draining, "subscription: the node has closed the stream"));
+            self.drop_connection(Error::new(ErrorCode::Draining, "subscription: the node has closed the stream"));
             return Ok(());
         }
-        if !self.track.reached(&self.ends) {
+        if !self.track.has_reached(&self.end_sequences) {
             if let Some(demand) = &mut self.demand
                 && demand.note_end(self.track.positions(&self.queue))
             {
@@ -387,13 +400,13 @@ impl<P: Platform> Subscription<P> {
             }
             // A room that can no longer be read has no end to wait for.
             let readable = self.client.readable_rooms(&self.filter).await?;
-            self.ends.retain(|room, _| readable.contains_key(room));
+            self.end_sequences.retain(|room, _| readable.contains_key(room));
         }
-        if self.track.reached(&self.ends) {
-            self.over = true;
+        if self.track.has_reached(&self.end_sequences) {
+            self.is_complete = true;
             self.connection = None;
         } else {
-            self.lose(Error::new(
+            self.drop_connection(Error::new(
                 ErrorCode::Overloaded,
                 "subscription: the node does not have a room's newest messages yet",
             ));
@@ -402,7 +415,7 @@ impl<P: Platform> Subscription<P> {
     }
 
     /// Handles a broken stream: continues at the next node, unless the error is final.
-    async fn broken(&mut self, error: Error) -> Result<(), Error> {
+    async fn handle_stream_error(&mut self, error: Error) -> Result<(), Error> {
         if let Some(connection) = &self.connection
             && self.failover.signs_in_anew(&self.core, connection.generation, &error).await
         {
@@ -412,14 +425,15 @@ impl<P: Platform> Subscription<P> {
         if self.drop_deleted_starts(&error).await? {
             return Ok(());
         }
-        if !error.is_transient() && !self.doubt(&error) {
+        if !error.is_transient() && !self.note_gap(&error) {
             return Err(error);
         }
-        self.lose(error);
+        self.drop_connection(error);
         Ok(())
     }
 
-    /// Lets rooms whose tentative start was deleted begin at their earliest entry. Returns whether to connect again.
+    /// After `OUT_OF_RANGE`, makes each room whose tentative start was deleted begin at its earliest entry. Returns
+    /// whether any start has changed, so that connecting again can succeed.
     async fn drop_deleted_starts(&mut self, error: &Error) -> Result<bool, Error> {
         if error.code != ErrorCode::OutOfRange || !self.track.has_tentative_starts() {
             return Ok(false);
@@ -433,14 +447,14 @@ impl<P: Platform> Subscription<P> {
         Ok(has_dropped)
     }
 
-    /// Prefers other nodes for a while.
+    /// Marks the current node as failed, so that the client prefers other nodes for a while.
     fn avoid_node(&self) {
         if let Some(node) = self.node() {
             self.core.nodes().note_failure(node, self.core.platform.now());
         }
     }
 
-    fn lose(&mut self, error: Error) {
+    fn drop_connection(&mut self, error: Error) {
         if let Some(connection) = self.connection.take() {
             self.fail_at(&connection.node, error);
         }
@@ -448,7 +462,7 @@ impl<P: Platform> Subscription<P> {
 
     fn fail_at(&mut self, node: &Node, error: Error) {
         self.failover.leave(&self.core, &node.address, &error);
-        self.trouble_since.get_or_insert_with(|| self.core.platform.now());
+        self.failing_since.get_or_insert_with(|| self.core.platform.now());
         let after = self.failover.pause(&self.core.platform, &error);
         self.pause = Some(after);
         self.core.events.emit(ClientEvent::Retrying { why: error, after });
@@ -458,7 +472,7 @@ impl<P: Platform> Subscription<P> {
     async fn connect(&mut self, patience: Option<Duration>) -> Result<(), Error> {
         while self.connection.is_none() {
             if let Some(pause) = self.pause {
-                self.check_patience(patience)?;
+                self.check_timeout(patience)?;
                 self.core.platform.sleep(pause).await;
                 self.pause = None;
             }
@@ -482,8 +496,8 @@ impl<P: Platform> Subscription<P> {
         Ok(())
     }
 
-    fn check_patience(&self, patience: Option<Duration>) -> Result<(), Error> {
-        let (Some(patience), Some(since)) = (patience, self.trouble_since) else { return Ok(()) };
+    fn check_timeout(&self, patience: Option<Duration>) -> Result<(), Error> {
+        let (Some(patience), Some(since)) = (patience, self.failing_since) else { return Ok(()) };
         match self.failover.why() {
             Some(error) if self.core.platform.now() >= since + patience => Err(error.clone()),
             _ => Ok(()),

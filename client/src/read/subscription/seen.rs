@@ -7,33 +7,34 @@ use unibus_proto::id::{ProducerId, RoomId};
 
 use crate::message::received::Received;
 
-/// Messages that are remembered: the largest difference between two nodes.
-const KEPT: usize = 1_024;
+/// Number of messages that are remembered. It covers the largest lag of one node behind another.
+const REMEMBERED_MAX: usize = 1_024;
 
-/// Identifies a message: the node that accepts it sets its time, and neither number nor time changes afterwards.
-type Key = (RoomId, ProducerId, u64, u64);
+/// Identifies a message by its room, producer, number and time. The node that accepts the message sets the time, and
+/// none of these changes afterwards.
+type MessageKey = (RoomId, ProducerId, u64, u64);
 
-/// The last messages of ephemeral rooms.
+/// The most recent messages of ephemeral rooms, for dropping duplicates after a change of node.
 #[derive(Default)]
-pub(super) struct Seen {
-    recent: VecDeque<Key>,
+pub(super) struct RecentMessages {
+    recent: VecDeque<MessageKey>,
     /// Messages that the earlier nodes delivered.
-    before: BTreeSet<Key>,
+    from_earlier_nodes: BTreeSet<MessageKey>,
 }
 
-impl Seen {
-    /// Marks the messages so far as those of earlier nodes.
+impl RecentMessages {
+    /// Records a change of node: the messages seen so far count as duplicates if they arrive again.
     pub fn change_node(&mut self) {
-        self.before = self.recent.iter().copied().collect();
+        self.from_earlier_nodes = self.recent.iter().copied().collect();
     }
 
     /// Records a message and returns whether an earlier node has delivered it.
     pub fn is_repeated(&mut self, message: &Received) -> bool {
         let key = (message.room_id, message.producer, message.number, message.time_ms);
-        if self.before.contains(&key) {
+        if self.from_earlier_nodes.contains(&key) {
             return true;
         }
-        if self.recent.len() == KEPT {
+        if self.recent.len() == REMEMBERED_MAX {
             self.recent.pop_front();
         }
         self.recent.push_back(key);
@@ -63,7 +64,7 @@ mod tests {
 
     #[test]
     fn only_what_another_node_has_delivered_is_repeated() {
-        let mut seen = Seen::default();
+        let mut seen = RecentMessages::default();
         assert!(!seen.is_repeated(&message(1)));
         assert!(!seen.is_repeated(&message(1)), "one node delivers nothing twice: it was sent twice");
         seen.change_node();
@@ -75,9 +76,9 @@ mod tests {
 
     #[test]
     fn what_is_remembered_is_bounded() {
-        let mut seen = Seen::default();
-        assert!((0..3 * KEPT as u64).all(|number| !seen.is_repeated(&message(number))));
+        let mut seen = RecentMessages::default();
+        assert!((0..3 * REMEMBERED_MAX as u64).all(|number| !seen.is_repeated(&message(number))));
         seen.change_node();
-        assert_eq!((seen.recent.len(), seen.before.len()), (KEPT, KEPT));
+        assert_eq!((seen.recent.len(), seen.from_earlier_nodes.len()), (REMEMBERED_MAX, REMEMBERED_MAX));
     }
 }

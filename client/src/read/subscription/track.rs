@@ -14,44 +14,46 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{CaughtUp, DeliveryBatch, Position, Restore, RoomPosition, SubscribeRequest};
 
 use super::Start;
-use super::entry::{Run, malformed};
-use super::seen::Seen;
+use super::entry::{EntryRun, malformed};
+use super::seen::RecentMessages;
 use crate::message::received::Item;
 use crate::{Error, ErrorCode};
 
 /// Received items that were not taken yet, in order.
-pub(super) type Queue = VecDeque<Queued>;
+pub(super) type ItemQueue = VecDeque<QueuedItem>;
 
-/// An element of the queue.
-pub(super) enum Queued {
-    /// Entries; at least one.
-    Run(Run),
-    /// The end of history.
+/// An element of a subscription's queue of received items.
+pub(super) enum QueuedItem {
+    /// One or more consecutive entries of a room.
+    Run(EntryRun),
+    /// The marker that all stored messages have been delivered, and live ones follow.
     CaughtUp,
-    /// The news that a restore has lost entries before this one.
+    /// The error that reports that a restore has lost entries that were received earlier.
     Cut(Error),
 }
 
-/// The positions of a subscription.
-pub(super) struct Track {
+/// Tracks a subscription's read position in each room, and checks new entries against it.
+pub(super) struct PositionTracker {
     start: Start,
     next: BTreeMap<RoomId, u64>,
-    /// Rooms that have delivered nothing, and whose position holds only if retention has not passed it.
+    /// Rooms that have delivered nothing yet, and that start at their earliest entry instead if retention deletes their
+    /// start.
     tentative: BTreeSet<RoomId>,
     /// The cluster's history in which the positions were read; `None` until a node has responded.
     pub history: Option<u64>,
-    /// The lowest sequence of each room that was read in each history other than 0. A later restore may lose that history.
+    /// The lowest sequence that was read, for each room and each history that began with a restore. A later restore may
+    /// lose that whole history.
     restored_from: BTreeMap<(RoomId, u64), u64>,
     /// The subjects of the rooms that delivered something.
     subjects: BTreeMap<RoomId, Arc<str>>,
     caught_up: bool,
     /// The publisher of the last message that was taken.
     user: Arc<str>,
-    seen: Seen,
+    seen: RecentMessages,
     pub selector: Option<Selector>,
 }
 
-impl Track {
+impl PositionTracker {
     pub fn new(start: Start, resume: &BTreeMap<RoomId, Sequence>) -> Self {
         let next = resume.iter().map(|(&room, sequence)| (room, sequence.0)).collect();
         Self {
@@ -63,12 +65,13 @@ impl Track {
             subjects: BTreeMap::new(),
             caught_up: false,
             user: Arc::default(),
-            seen: Seen::default(),
+            seen: RecentMessages::default(),
             selector: None,
         }
     }
 
-    /// Continues behind an entry that was read in `history`. The first node reports whether a restore has lost it.
+    /// Sets a room's position to just after an entry that was read in `history`. The first node to respond reports
+    /// whether a restore has lost that entry.
     pub fn continue_after(&mut self, room: RoomId, subject: &str, history: u64, sequence: Sequence) {
         self.next.insert(room, sequence.0.saturating_add(1));
         self.subjects.insert(room, subject.into());
@@ -84,8 +87,8 @@ impl Track {
         }
     }
 
-    /// Gives a room a tentative start.
-    pub fn start_if_kept(&mut self, room: RoomId, sequence: Sequence) {
+    /// Makes a room start at `sequence`, or at its earliest entry if retention deletes that sequence first.
+    pub fn start_tentatively(&mut self, room: RoomId, sequence: Sequence) {
         self.next.insert(room, sequence.0);
         if !mutants::is("last-ignores-retention") {
             self.tentative.insert(room);
@@ -96,8 +99,8 @@ impl Track {
         !self.tentative.is_empty()
     }
 
-    /// Replaces a tentative start below `floor` with the earliest entry, which holds however fast retention moves.
-    /// Returns whether the room had such a start.
+    /// If the room's tentative start is below `floor`, makes the room start at its earliest entry, which stays valid
+    /// however fast retention advances. Returns whether it did so.
     pub fn drop_start_below(&mut self, room: RoomId, floor: u64) -> bool {
         let is_dropped = self.next.get(&room).is_some_and(|&next| next < floor) && self.tentative.remove(&room);
         if is_dropped {
@@ -107,12 +110,12 @@ impl Track {
         is_dropped
     }
 
-    /// Returns whether every room starts with its next entry.
+    /// Returns whether the subscription starts after the newest entry of every room, and knows no position yet.
     pub fn starts_at_latest(&self) -> bool {
         self.start == Start::Latest && self.next.is_empty()
     }
 
-    /// The request for the next node.
+    /// Builds the request that continues the subscription at the current positions.
     pub fn request(&self, filter: &SubjectFilter, until_end: bool) -> SubscribeRequest {
         let resume = self.next.iter();
         let position =
@@ -135,14 +138,15 @@ impl Track {
         }
     }
 
-    /// Records a response of a node. One that knows of a restore says so before anything else.
+    /// Records that a node has responded. A node that knows of a restore reports it first, so otherwise the history is
+    /// 0.
     pub fn note_response(&mut self) {
         self.history.get_or_insert(0);
     }
 
-    /// Moves positions back to where a restore has cut their rooms, and queues the news. Returns whether the subscription
-    /// began in another history.
-    pub fn accept_restore(&mut self, restore: Restore, queue: &mut Queue) -> Result<bool, Error> {
+    /// Moves the positions back to where a restore has cut their rooms, and queues an error for each cut. Returns
+    /// whether the subscription had been reading in another history.
+    pub fn accept_restore(&mut self, restore: Restore, queue: &mut ItemQueue) -> Result<bool, Error> {
         if self.history.replace(restore.history).is_none_or(|known| known == restore.history) {
             return Ok(false);
         }
@@ -155,7 +159,7 @@ impl Track {
                 "room {name}: the cluster was restored, and has lost the entries from sequence {cut} on, of which this \
                  subscription had reached {last}; new entries get those sequences again, so read on from sequence {cut}"
             );
-            queue.push_back(Queued::Cut(Error::of_cut(cut, message)));
+            queue.push_back(QueuedItem::Cut(Error::of_cut(cut, message)));
         }
         for room_id in restore.missing_room_ids {
             let room = RoomId::from_bytes(&room_id).map_err(malformed)?;
@@ -165,13 +169,13 @@ impl Track {
                 "room {subject}: the cluster was restored, and no longer has this room, or you may no longer read it; a \
                  room that appears under this subject is read from its beginning"
             );
-            queue.push_back(Queued::Cut(Error::of_cut(0, message)));
+            queue.push_back(QueuedItem::Cut(Error::of_cut(0, message)));
         }
         Ok(true)
     }
 
-    /// Checks a room's subject, which never changes and which the filter must select: otherwise a node could pass off
-    /// entries of another room.
+    /// Checks that the filter selects the subject of a batch's room, and that this subject has not changed. Otherwise a
+    /// node could pass off entries of another room.
     pub fn check_room(&mut self, filter: &SubjectFilter, batch: &DeliveryBatch) -> Result<(), Error> {
         let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
         let is_right = match self.subjects.get(&room) {
@@ -191,28 +195,34 @@ impl Track {
         Ok(())
     }
 
-    /// Queues entries of a room: those read before are dropped, a gap is an error.
-    pub fn accept(&mut self, batch: DeliveryBatch, queue: &mut Queue) -> Result<(), Error> {
+    /// Queues the entries of a batch. Entries that were read before are dropped, and a gap is an error.
+    pub fn accept(&mut self, batch: DeliveryBatch, queue: &mut ItemQueue) -> Result<(), Error> {
         let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
         self.tentative.remove(&room);
         let subject = batch.subject.clone();
         batch.into_chunks().into_iter().try_for_each(|chunk| self.accept_chunk(room, &subject, chunk, queue))
     }
 
-    fn accept_chunk(&mut self, room: RoomId, subject: &Arc<str>, chunk: Bytes, queue: &mut Queue) -> Result<(), Error> {
+    fn accept_chunk(
+        &mut self,
+        room: RoomId,
+        subject: &Arc<str>,
+        chunk: Bytes,
+        queue: &mut ItemQueue,
+    ) -> Result<(), Error> {
         let mut at = 0;
         while at < chunk.len() {
-            let (first, end_of_first) = look(&chunk, at)?;
+            let (first, end_of_first) = peek_entry(&chunk, at)?;
             let expected = self.next.get(&room).copied().unwrap_or(first);
             match first.cmp(&expected) {
                 Ordering::Less => at = end_of_first,
                 Ordering::Equal => {
-                    let (end, next) = consecutive(&chunk, end_of_first, first.saturating_add(1))?;
+                    let (end, next) = skip_consecutive(&chunk, end_of_first, first.saturating_add(1))?;
                     self.next.insert(room, next);
                     self.note_read(room, first);
                     let (subject, chunk) = (subject.clone(), chunk.clone());
-                    let run = Run { room, subject, chunk, place: at..end, next: first, ephemeral: false };
-                    queue.push_back(Queued::Run(run));
+                    let run = EntryRun { room, subject, chunk, byte_range: at..end, next: first, ephemeral: false };
+                    queue.push_back(QueuedItem::Run(run));
                     at = end;
                 }
                 Ordering::Greater => {
@@ -228,17 +238,17 @@ impl Track {
     }
 
     /// Queues messages of an ephemeral room, which have no sequence to check.
-    pub fn accept_ephemeral(&mut self, batch: DeliveryBatch, queue: &mut Queue) -> Result<(), Error> {
+    pub fn accept_ephemeral(&mut self, batch: DeliveryBatch, queue: &mut ItemQueue) -> Result<(), Error> {
         let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
         let subject = batch.subject.clone();
         for chunk in batch.into_chunks().into_iter().filter(|chunk| !chunk.is_empty()) {
-            let (subject, place) = (subject.clone(), 0..chunk.len());
-            queue.push_back(Queued::Run(Run { room, subject, chunk, place, next: 0, ephemeral: true }));
+            let (subject, byte_range) = (subject.clone(), 0..chunk.len());
+            queue.push_back(QueuedItem::Run(EntryRun { room, subject, chunk, byte_range, next: 0, ephemeral: true }));
         }
         Ok(())
     }
 
-    /// Prepares for another node.
+    /// Records that the subscription continues at another node, which may repeat ephemeral messages.
     pub fn change_node(&mut self) {
         self.seen.change_node();
         for next in self.next.values_mut() {
@@ -247,9 +257,9 @@ impl Track {
         }
     }
 
-    /// Records the end of history. Stores the positions of rooms that delivered nothing, for a later connection;
-    /// those of other rooms are already known more exactly.
-    pub fn catch_up(&mut self, caught_up: CaughtUp, queue: &mut Queue) -> Result<(), Error> {
+    /// Records that all stored messages were delivered. It keeps the node's positions for the rooms that have delivered
+    /// nothing, because a later connection needs them. The positions of the other rooms are already known more exactly.
+    pub fn catch_up(&mut self, caught_up: CaughtUp, queue: &mut ItemQueue) -> Result<(), Error> {
         for position in caught_up.positions {
             let room = RoomId::from_bytes(&position.room_id).map_err(malformed)?;
             self.next.entry(room).or_insert(position.next_sequence);
@@ -257,26 +267,27 @@ impl Track {
         if !self.caught_up {
             self.caught_up = true;
             self.tentative.clear();
-            queue.push_back(Queued::CaughtUp);
+            queue.push_back(QueuedItem::CaughtUp);
         }
         Ok(())
     }
 
-    /// Returns whether the end of history was reached.
+    /// Returns whether the subscription has received all stored messages, and now gets live ones.
     pub fn is_caught_up(&self) -> bool {
         self.caught_up
     }
 
-    /// Returns whether each room was read up to its end, inclusive.
-    pub fn reached(&self, ends: &BTreeMap<RoomId, u64>) -> bool {
+    /// Returns whether each room in `ends` was read up to and including its sequence there.
+    pub fn has_reached(&self, ends: &BTreeMap<RoomId, u64>) -> bool {
         ends.iter().all(|(room, &end)| self.next.get(room).is_some_and(|&next| next > end))
     }
 
-    /// Takes the next received item; one that cannot be read stays in place.
-    pub fn take(&mut self, queue: &mut Queue) -> Option<Result<Item, Error>> {
+    /// Takes the next item from `queue`, skipping repeated ephemeral messages. An entry that cannot be decoded stays
+    /// queued.
+    pub fn take(&mut self, queue: &mut ItemQueue) -> Option<Result<Item, Error>> {
         loop {
             let item = match queue.front_mut()? {
-                Queued::Run(run) => {
+                QueuedItem::Run(run) => {
                     let item = run.take(&mut self.user);
                     if run.is_empty() {
                         queue.pop_front();
@@ -286,11 +297,11 @@ impl Track {
                         None => continue,
                     }
                 }
-                Queued::CaughtUp => {
+                QueuedItem::CaughtUp => {
                     queue.pop_front();
                     Ok(Item::CaughtUp)
                 }
-                Queued::Cut(cut) => {
+                QueuedItem::Cut(cut) => {
                     let cut = cut.clone();
                     queue.pop_front();
                     Err(cut)
@@ -305,10 +316,10 @@ impl Track {
     }
 
     /// The next sequence of each room, not counting queued entries.
-    pub fn positions(&self, queue: &Queue) -> BTreeMap<RoomId, Sequence> {
+    pub fn positions(&self, queue: &ItemQueue) -> BTreeMap<RoomId, Sequence> {
         let mut positions: BTreeMap<_, _> = self.next.iter().map(|(&room, &next)| (room, Sequence(next))).collect();
         for queued in queue.iter().rev() {
-            if let Queued::Run(run) = queued
+            if let QueuedItem::Run(run) = queued
                 && !run.ephemeral
             {
                 positions.insert(run.room, Sequence(run.next));
@@ -318,17 +329,18 @@ impl Track {
     }
 }
 
-/// The sequence of the entry at `at` of a chunk, and the end of the entry.
-fn look(chunk: &[u8], at: usize) -> Result<(u64, usize), Error> {
+/// Returns the sequence of the entry at the byte offset `at` of a chunk, and the offset at which the entry ends.
+fn peek_entry(chunk: &[u8], at: usize) -> Result<(u64, usize), Error> {
     let entry = entry_at(chunk, at).map_err(malformed)?;
     let end = entry.end;
     Ok((sequence_of(&chunk[entry]).map_err(malformed)?, end))
 }
 
-/// The end of the consecutive entries from `at` and `next` on, and the sequence that would follow.
-fn consecutive(chunk: &[u8], mut at: usize, mut next: u64) -> Result<(usize, u64), Error> {
+/// Skips the entries from the byte offset `at` on whose sequences count up from `next`. Returns the offset after them,
+/// and the sequence that would follow.
+fn skip_consecutive(chunk: &[u8], mut at: usize, mut next: u64) -> Result<(usize, u64), Error> {
     while at < chunk.len() {
-        let (sequence, end) = look(chunk, at)?;
+        let (sequence, end) = peek_entry(chunk, at)?;
         if sequence != next {
             break;
         }
@@ -345,8 +357,9 @@ mod tests {
     #[test]
     fn a_restore_moves_positions_only_back_and_says_so() {
         let [behind, ahead, lost] = [1, 2, 3].map(|room| RoomId([room; 16]));
-        let mut track = Track::new(Start::Latest, &[behind, ahead, lost].map(|room| (room, Sequence(9))).into());
-        let mut queue = Queue::new();
+        let mut track =
+            PositionTracker::new(Start::Latest, &[behind, ahead, lost].map(|room| (room, Sequence(9))).into());
+        let mut queue = ItemQueue::new();
         track.note_response();
         let cut = |room: RoomId, next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence };
         let cuts = vec![cut(behind, 12), cut(ahead, 4)];
@@ -363,11 +376,14 @@ mod tests {
     #[test]
     fn the_next_node_learns_what_was_read_since_a_restore() {
         let room = RoomId([1; 16]);
-        let mut track = Track::new(Start::Latest, &BTreeMap::new());
+        let mut track = PositionTracker::new(Start::Latest, &BTreeMap::new());
         for (history, sequence) in [(0, 3), (100, 4), (100, 5)] {
             track.history = Some(history);
             let delivery = unibus_proto::v1::Delivery { sequence, ..Default::default() };
-            assert_eq!(track.accept(DeliveryBatch::of(room.to_bytes(), "a", &[delivery]), &mut Queue::new()), Ok(()));
+            assert_eq!(
+                track.accept(DeliveryBatch::of(room.to_bytes(), "a", &[delivery]), &mut ItemQueue::new()),
+                Ok(())
+            );
         }
 
         let request = track.request(&">".parse().expect("a filter"), false);
@@ -377,11 +393,11 @@ mod tests {
     #[test]
     fn retention_moves_a_start_only_before_the_first_delivery() {
         let [passed, kept, begun, resumed] = [1, 2, 3, 4].map(|room| RoomId([room; 16]));
-        let mut track = Track::new(Start::Latest, &[(resumed, Sequence(5))].into());
+        let mut track = PositionTracker::new(Start::Latest, &[(resumed, Sequence(5))].into());
         for (room, start) in [(passed, 5), (kept, 9), (begun, 5)] {
-            track.start_if_kept(room, Sequence(start));
+            track.start_tentatively(room, Sequence(start));
         }
-        let mut queue = Queue::new();
+        let mut queue = ItemQueue::new();
         assert_eq!(track.accept(DeliveryBatch::new(begun.to_bytes(), "ops.a".into()), &mut queue), Ok(()));
 
         let dropped = [passed, kept, begun, resumed].map(|room| track.drop_start_below(room, 9));
@@ -393,7 +409,7 @@ mod tests {
 
     #[test]
     fn a_node_cannot_show_a_room_as_another_one() {
-        let mut track = Track::new(Start::Latest, &BTreeMap::new());
+        let mut track = PositionTracker::new(Start::Latest, &BTreeMap::new());
         let filter = "ops.*".parse().expect("a filter");
         let mut check = |room, subject: &str| {
             let batch = DeliveryBatch::new(RoomId([room; 16]).to_bytes(), subject.into());
