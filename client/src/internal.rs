@@ -1,5 +1,5 @@
-//! What the C library, `unibusctl` and the tests of this repository need beyond the public API. It promises nothing:
-//! any release may change or remove these items.
+//! Functions that the C library, `unibusctl` and the tests of this repository need beyond the public API. Any release
+//! may change or remove them.
 
 use std::time::Duration;
 
@@ -9,18 +9,20 @@ pub use crate::error::doubt::allows_unknown_outcome;
 use crate::transport::retries;
 use crate::{Error, ErrorCode, Message, Platform, Reply, Unibus};
 
-/// Returns the error of a call that has failed with `error` after its first steps may have taken effect.
+/// Marks `error` as the failure of a call whose first steps may have taken effect.
 pub fn after_partial_effect(error: Error) -> Error {
     error.after_partial_effect()
 }
 
-/// Returns the code of the last failure of a call, also if the call's own code is `OUTCOME_UNKNOWN`.
+/// Returns the error code of a call's last failed attempt, even if the call as a whole reports `OUTCOME_UNKNOWN`.
 pub fn last_code(error: &Error) -> ErrorCode {
     error.last_code()
 }
 
-/// Like [`Unibus::request`], but sends nothing to a room that `check` refuses. That takes no lookup: `check` gets the
-/// room as it was when the first request opened it. Its last call is for the room of the reply.
+/// Like [`Unibus::request`], but sends nothing to a room for which `check` returns an error.
+///
+/// The check costs no lookup: `check` gets the room as it was when the first request opened it. It may be called
+/// several times, and its last call is for the room that the reply comes from.
 pub async fn request_if<P: Platform>(
     bus: &Unibus<P>,
     room: &str,
@@ -31,7 +33,7 @@ pub async fn request_if<P: Platform>(
     bus.request_if(room, check, question, patience, |_| {}).await
 }
 
-/// Retries the calls of a future no longer than those of a fetch, or of a request for a lock, with this `wait`.
+/// Runs `calls`, and ends their retries at the time at which a fetch or a lock request with this `wait` would give up.
 pub fn within_wait<P: Platform, F: Future>(
     bus: &Unibus<P>,
     wait: Duration,

@@ -35,10 +35,11 @@ use crate::{
 /// The variable that names the program `unibus-node`.
 const PROGRAM_VARIABLE: &str = "UNIBUS_TEST_NODE";
 
-/// Runs the cluster until its input ends. The shell then removes the directory, which a killed test could not do.
+/// The shell script that runs the cluster until its standard input closes. The shell then removes the directory, which
+/// a killed test could not do.
 const SCRIPT: &str = r#""$1" dev --json --control --nodes 1 --shards 1 --dir "$2/cluster"; rm -rf -- "$2""#;
 
-fn failed(step: &str, why: impl Display) -> Error {
+fn cluster_error(step: &str, why: impl Display) -> Error {
     Error::new(ErrorCode::Invalid, format!("test cluster: {step}: {why}"))
 }
 
@@ -92,7 +93,7 @@ impl TestCluster {
         let program = program.as_ref();
         Self::launch(program).map_err(|why| {
             let remedy = format!("put unibus-node on the PATH, or set {PROGRAM_VARIABLE} to its path");
-            failed(&format!("start {program:?}"), format_args!("{why}; {remedy}"))
+            cluster_error(&format!("start {program:?}"), format_args!("{why}; {remedy}"))
         })
     }
 
@@ -112,7 +113,7 @@ impl TestCluster {
 
         let mut answers = BufReader::new(process.stdout.take().expect("a pipe"));
         let mut line = String::new();
-        match answers.read_line(&mut line).and_then(|_| admin_of(&line)) {
+        match answers.read_line(&mut line).and_then(|_| load_admin_bundle(&line)) {
             Ok(admin) => Ok(Self { process, answers, admin }),
             Err(error) => {
                 process.wait()?;
@@ -123,7 +124,7 @@ impl TestCluster {
         }
     }
 
-    /// Returns users and subjects that no other sandbox has.
+    /// Creates a sandbox, whose users and subjects no other sandbox has.
     pub fn sandbox(&self) -> Sandbox {
         let bytes: [u8; 6] = random(&TokioPlatform::new(&self.admin.ca));
         Sandbox::new(self.admin.clone(), format!("t{}", hex::encode(bytes)))
@@ -131,12 +132,12 @@ impl TestCluster {
 
     /// Stops the node, for the test of an outage.
     pub fn stop_node(&mut self) -> Result<(), Error> {
-        self.control("stop n1").map_err(|why| failed("stop the node", why))
+        self.control("stop n1").map_err(|why| cluster_error("stop the node", why))
     }
 
     /// Starts the node again with its data, and waits until it is ready.
     pub fn start_node(&mut self) -> Result<(), Error> {
-        self.control("start n1").map_err(|why| failed("start the node", why))
+        self.control("start n1").map_err(|why| cluster_error("start the node", why))
     }
 
     fn control(&mut self, command: &str) -> io::Result<()> {
@@ -155,8 +156,8 @@ impl Drop for TestCluster {
     }
 }
 
-/// Loads the admin's credentials that the ready line of `unibus-node dev --json` names.
-fn admin_of(ready_line: &str) -> io::Result<CredentialBundle> {
+/// Loads the admin's credentials from the files that the ready line of `unibus-node dev --json` names.
+fn load_admin_bundle(ready_line: &str) -> io::Result<CredentialBundle> {
     #[derive(Deserialize)]
     struct Ready {
         identity: PathBuf,
@@ -177,7 +178,7 @@ fn admin_of(ready_line: &str) -> io::Result<CredentialBundle> {
     ))
 }
 
-/// The users and subjects of one test. Its users are no admins, and may create rooms under its prefix.
+/// The users and subjects of one test. Its users are not admins, and may create rooms under its prefix.
 pub struct Sandbox {
     admin: CredentialBundle,
     prefix: String,
@@ -192,7 +193,10 @@ impl Sandbox {
     /// Creates a sandbox in a cluster that the caller has started, from the line that `unibus-node dev --json` printed.
     #[doc(hidden)]
     pub fn in_cluster(ready_line: &str, prefix: &str) -> Result<Self, Error> {
-        Ok(Self::new(admin_of(ready_line).map_err(|why| failed("read its ready line", why))?, prefix.into()))
+        Ok(Self::new(
+            load_admin_bundle(ready_line).map_err(|why| cluster_error("read its ready line", why))?,
+            prefix.into(),
+        ))
     }
 
     /// The first token of the sandbox's subjects.
@@ -210,7 +214,8 @@ impl Sandbox {
         format!("{}-{name}", self.prefix)
     }
 
-    /// Returns a user's bundle, as for `UNIBUS_CREDENTIALS`. The first call with a name creates the user.
+    /// Returns a user's credential bundle, in the form that `UNIBUS_CREDENTIALS` takes. The first call with a name
+    /// creates the user.
     ///
     /// Not cancel safe: the name of a cancelled call may be unusable.
     pub async fn credentials(&self, name: &str) -> Result<Zeroizing<String>, Error> {
@@ -224,15 +229,15 @@ impl Sandbox {
 
     /// Signs in with the [`credentials`](Self::credentials) of a user.
     ///
-    /// Not cancel safe, for the same reason.
+    /// Not cancel safe: the name of a cancelled call may be unusable.
     pub async fn connect(&self, name: &str) -> Result<Unibus, Error> {
         let credentials = Credentials::from_bundle(&self.credentials(name).await?)?;
         Unibus::from_credentials(&credentials).await
     }
 
     async fn add_user(&self, name: &str) -> Result<Zeroizing<String>, Error> {
-        let handle: Handle = self.user(name).parse().map_err(|why| failed("add a user", why))?;
-        let rooms: SubjectFilter = self.subject(">").parse().map_err(|why| failed("add a user", why))?;
+        let handle: Handle = self.user(name).parse().map_err(|why| cluster_error("add a user", why))?;
+        let rooms: SubjectFilter = self.subject(">").parse().map_err(|why| cluster_error("add a user", why))?;
         let platform = TokioPlatform::new(&self.admin.ca);
         let identity = Identity::generate(handle.clone(), DeviceKind::Service, platform.wall_ms(), |bytes| {
             platform.fill_random(bytes)

@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process_group};
 use zeroize::Zeroizing;
 
-/// Maximum size of a bundle or of one of its parts. It stops a source that never ends.
+/// Maximum size in bytes of a credential bundle or of one of its parts. The limit stops a source that never ends.
 const BYTES_MAX: u64 = 16 << 20;
-/// Capacity of the buffer for a secret. A usual bundle fits, so that growing leaves no copy behind.
+/// Initial capacity of the buffer for a secret. A usual bundle fits, so the buffer is not reallocated and leaves no
+/// copy behind.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Interval at which the command is checked for its end.
+/// Interval at which to check whether the command has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Reads a file or a pipe to its end.

@@ -32,25 +32,27 @@ const PROFILE: &str = "UNIBUS_PROFILE";
 const KEY_STORE: &str = "UNIBUS_KEY_STORE";
 pub(super) const PASSPHRASE_FILE: &str = "UNIBUS_PASSPHRASE_FILE";
 
-/// The directory in which systemd provides the credentials of a unit (`LoadCredential=`), and their names.
+/// The variable that names the directory in which systemd provides a unit's credentials (`LoadCredential=`).
 const SYSTEMD_DIRECTORY: &str = "CREDENTIALS_DIRECTORY";
+/// The name of the systemd credential that holds the bundle.
 const SYSTEMD_BUNDLE: &str = "unibus";
+/// The name of the systemd credential that holds the passphrase of a sealed identity.
 const SYSTEMD_PASSPHRASE: &str = "unibus-passphrase";
 
-/// Default time limit of a command. It leaves a person the time to unlock a password manager.
+/// Default timeout of a command that prints credentials. It leaves a person time to unlock a password manager.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) const BUNDLE_REMEDY: &str = "supply the whole line that `unibusctl service new` wrote";
 
-/// The three ways in which a variable gives a setting.
+/// How an environment variable gives a setting: as its value, as the path of a file, or as a command that prints it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum VariableForm {
     Value,
     File,
     Command,
 }
 
-impl Form {
+impl VariableForm {
     const ALL: [Self; 3] = [Self::Value, Self::File, Self::Command];
 
     fn variable(self, setting: &str) -> String {
@@ -63,9 +65,9 @@ impl Form {
     }
 }
 
-/// The text of a setting, and its origin.
-struct Found {
-    /// The variable, with the path if it names a file.
+/// The text of a setting, and where it came from.
+struct SettingText {
+    /// The name of the variable for error messages, with the path if the variable names a file.
     source: String,
     file: Option<PathBuf>,
     text: Zeroizing<String>,
@@ -92,12 +94,12 @@ impl fmt::Debug for Environment {
 }
 
 impl Environment {
-    /// The variables of this process.
+    /// Uses the environment variables of this process.
     pub fn of_process() -> Self {
         Self::of(std::env::vars_os())
     }
 
-    /// The given variables in place of those of this process. Profiles and the default key store are still found
+    /// Uses the given variables in place of those of this process. Profiles and the default key store are still found
     /// through the home directory of this process.
     pub fn of(variables: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>) -> Self {
         let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
@@ -138,12 +140,13 @@ impl Environment {
     /// An empty variable counts as unset, except one for a bundle or an identity: after
     /// `UNIBUS_CREDENTIALS=$(a command that fails)`, a program must not sign in as another user.
     pub fn has_credentials(&self) -> bool {
-        let is_given = |setting: &&str| Form::ALL.iter().any(|form| self.value(&form.variable(setting)).is_some());
+        let is_given =
+            |setting: &&str| VariableForm::ALL.iter().any(|form| self.value(&form.variable(setting)).is_some());
         SETTINGS.iter().any(is_given) || self.has_identity()
     }
 
     fn has_identity(&self) -> bool {
-        self.identity_variable().is_some() || self.systemd(SYSTEMD_BUNDLE).is_some()
+        self.identity_variable().is_some() || self.systemd_credential(SYSTEMD_BUNDLE).is_some()
     }
 
     /// Loads the credentials that the variables give. No profile is read.
@@ -162,42 +165,42 @@ impl Environment {
         };
 
         let ca = match (self.setting(CA)?, &bundle) {
-            (Some(found), _) => parts::ca(&found.source, &found.text)?,
-            (None, Some(bundle)) => parts::ca(&bundle_source, &bundle.ca)?,
+            (Some(found), _) => parts::parse_ca(&found.source, &found.text)?,
+            (None, Some(bundle)) => parts::parse_ca(&bundle_source, &bundle.ca)?,
             (None, None) => return Err(missing("certificate authority", CA, parts::CA_REMEDY)),
         };
         let nodes = match (self.setting(NODES)?, &bundle) {
             (Some(found), _) => {
                 let words = found.text.split(|character: char| character == ',' || character.is_whitespace());
-                parts::nodes(&found.source, words.filter(|word| !word.is_empty()), parts::NODES_REMEDY)?
+                parts::parse_nodes(&found.source, words.filter(|word| !word.is_empty()), parts::NODES_REMEDY)?
             }
             (None, Some(bundle)) => {
-                parts::nodes(&bundle_source, bundle.nodes.iter().map(String::as_str), &format!("set {NODES}"))?
+                parts::parse_nodes(&bundle_source, bundle.nodes.iter().map(String::as_str), &format!("set {NODES}"))?
             }
             (None, None) => return Err(missing("node addresses", NODES, parts::NODES_REMEDY)),
         };
         let identity_file = own_identity.and_then(|found| found.file);
         let root = match (self.setting(ROOT)?, bundle.as_ref().and_then(|it| it.identity.root()), &identity_file) {
-            (Some(found), ..) => Some(parts::root(&found.source, &found.text)?),
+            (Some(found), ..) => Some(parts::parse_root(&found.source, &found.text)?),
             (None, None, Some(path)) => parts::root_beside(path)?,
             (None, root, _) => root,
         };
         let identity = identity.with_root(root);
         let trust = match (self.setting(TRUST)?, bundle.and_then(|bundle| bundle.trust), &identity_file) {
-            (Some(found), ..) => parts::trust(&found.source, &found.text)?,
-            (None, Some(text), _) => parts::trust(&bundle_source, &text)?,
+            (Some(found), ..) => parts::parse_trust(&found.source, &found.text)?,
+            (None, Some(text), _) => parts::parse_trust(&bundle_source, &text)?,
             (None, None, Some(path)) => parts::trust_beside(path)?,
             (None, None, None) => Trust::default(),
         };
         Ok(Credentials { source, identity, ca, nodes, trust, key_store: self.key_store(None), profile: None })
     }
 
-    /// Loads the credentials of a profile. Of the variables, only those for the key store and the passphrase apply, and
-    /// those for a trust file and a root unless they belong to an identity in the variables.
+    /// Loads the credentials of a profile. The variables for the key store and the passphrase still apply. So do those
+    /// for a trust file and a root of trust, unless the variables also give an identity, to which they then belong.
     pub fn load_profile(&self, name: &str) -> Result<Credentials, CredentialsError> {
         let source = format!("profile {name:?}");
         self.read_profile(name, &source).map_err(|error| match Profiles::check_name(name) {
-            Ok(()) => error.within(&source),
+            Ok(()) => error.with_source(&source),
             Err(why) => CredentialsError::new(format!("profile: {why}"), "`unibusctl profile list` shows the names"),
         })
     }
@@ -216,29 +219,30 @@ impl Environment {
         let ca = ca.map_err(|error| CredentialsError::new(format!("{ca_source}: {error}"), parts::CA_REMEDY))?;
         let given_root = if self.has_identity() { None } else { self.setting(ROOT)? };
         let identity = match given_root {
-            Some(found) => identity.with_root(Some(parts::root(&found.source, &found.text)?)),
+            Some(found) => identity.with_root(Some(parts::parse_root(&found.source, &found.text)?)),
             None => identity,
         };
         let given_trust = if self.has_identity() { None } else { self.setting(TRUST)? };
         let trust = match given_trust {
-            Some(found) => parts::trust(&found.source, &found.text)?,
+            Some(found) => parts::parse_trust(&found.source, &found.text)?,
             None => parts::trust_beside(&profile.identity)?,
         };
         Ok(Credentials {
             source: source.into(),
             identity,
-            ca: parts::ca(&ca_source, &ca)?,
-            nodes: parts::nodes("nodes", profile.nodes.iter().map(String::as_str), add_again)?,
+            ca: parts::parse_ca(&ca_source, &ca)?,
+            nodes: parts::parse_nodes("nodes", profile.nodes.iter().map(String::as_str), add_again)?,
             trust,
             key_store: self.key_store(data_dir().map(|dir| dir.join("keys"))),
             profile: Some(path),
         })
     }
 
-    /// The passphrase of a sealed identity: the first line of the file that `UNIBUS_PASSPHRASE_FILE` names, or of the
-    /// systemd credential `unibus-passphrase`, or else the answer to the [prompt](Self::prompt).
+    /// Returns the passphrase of a sealed identity. It is the first line of the file that `UNIBUS_PASSPHRASE_FILE`
+    /// names, or of the systemd credential `unibus-passphrase`, or else the answer to the [prompt](Self::prompt).
     pub fn passphrase(&self, identity: &Path) -> Result<Option<Zeroizing<String>>, CredentialsError> {
-        let Some(path) = self.value(PASSPHRASE_FILE).map(PathBuf::from).or_else(|| self.systemd(SYSTEMD_PASSPHRASE))
+        let Some(path) =
+            self.value(PASSPHRASE_FILE).map(PathBuf::from).or_else(|| self.systemd_credential(SYSTEMD_PASSPHRASE))
         else {
             return Ok(self.prompt.as_ref().and_then(|prompt| prompt(identity)));
         };
@@ -260,13 +264,14 @@ impl Environment {
     }
 
     /// The file of a systemd credential, if the unit has it.
-    fn systemd(&self, name: &str) -> Option<PathBuf> {
+    fn systemd_credential(&self, name: &str) -> Option<PathBuf> {
         Some(Path::new(self.value(SYSTEMD_DIRECTORY)?).join(name)).filter(|path| path.exists())
     }
 
-    /// The first variable for a bundle or an identity that exists, even if it is empty.
+    /// Returns the name of the first variable for a bundle or an identity that is set, even if it is empty.
     fn identity_variable(&self) -> Option<String> {
-        let mut variables = [BUNDLE, IDENTITY].into_iter().flat_map(|name| Form::ALL.map(|form| form.variable(name)));
+        let mut variables =
+            [BUNDLE, IDENTITY].into_iter().flat_map(|name| VariableForm::ALL.map(|form| form.variable(name)));
         variables.find(|variable| self.variables.contains_key(OsStr::new(variable)))
     }
 
@@ -274,7 +279,7 @@ impl Environment {
         let message = match self.identity_variable() {
             Some(variable) => format!("{variable} is set, but empty"),
             None => {
-                let variables = SETTINGS.into_iter().flat_map(|name| Form::ALL.map(|form| form.variable(name)));
+                let variables = SETTINGS.into_iter().flat_map(|name| VariableForm::ALL.map(|form| form.variable(name)));
                 let given: Vec<_> = variables.filter(|variable| self.value(variable).is_some()).collect();
                 match given.is_empty() {
                     true => "the environment has no identity".into(),
@@ -289,7 +294,8 @@ impl Environment {
         CredentialsError::new(message, remedy).about_identity(true)
     }
 
-    /// The directory of the key store; `None` stands for memory.
+    /// Returns the directory of the key store from `UNIBUS_KEY_STORE`, or else `default`. `None` means that it is in
+    /// memory.
     fn key_store(&self, default: Option<PathBuf>) -> Option<PathBuf> {
         match self.value(KEY_STORE) {
             Some(value) if value == "memory" => None,
@@ -298,9 +304,9 @@ impl Environment {
         }
     }
 
-    /// The bundle and its source.
+    /// Loads the credential bundle from its variables or from systemd, and returns it with the name of its source.
     fn bundle(&self) -> Result<Option<(String, CredentialBundle)>, CredentialsError> {
-        let found = match (self.setting(BUNDLE)?, self.systemd(SYSTEMD_BUNDLE)) {
+        let found = match (self.setting(BUNDLE)?, self.systemd_credential(SYSTEMD_BUNDLE)) {
             (Some(found), _) => found,
             (None, Some(path)) => read_file("systemd credential", &path, true).map_err(|it| it.about_identity(true))?,
             (None, None) => return Ok(None),
@@ -312,7 +318,7 @@ impl Environment {
         Ok(Some((found.source, bundle)))
     }
 
-    fn parse_identity(&self, found: &Found) -> Result<Identity, CredentialsError> {
+    fn parse_identity(&self, found: &SettingText) -> Result<Identity, CredentialsError> {
         let source = Path::new(&found.source);
         let remedy = format!(
             "{IDENTITY} takes the content of an identity file, {IDENTITY}_FILE its path, and {BUNDLE} a bundle from \
@@ -321,7 +327,8 @@ impl Environment {
         self.open_identity(source, &remedy, |ask| Identity::parse(source, &found.text, ask))
     }
 
-    /// Calls `open` with a function that gets the passphrase. `remedy` is for a missing or damaged identity.
+    /// Loads an identity by calling `open` with a function that gets the passphrase. `remedy` goes into the error for a
+    /// missing or damaged identity.
     fn open_identity(
         &self,
         name: &Path,
@@ -333,10 +340,11 @@ impl Environment {
         opened.map_err(|error| passphrase_error.unwrap_or_else(|| CredentialsError::of_identity(&error, remedy)))
     }
 
-    /// The text of a setting, from whichever of its three variables is set.
-    fn setting(&self, setting: &str) -> Result<Option<Found>, CredentialsError> {
+    /// Reads a setting from whichever of `NAME`, `NAME_FILE` and `NAME_COMMAND` is set. Fails if more than one is.
+    fn setting(&self, setting: &str) -> Result<Option<SettingText>, CredentialsError> {
         let is_secret = [BUNDLE, IDENTITY].contains(&setting);
-        let mut given = Form::ALL.into_iter().filter_map(|form| Some((form, self.value(&form.variable(setting))?)));
+        let mut given =
+            VariableForm::ALL.into_iter().filter_map(|form| Some((form, self.value(&form.variable(setting))?)));
         let Some((form, value)) = given.next() else { return Ok(None) };
         if let Some((other, _)) = given.next() {
             let message =
@@ -351,10 +359,10 @@ impl Environment {
             CredentialsError::new(message, format!("put a bundle into {BUNDLE}, and an identity into {IDENTITY}"))
         };
         let found = match form {
-            Form::File | Form::Command if holds_secret(&value.to_string_lossy()) => Err(misplaced()),
-            Form::Value => decode(variable.clone(), None, value.as_bytes()),
-            Form::File => read_file(&variable, Path::new(value), is_secret),
-            Form::Command => self.run(&variable, value),
+            VariableForm::File | VariableForm::Command if holds_secret(&value.to_string_lossy()) => Err(misplaced()),
+            VariableForm::Value => decode(variable.clone(), None, value.as_bytes()),
+            VariableForm::File => read_file(&variable, Path::new(value), is_secret),
+            VariableForm::Command => self.run(&variable, value),
         };
         match found {
             Ok(found) if !is_secret && holds_secret(&found.text) => Err(misplaced()),
@@ -363,12 +371,12 @@ impl Environment {
         }
     }
 
-    fn run(&self, variable: &str, line: &OsStr) -> Result<Found, CredentialsError> {
+    fn run(&self, variable: &str, line: &OsStr) -> Result<SettingText, CredentialsError> {
         let mut shell = Command::new("/bin/sh");
         shell.arg("-c").arg(line);
         // A command that calls `unibusctl` would otherwise start itself again.
         for setting in SETTINGS {
-            shell.env_remove(Form::Command.variable(setting));
+            shell.env_remove(VariableForm::Command.variable(setting));
         }
         let printed = command::output(shell, self.command_timeout).map_err(|why| {
             let remedy = format!(
@@ -381,14 +389,14 @@ impl Environment {
     }
 }
 
-fn decode(source: String, file: Option<PathBuf>, bytes: &[u8]) -> Result<Found, CredentialsError> {
+fn decode(source: String, file: Option<PathBuf>, bytes: &[u8]) -> Result<SettingText, CredentialsError> {
     match text::decode(bytes) {
-        Ok(text) => Ok(Found { source, file, text }),
+        Ok(text) => Ok(SettingText { source, file, text }),
         Err(error) => Err(CredentialsError::new(format!("{source}: {error}"), "supply it as UTF-8 text")),
     }
 }
 
-fn read_file(variable: &str, path: &Path, is_secret: bool) -> Result<Found, CredentialsError> {
+fn read_file(variable: &str, path: &Path, is_secret: bool) -> Result<SettingText, CredentialsError> {
     let source = format!("{variable} ({})", path.display());
     let unreadable = |error: io::Error| {
         let remedy = "check the path, and that the file is mounted and readable for the user of this program";

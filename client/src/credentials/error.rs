@@ -20,7 +20,8 @@ impl CredentialsError {
         Self { message: message.into(), remedy: remedy.into(), is_about_identity: false }
     }
 
-    /// The error for an identity or a bundle that cannot be opened. `remedy` is for a missing or damaged one.
+    /// Builds the error for an identity or a bundle that cannot be opened. `remedy` is used if the file is missing or
+    /// damaged.
     pub(super) fn of_identity(error: &FileError, remedy: impl Into<String>) -> Self {
         let remedy = match error {
             FileError::Mode { path, .. } => format!("chmod 600 {}", path.display()),
@@ -35,12 +36,12 @@ impl CredentialsError {
         Self { is_about_identity, ..self }
     }
 
-    /// Puts the source before the message.
-    pub(super) fn within(self, source: &str) -> Self {
+    /// Prefixes the message with the source of the credentials.
+    pub(super) fn with_source(self, source: &str) -> Self {
         Self { message: format!("{source}: {}", self.message), ..self }
     }
 
-    /// The source, what was found there, and what was expected.
+    /// Returns what went wrong: the source of the credentials, what was found there, and what was expected.
     pub fn message(&self) -> &str {
         &self.message
     }

@@ -16,7 +16,7 @@ use crate::bus::{Unibus, invalid};
 use crate::e2e::{KeyStore, Sealer};
 use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
 
-/// Creates the identity of a new [`Keeper`] from `fill`, which must be fit for keys.
+/// Creates the identity of a new [`Keeper`]. `fill` must be a cryptographically secure random source.
 #[doc(hidden)]
 pub fn keeper_identity(handle: Handle, kind: DeviceKind, now_ms: u64, fill: impl FnMut(&mut [u8])) -> Identity {
     let mut identity = Identity::generate(handle, kind, now_ms, fill);
@@ -24,8 +24,8 @@ pub fn keeper_identity(handle: Handle, kind: DeviceKind, now_ms: u64, fill: impl
     identity
 }
 
-/// Returns whether [`keeper_identity`] has made an identity. Any other identity with a user key may have been deployed, and
-/// would stay valid after a rotation.
+/// Returns whether `identity` was made by [`keeper_identity`]. Any other identity with a user key may have been
+/// deployed, and would stay valid after a rotation.
 #[doc(hidden)]
 pub fn is_keeper(identity: &Identity) -> bool {
     keeper_key(identity).is_some_and(|key| key == identity.device_key)
@@ -41,19 +41,20 @@ fn derive(key: &SigningKey, info: &[u8]) -> [u8; 32] {
     tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// The devices that a [`Keeper`] has ended.
+/// The devices that a [`Keeper`] has retired or revoked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EndedDevices {
-    /// Their ids.
+    /// The ids of the retired or revoked devices.
     pub devices: Vec<DeviceId>,
-    /// The places where the change does not hold yet.
+    /// Describes the places in the cluster where those devices may still be served. Empty if the change holds
+    /// everywhere.
     pub missing: Vec<String>,
 }
 
-/// The devices of a service, by its signed list.
+/// The devices of a service, according to its signed device list.
 #[derive(Default)]
-struct Devices {
+struct ServiceDevices {
     /// The live devices that the keeper has derived, oldest first.
     deployed: Vec<Identity>,
     /// All live devices except the keeper.
@@ -61,14 +62,16 @@ struct Devices {
     ended: Vec<DeviceId>,
 }
 
-/// Issues and ends the identities with which a service runs. Every call can be repeated after an interruption.
+/// Rotates the secret of a service: it issues and ends the identities with which the service runs. Every call can be
+/// repeated after an interruption.
 pub struct Keeper<P: Platform = TokioPlatform> {
     client: Client<P>,
     root: Option<Root>,
 }
 
 impl<P: Platform> Keeper<P> {
-    /// Acts as the identity of `bus`. The error is `INVALID` unless that [is a keeper](is_keeper).
+    /// Creates a keeper that acts as the identity of `bus`. The error is `INVALID` unless that identity was created as
+    /// a service's keeper.
     pub fn new(bus: Unibus<P>) -> Result<Self, Error> {
         let client = bus.client;
         if !is_keeper(client.identity()) {
@@ -84,13 +87,13 @@ impl<P: Platform> Keeper<P> {
 
     /// Returns the service's newest identity, and adds one if there is none.
     pub async fn current(&self) -> Result<Identity, Error> {
-        self.newest_of(1).await
+        self.newest_identity(1).await
     }
 
     /// Returns a new identity that has all of the keeper's keyrings. The earlier one works until
     /// [`finish`](Self::finish), and until then a repeated call returns the same identity.
     pub async fn rotate(&self) -> Result<Identity, Error> {
-        self.newest_of(2).await
+        self.newest_identity(2).await
     }
 
     /// Retires the identities before the newest. Their schedules keep firing.
@@ -102,22 +105,22 @@ impl<P: Platform> Keeper<P> {
         self.end(deployed.iter().map(Identity::device_id).collect(), DeviceEnd::Retired).await
     }
 
-    /// Revokes all devices except the keeper, which suspends their schedules. [`rotate`](Self::rotate) follows.
+    /// Revokes all devices except the keeper, which suspends their schedules. Call [`rotate`](Self::rotate) afterwards.
     pub async fn revoke(&self) -> Result<EndedDevices, Error> {
         self.end(self.devices().await?.live, DeviceEnd::Revoked).await
     }
 
     /// Returns the newest identity, after adding one if there are fewer than `count`.
-    async fn newest_of(&self, count: usize) -> Result<Identity, Error> {
-        let Devices { mut deployed, ended, .. } = self.devices().await?;
+    async fn newest_identity(&self, count: usize) -> Result<Identity, Error> {
+        let ServiceDevices { mut deployed, ended, .. } = self.devices().await?;
         let has_enough = deployed.len() >= count;
         let device = match deployed.pop() {
             Some(newest) if has_enough => newest,
             earlier => {
                 let earliest_ms = earlier.map_or(0, |earlier| earlier.created_ms + 1);
-                let mut device = self.device_at(self.client.core.platform.wall_ms().max(earliest_ms));
+                let mut device = self.derive_device(self.client.core.platform.wall_ms().max(earliest_ms));
                 while ended.contains(&device.device_id()) {
-                    device = self.device_at(device.created_ms + 1);
+                    device = self.derive_device(device.created_ms + 1);
                 }
                 self.client.add_device(&device).await?;
                 device
@@ -140,7 +143,7 @@ impl<P: Platform> Keeper<P> {
         Ok(EndedDevices { devices, missing })
     }
 
-    fn device_at(&self, created_ms: u64) -> Identity {
+    fn derive_device(&self, created_ms: u64) -> Identity {
         let keeper = self.client.identity();
         let cluster = self.client.cluster_id();
         let mut index = 0u8;
@@ -152,10 +155,10 @@ impl<P: Platform> Keeper<P> {
         keeper.add_device(cluster, created_ms, fill, |_| {}).expect("a keeper has the user key")
     }
 
-    async fn devices(&self) -> Result<Devices, Error> {
+    async fn devices(&self) -> Result<ServiceDevices, Error> {
         let (_, list, bundles) = self.client.own_devices().await?;
         let ended = list.ended.iter().filter_map(|ended| DeviceId::from_bytes(&ended.device_id).ok()).collect();
-        let mut devices = Devices { ended, ..Devices::default() };
+        let mut devices = ServiceDevices { ended, ..ServiceDevices::default() };
         for hash in &list.bundle_hashes {
             let signed = bundles.iter().find(|bundle| bundle.payload_hash()[..] == hash[..]);
             let bundle = signed.and_then(|signed| signed.decode_unverified::<DeviceBundle>().ok()).unwrap_or_default();
@@ -168,7 +171,7 @@ impl<P: Platform> Keeper<P> {
                 Error::new(ErrorCode::Corrupt, message)
             })?;
             devices.live.extend(Some(id).filter(|id| *id != self.client.identity().device_id()));
-            devices.deployed.extend(Some(self.device_at(bundle.created_ms)).filter(|it| it.device_id() == id));
+            devices.deployed.extend(Some(self.derive_device(bundle.created_ms)).filter(|it| it.device_id() == id));
         }
         devices.deployed.sort_by_key(|device| device.created_ms);
         Ok(devices)
@@ -176,8 +179,9 @@ impl<P: Platform> Keeper<P> {
 }
 
 impl<P: Platform> Unibus<P> {
-    /// Prepares a room for the replacement of the caller's key, so that `to` can [readmit](Self::readmit) the caller.
-    /// The user `to` gets all keyrings that this device can open, and the admin role if the caller has it.
+    /// Prepares a room for the replacement of the caller's key, so that `to` can afterwards readmit the caller with
+    /// `unibusctl user readmit`. The user `to` gets all keyrings that this device can open, and the admin role if the
+    /// caller has it.
     ///
     /// Cancel safe: repeating a cancelled call completes it.
     pub async fn entrust(&self, room: &Subject, to: &PublicCard) -> Result<(), Error> {

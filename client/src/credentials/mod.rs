@@ -1,4 +1,7 @@
 //! Credentials: everything that a program needs to sign in, from its environment or from a profile.
+//!
+//! `environment.rs` finds them, `command.rs` runs a command that prints them, and `parts.rs` checks their public parts.
+//! `profiles.rs` chooses a profile, `profile_nodes.rs` remembers its nodes, and `keeper.rs` rotates a service's secret.
 
 mod command;
 mod environment;
@@ -43,7 +46,7 @@ pub struct Credentials {
     trust: Trust,
     /// Directory of the key store; `None` stands for memory.
     key_store: Option<PathBuf>,
-    /// File of the profile, beside which learnt addresses are kept.
+    /// Path of the profile's file, beside which learnt node addresses are kept; `None` without a profile.
     profile: Option<PathBuf>,
 }
 
@@ -78,9 +81,9 @@ impl Credentials {
         let bundle = bundle.map_err(|error| CredentialsError::of_identity(&error, remedy))?;
         Ok(Self {
             source: source.into(),
-            ca: parts::ca(source, &bundle.ca)?,
-            nodes: parts::nodes(source, bundle.nodes.iter().map(String::as_str), remedy)?,
-            trust: bundle.trust.map(|text| parts::trust(source, &text)).transpose()?.unwrap_or_default(),
+            ca: parts::parse_ca(source, &bundle.ca)?,
+            nodes: parts::parse_nodes(source, bundle.nodes.iter().map(String::as_str), remedy)?,
+            trust: bundle.trust.map(|text| parts::parse_trust(source, &text)).transpose()?.unwrap_or_default(),
             identity: bundle.identity,
             key_store: None,
             profile: None,
@@ -105,7 +108,7 @@ impl Credentials {
         &self.identity
     }
 
-    /// The certificate authority that the nodes are pinned to, PEM.
+    /// The certificate authority against which the nodes' certificates are checked, in PEM format.
     #[doc(hidden)]
     pub fn ca(&self) -> &str {
         &self.ca
@@ -129,7 +132,8 @@ impl Credentials {
         self.key_store.as_deref()
     }
 
-    /// The nodes of the profile with those that were learnt for it; `None` if the credentials are not from a profile.
+    /// Returns the profile's node addresses together with the learnt ones; `None` if the credentials are not from a
+    /// profile.
     #[doc(hidden)]
     pub fn profile_nodes(&self) -> Option<ProfileNodes> {
         self.profile.as_deref().map(|profile| ProfileNodes::of(profile, &self.nodes))
@@ -147,7 +151,7 @@ impl Credentials {
         client
     }
 
-    /// Gives a client the key store and the trust of these credentials. Nothing is sent yet.
+    /// Creates a bus from a client, with the key store and the trust file of these credentials. Nothing is sent yet.
     #[doc(hidden)]
     pub fn bus(&self, client: Client) -> Unibus {
         let bus = Unibus::from_client(client).trusting(self.trust.clone());
@@ -246,8 +250,8 @@ impl Unibus {
         Self::from_credentials(&loaded?).await
     }
 
-    /// Returns at once and signs in in the background, so that a program can start while the cluster is down. Until then,
-    /// calls behave as in any outage. It must be called within a Tokio runtime.
+    /// Returns a bus at once, and signs in as a background task, so that a program can start while the cluster is down.
+    /// Until the sign-in succeeds, calls behave as in any outage. It must be called within a Tokio runtime.
     ///
     /// ```no_run
     /// # async fn run() -> Result<(), unibus_client::Error> {

@@ -1,4 +1,5 @@
-//! The public parts of credentials: certificate authority, nodes and trust. Each is checked here, whatever its source.
+//! Parses and validates the public parts of credentials, whatever their source: the certificate authority, the node
+//! addresses, the trust file and the root of trust.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -19,7 +20,7 @@ const TRUST_REMEDY: &str = "correct the trust file, or restore it from a copy. O
     loses its pins and rules, and name each rule again: unibusctl trust export --encrypted FILTER --out FILE";
 
 /// Parses a certificate authority into plain PEM.
-pub(super) fn ca(source: &str, text: &str) -> Result<String, CredentialsError> {
+pub(super) fn parse_ca(source: &str, text: &str) -> Result<String, CredentialsError> {
     // An environment file has no line breaks in values, so people write them as `\n`.
     let pem = text::pem(&text.trim().trim_matches(['"', '\'']).replace("\\n", "\n")).to_string();
     if pem.contains("-----BEGIN CERTIFICATE-----\n") {
@@ -29,7 +30,7 @@ pub(super) fn ca(source: &str, text: &str) -> Result<String, CredentialsError> {
 }
 
 /// Parses the addresses of nodes. `remedy` says how to correct them at their source.
-pub(super) fn nodes<'a>(
+pub(super) fn parse_nodes<'a>(
     source: &str,
     addresses: impl IntoIterator<Item = &'a str>,
     remedy: &str,
@@ -43,7 +44,7 @@ pub(super) fn nodes<'a>(
 }
 
 /// Parses the text of a trust file.
-pub(super) fn trust(source: &str, text: &str) -> Result<Trust, CredentialsError> {
+pub(super) fn parse_trust(source: &str, text: &str) -> Result<Trust, CredentialsError> {
     Trust::parse(text).map_err(|error| CredentialsError::new(format!("{source}: {}", error.message), TRUST_REMEDY))
 }
 
@@ -53,18 +54,18 @@ pub(super) fn trust_beside(identity: &Path) -> Result<Trust, CredentialsError> {
     let path = trust_path(identity);
     let source = path.display().to_string();
     match File::open(&path).and_then(read_all).and_then(|bytes| Ok(text::decode(&bytes)?)) {
-        Ok(text) => trust(&source, &text),
+        Ok(text) => parse_trust(&source, &text),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Trust::default()),
         Err(error) => Err(CredentialsError::new(format!("{source}: {error}"), TRUST_REMEDY)),
     }
 }
 
-/// Parses the fingerprint of a root.
-pub(super) fn root(source: &str, text: &str) -> Result<Root, CredentialsError> {
+/// Parses the fingerprint of a root of trust.
+pub(super) fn parse_root(source: &str, text: &str) -> Result<Root, CredentialsError> {
     text.parse().map_err(|why| CredentialsError::new(format!("{source}: {why}"), ROOT_REMEDY))
 }
 
-/// Reads the root beside an identity file.
+/// Reads the root of trust from the file beside an identity file; `None` if there is no such file.
 pub(super) fn root_beside(identity: &Path) -> Result<Option<Root>, CredentialsError> {
     Root::load_beside(identity).map_err(|error| CredentialsError::new(error.to_string(), ROOT_REMEDY))
 }

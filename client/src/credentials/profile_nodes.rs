@@ -21,28 +21,28 @@ const FORMAT: &str = "unibus.nodes.v1";
 pub struct ProfileNodes {
     profile: PathBuf,
     written: Vec<String>,
-    learnt: Learnt,
+    learnt: LearntFile,
 }
 
-/// The file with learnt addresses.
+/// The content of the file that holds the node addresses learnt from the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Learnt {
+struct LearntFile {
     format: String,
-    /// The addresses that the profile had; for others, nothing was learnt.
+    /// The addresses that the profile had when this file was written. The file is ignored if they have changed since.
     written: Vec<String>,
     /// host:port of the nodes' gRPC listeners, as the cluster names them.
     nodes: Vec<String>,
-    /// No written address is one of a node any more, and another one answered.
+    /// True if none of the profile's addresses belongs to a node any more, and a learnt address has answered.
     all_replaced: bool,
 }
 
 impl ProfileNodes {
-    /// The addresses `written` in the file `profile`, with those that were learnt for it. A damaged file of learnt
-    /// addresses is as good as none.
+    /// Combines the addresses `written` in the file `profile` with those that were learnt for that profile. A damaged
+    /// file of learnt addresses is ignored.
     pub fn of(profile: &Path, written: &[String]) -> Self {
         let text = fs::read_to_string(learnt_path(profile)).unwrap_or_default();
         let learnt = serde_json::from_str(&text).ok();
-        let learnt = learnt.filter(|it: &Learnt| it.format == FORMAT && it.written == written);
+        let learnt = learnt.filter(|it: &LearntFile| it.format == FORMAT && it.written == written);
         Self { profile: profile.into(), written: written.into(), learnt: learnt.unwrap_or_default() }
     }
 
@@ -51,18 +51,20 @@ impl ProfileNodes {
         self.learnt.nodes.iter().filter(|node| !self.written.contains(node))
     }
 
-    /// The settings of a client that begins with the addresses that should work.
+    /// Returns a client configuration with the addresses to try first: the profile's own, unless all of them were
+    /// replaced.
     pub fn config(&self) -> ClientConfig {
         ClientConfig::new(if self.learnt.all_replaced { &self.learnt.nodes } else { &self.written })
     }
 
-    /// Tells a client of the addresses that its configuration lacks, for when none of the others answers.
+    /// Gives a client the addresses that [`config`](Self::config) left out, as a fallback if none of the others
+    /// answers.
     pub fn complete<P: Platform>(&self, client: &Client<P>) {
         client.add_nodes(if self.learnt.all_replaced { &self.written } else { &self.learnt.nodes });
     }
 
-    /// Records the addresses that a client has learnt since, if they have changed. Returns whether they had. The
-    /// profile itself is never written, and nothing is if its file is read-only.
+    /// Saves the node addresses that a client has learnt, and returns whether they had changed. The profile itself is
+    /// never written. If the profile's file is read-only, nothing is saved.
     pub fn follow<P: Platform>(&mut self, client: &Client<P>) -> io::Result<bool> {
         self.record(client.node_addresses(), client.node_in_use())
     }
@@ -76,8 +78,8 @@ impl ProfileNodes {
         let all_replaced = !nodes.iter().any(is_written) && in_use.is_some_and(|node| !is_written(&node));
         let is_known = nodes.len() == self.written.len() && nodes.iter().all(is_written);
         let now = match is_known {
-            true => Learnt::default(),
-            false => Learnt { format: FORMAT.into(), written: self.written.clone(), nodes, all_replaced },
+            true => LearntFile::default(),
+            false => LearntFile { format: FORMAT.into(), written: self.written.clone(), nodes, all_replaced },
         };
         if now == self.learnt || fs::metadata(&self.profile)?.permissions().readonly() {
             return Ok(false);
@@ -95,7 +97,7 @@ impl ProfileNodes {
     }
 }
 
-/// The file with the addresses that were learnt for a profile.
+/// Returns the path of the file that holds the learnt node addresses of a profile.
 #[doc(hidden)]
 pub fn learnt_path(profile: &Path) -> PathBuf {
     profile.with_extension("nodes")

@@ -8,7 +8,7 @@ use unibus_proto::files::{holds_secret, profile_path};
 use unibus_proto::input::text;
 
 /// The profile that `unibus-node dev` creates.
-const DEFAULT: &str = "dev";
+const DEFAULT_PROFILE: &str = "dev";
 const NAME_BYTES_MAX: usize = 64;
 
 /// The reason why a profile was chosen.
@@ -16,18 +16,18 @@ const NAME_BYTES_MAX: usize = 64;
 #[non_exhaustive]
 #[doc(hidden)]
 pub enum ProfileChoice {
-    /// It was named by `--profile` or `UNIBUS_PROFILE`.
+    /// The profile was named by `--profile` or `UNIBUS_PROFILE`.
     Asked,
-    /// It was selected with `unibusctl profile use`.
+    /// The profile was selected with `unibusctl profile use`.
     Current,
-    /// Its name is `dev`.
+    /// The profile has the default name `dev`.
     Default,
     /// There is no other profile.
     Only,
 }
 
 impl ProfileChoice {
-    /// The reason in words.
+    /// Describes the reason for display.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Asked => "--profile or UNIBUS_PROFILE",
@@ -103,7 +103,8 @@ impl Profiles {
         }
     }
 
-    /// The name of the profile to use: `asked`, or else the current one, `dev`, or the only one.
+    /// Chooses the profile to use, and returns its name and the reason. In order of preference, that is `asked`, the
+    /// current profile, `dev`, or the only profile.
     pub fn choose(&self, asked: Option<&str>) -> io::Result<Option<(String, ProfileChoice)>> {
         if let Some(name) = asked {
             return Ok(Some((name.into(), ProfileChoice::Asked)));
@@ -111,8 +112,8 @@ impl Profiles {
         if let Some(name) = self.current()? {
             return Ok(Some((name, ProfileChoice::Current)));
         }
-        if profile_path(&self.dir, DEFAULT).exists() {
-            return Ok(Some((DEFAULT.into(), ProfileChoice::Default)));
+        if profile_path(&self.dir, DEFAULT_PROFILE).exists() {
+            return Ok(Some((DEFAULT_PROFILE.into(), ProfileChoice::Default)));
         }
         let only = <[String; 1]>::try_from(self.names()?).ok();
         Ok(only.map(|[name]| (name, ProfileChoice::Only)))
