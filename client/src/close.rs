@@ -1,18 +1,21 @@
-//! Ends the work of a bus before its program ends.
+//! Graceful shutdown: waits for the publishes and direct requests of a bus before its program ends.
 
 use std::time::Duration;
 
 use futures::future::join;
 
-use crate::publish::pending::Pending;
-use crate::request::dispatcher::Invited;
+use crate::publish::pending::PendingPublishes;
+use crate::request::dispatcher::InvitationWindow;
 use crate::transport::platform::timeout;
 use crate::{Error, Platform, Unibus};
 
 impl<P: Platform> Unibus<P> {
-    /// Waits until every message that was handed to a publisher of this bus or of its clones has its answer, even if
-    /// the publisher or the answer was dropped. Only a cancelled `send` or `enqueue` is not waited for. Call it before
-    /// the program ends. Clones of the bus stay usable. It also [ends direct requests](Self::end_direct_requests).
+    /// Waits until the cluster has answered every message that was handed to a publisher of this bus or of its clones,
+    /// even if the publisher or the answer's future was dropped. Only the messages of a cancelled `send` or `submit`
+    /// are not waited for. Call it before the program ends. Clones of the bus stay usable.
+    ///
+    /// The call also turns [direct requests](crate::Service::direct) off in the running services, and waits until no
+    /// more can arrive, which takes up to 1.5 s after their last answer.
     ///
     /// The error is `OUTCOME_UNKNOWN` if answers are still missing after `deadline`. The call also fails if the last
     /// message of a publisher failed and the program has not awaited that answer. Every later `close` reports that
@@ -23,15 +26,15 @@ impl<P: Platform> Unibus<P> {
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
     /// let publisher = bus.publisher("ops.log").await?;
-    /// publisher.enqueue(vec!["stopping".into()]).await?;
+    /// publisher.submit(vec!["stopping".into()]).await?;
     /// bus.close(std::time::Duration::from_secs(5)).await?;
     /// # Ok(())
     /// # }
     /// ```
     pub async fn close(self, deadline: Duration) -> Result<(), Error> {
         let core = &self.client.core;
-        self.lines().retire_all();
-        let pending = core.shared::<Pending>();
+        self.request_channels().retire_all();
+        let pending = core.shared::<PendingPublishes>();
         let settling = timeout(&core.platform, deadline, pending.settle());
         let (settled, ()) = join(settling, self.end_direct_requests(deadline)).await;
         settled.unwrap_or_else(|| {
@@ -55,7 +58,7 @@ impl<P: Platform> Unibus<P> {
     #[doc(hidden)]
     pub async fn end_direct_requests(&self, deadline: Duration) {
         let core = &self.client.core;
-        let left = core.shared::<Invited>().end().saturating_sub(core.platform.now());
+        let left = core.shared::<InvitationWindow>().end().saturating_sub(core.platform.now());
         if !left.is_zero() {
             core.platform.sleep(left.min(deadline)).await;
         }

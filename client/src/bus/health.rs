@@ -1,7 +1,7 @@
-//! The health check, the counters, and the task that tells an outage from a failover.
+//! The health check, the counters, and the monitor task that distinguishes an outage from a failover.
 //!
-//! The results of ordinary calls cannot tell them apart: a node without a quorum still answers some. So a failed attempt
-//! only wakes the monitor, which repeats the health check until it succeeds.
+//! The results of ordinary calls cannot distinguish the two, because a node without a quorum still answers some calls.
+//! A failed attempt therefore only wakes the monitor, which repeats the health check until it succeeds.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,11 +15,11 @@ use crate::transport::core::{CallFuture, Core, Rpc};
 use crate::transport::nodes::Target;
 use crate::{ConnectionChange, ConnectionEvent, ConnectionState, Error, Platform};
 
-/// Time without a successful check from which on there is an outage: longer than a failover with an election.
-const OUTAGE_MIN: Duration = Duration::from_secs(5);
-/// Pause after a check, which limits the load of a client whose calls keep failing for other reasons.
+/// Time without a successful health check after which an outage is reported. A failover with an election is shorter.
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(5);
+/// Pause after each health check. It limits the load from a client whose calls keep failing for other reasons.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
-/// Interval of the reminders during an outage, and of the checks with credentials that the nodes refuse.
+/// Interval between reminders during an outage, and between health checks while the nodes refuse the credentials.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The counters of a bus and its clones since their start.
@@ -28,7 +28,7 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Stats {
     /// The availability of the cluster.
     pub state: ConnectionState,
-    /// Messages and files that were handed to publishers, whatever became of them.
+    /// Number of messages and files that were handed to publishers, whether or not they were stored.
     pub published: u64,
     /// Messages that subscriptions have delivered.
     pub received: u64,
@@ -36,11 +36,11 @@ pub struct Stats {
     pub jobs_done: u64,
     /// Deliveries whose failure the cluster has recorded.
     pub jobs_failed: u64,
-    /// Requests that were begun.
+    /// Number of requests that were started.
     pub requests: u64,
-    /// Attempts that have failed at a node, including those of health checks.
+    /// Number of attempts of calls that have failed at a node, including the attempts of health checks.
     pub retries: u64,
-    /// Outages that have begun.
+    /// Number of outages that have begun.
     pub outages: u64,
 }
 
@@ -58,7 +58,7 @@ impl<P: Platform> Unibus<P> {
     pub async fn health(&self, timeout: Duration) -> Result<Duration, Error> {
         let core = &self.client.core;
         let begun = core.platform.now();
-        check(core, timeout).await?;
+        check_health(core, timeout).await?;
         Ok(core.platform.now() - begun)
     }
 
@@ -72,7 +72,7 @@ impl<P: Platform> Unibus<P> {
     pub fn stats(&self) -> Stats {
         let vitals = &self.client.core.vitals;
         Stats {
-            state: self.verdict().0,
+            state: self.connection_state().0,
             published: vitals.published.get(),
             received: vitals.received.get(),
             jobs_done: vitals.jobs_done.get(),
@@ -83,8 +83,8 @@ impl<P: Platform> Unibus<P> {
         }
     }
 
-    /// Returns the outages and recoveries from now on. They also go to the crate `tracing`. A bus that was made from a
-    /// client begins to look for outages with this call.
+    /// Returns a channel that reports each outage and recovery from now on. The events are also logged with `tracing`.
+    /// A bus that was made with `from_client` starts to watch for outages only with this call.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) {
@@ -113,7 +113,7 @@ impl<P: Platform> Unibus<P> {
     pub async fn wait_connected(&self) -> Result<(), Error> {
         let mut events = self.connection_events();
         loop {
-            match self.verdict() {
+            match self.connection_state() {
                 (ConnectionState::Connected, _) => return Ok(()),
                 (_, Some(error)) if !error.is_transient() => return Err(error),
                 _ => drop(events.recv().await),
@@ -121,28 +121,35 @@ impl<P: Platform> Unibus<P> {
         }
     }
 
-    /// The monitor's verdict. Without a monitor, a bus counts as connected from its first sign-in on.
-    fn verdict(&self) -> (ConnectionState, Option<Error>) {
+    /// Returns the connection state and its error as the monitor last judged them. Without a monitor, a bus counts as
+    /// connected from its first sign-in on.
+    fn connection_state(&self) -> (ConnectionState, Option<Error>) {
         let core = &self.client.core;
         let assumed = if core.nodes().learnt() { ConnectionState::Connected } else { ConnectionState::Connecting };
         core.vitals.verdict.lock().clone().unwrap_or((assumed, None))
     }
 
-    /// Starts the monitor unless it runs. It ends with the last handle of the client.
+    /// Starts the task that watches for outages, unless it is already running. The task ends when the last handle of
+    /// the client is dropped.
     pub(crate) fn start_monitor(&self) {
         let core = &self.client.core;
         let (alarm, alarms) = mpsc::channel(1);
         if core.vitals.alarm.set(alarm).is_ok() {
-            let (state, _) = self.verdict();
+            let (state, _) = self.connection_state();
             *core.vitals.verdict.lock() = Some((state, None));
             let is_connecting = state == ConnectionState::Connecting;
-            core.platform.spawn(Box::pin(monitor(core.platform.clone(), Arc::downgrade(core), alarms, is_connecting)));
+            core.platform.spawn(Box::pin(run_monitor(
+                core.platform.clone(),
+                Arc::downgrade(core),
+                alarms,
+                is_connecting,
+            )));
         }
     }
 }
 
-/// Reads the caller's own user, which nodes of every version confirm with a quorum.
-async fn check<P: Platform>(core: &Core<P>, timeout: Duration) -> Result<(), Error> {
+/// Performs one health check. It reads the caller's own user, a read that nodes of every version confirm with a quorum.
+async fn check_health<P: Platform>(core: &Core<P>, timeout: Duration) -> Result<(), Error> {
     let attempt = |rpc: Rpc| -> CallFuture<GetUserResponse> {
         let request = rpc.request(GetUserRequest { handle: core.identity.handle.to_string() });
         Box::pin(async move { UserServiceClient::new(rpc.channel).get_user(request).await })
@@ -150,7 +157,7 @@ async fn check<P: Platform>(core: &Core<P>, timeout: Duration) -> Result<(), Err
     core.read_within(timeout, &core.target(Target::Any), attempt).await.map(drop)
 }
 
-async fn monitor<P: Platform>(
+async fn run_monitor<P: Platform>(
     platform: P,
     core: Weak<Core<P>>,
     mut alarms: mpsc::Receiver<()>,
@@ -162,15 +169,15 @@ async fn monitor<P: Platform>(
         is_connecting = false;
         loop {
             let Some(core) = core.upgrade() else { return };
-            let error = check(&core, OUTAGE_MIN).await.err();
-            if let Some(event) = incident.judge(platform.now() - begun, error.clone()) {
+            let error = check_health(&core, OUTAGE_THRESHOLD).await.err();
+            if let Some(event) = incident.record_check(platform.now() - begun, error.clone()) {
                 core.vitals.report(event);
             }
             drop(core);
 
-            // The failed attempts of the check itself need no other check.
+            // Discards the alarm that the failed attempts of this check have raised.
             alarms.try_recv().ok();
-            platform.sleep(if incident.is_refused { REMINDER_INTERVAL } else { CHECK_PAUSE }).await;
+            platform.sleep(if incident.has_permanent_error { REMINDER_INTERVAL } else { CHECK_PAUSE }).await;
             if error.is_none() {
                 break;
             }
@@ -178,26 +185,29 @@ async fn monitor<P: Platform>(
     }
 }
 
-/// The checks from a failure until the next success.
+/// The monitor's state from a failed attempt until the next successful health check.
 #[derive(Default)]
 struct Incident {
     is_connecting: bool,
-    /// The last check has failed with an error that waiting does not cure.
-    is_refused: bool,
-    /// The duration of the outage at its last event.
+    /// True if the last health check has failed with a permanent error, such as revoked credentials.
+    has_permanent_error: bool,
+    /// How long the outage had lasted when its last event was reported; `None` before the first event.
     reported_at: Option<Duration>,
 }
 
 impl Incident {
-    /// Returns the event for the result of a check, if one is due.
-    fn judge(&mut self, down: Duration, error: Option<Error>) -> Option<ConnectionEvent> {
-        self.is_refused = error.as_ref().is_some_and(|error| !error.is_transient());
+    /// Records the result of a health check, `down` after the incident began. Returns the event to report, if one is
+    /// due.
+    fn record_check(&mut self, down: Duration, error: Option<Error>) -> Option<ConnectionEvent> {
+        self.has_permanent_error = error.as_ref().is_some_and(|error| !error.is_transient());
         let kind = match (&error, self.reported_at) {
             (None, Some(_)) => ConnectionChange::Reconnected,
             (None, None) if self.is_connecting => ConnectionChange::Connected,
             // A check gives up shortly before its time is over.
-            (Some(_), None) if self.is_refused || down + CHECK_PAUSE >= OUTAGE_MIN => ConnectionChange::Disconnected,
-            (Some(_), Some(at)) if self.is_refused || down >= at + REMINDER_INTERVAL => {
+            (Some(_), None) if self.has_permanent_error || down + CHECK_PAUSE >= OUTAGE_THRESHOLD => {
+                ConnectionChange::Disconnected
+            }
+            (Some(_), Some(at)) if self.has_permanent_error || down >= at + REMINDER_INTERVAL => {
                 ConnectionChange::StillDisconnected
             }
             _ => return None,
@@ -215,7 +225,8 @@ mod tests {
     /// The events of checks that fail each second until `seconds` have passed.
     fn lines(code: ErrorCode, seconds: u64) -> Vec<String> {
         let mut incident = Incident::default();
-        let event = |at| incident.judge(Duration::from_secs(at), (at < seconds).then(|| Error::new(code, "why")));
+        let event =
+            |at| incident.record_check(Duration::from_secs(at), (at < seconds).then(|| Error::new(code, "why")));
         (0..=seconds).filter_map(event).map(|event| event.to_string()).collect()
     }
 

@@ -1,5 +1,5 @@
-//! `Unibus`, the entry to the SDK: a client with the keys of its device. Each feature adds its own methods to this type,
-//! in its own folder.
+//! The type `Unibus`, the entry point of the SDK: a client with the keys of its device. Each feature adds its own
+//! methods to this type, in its own folder. `health.rs` has the health check, the counters and the outage monitor.
 
 pub(crate) mod health;
 
@@ -40,11 +40,11 @@ use crate::{Client, ClientConfig, Error, ErrorCode, Platform, TokioPlatform};
 #[derive(Clone)]
 pub struct Unibus<P: Platform = TokioPlatform> {
     pub(crate) client: Client<P>,
-    /// The sealer of which each reader and publisher gets a fork.
+    /// The device's sealer, which encrypts and decrypts. Each reader and publisher gets its own fork of it.
     pub(crate) keys: Arc<Sealer<P>>,
-    /// The state that features keep between calls. It may use the key store and the trust file of `keys`, so both are
-    /// replaced together.
-    pub(crate) features: Arc<Singletons>,
+    /// State that features cache between calls. It may use the key store and the trust file of `keys`, so the two
+    /// fields are always replaced together.
+    pub(crate) feature_state: Arc<Singletons>,
 }
 
 pub(crate) fn invalid(step: &str, why: impl Display) -> Error {
@@ -64,7 +64,7 @@ pub(crate) fn room_id(room: &Room) -> Result<RoomId, Error> {
     RoomId::from_bytes(&room.room_id).map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))
 }
 
-/// Calls a handler and returns its work. The result is `None` if either the call or the work panics.
+/// Calls a handler and returns its future, which yields `None` if either the call or the future panics.
 pub(crate) fn catch_panics<F>(call: impl FnOnce() -> F) -> BoxFuture<'static, Option<F::Output>>
 where
     F: Future<Output: Send> + Send + 'static,
@@ -98,7 +98,7 @@ impl Unibus {
         Ok(bus)
     }
 
-    /// Uses a client with a configuration of its own. Nothing is sent yet.
+    /// Creates a bus from a client that the program has configured itself. Nothing is sent yet.
     ///
     /// ```no_run
     /// # async fn tour(client: unibus_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -113,7 +113,7 @@ impl Unibus {
 }
 
 impl<P: Platform> Unibus<P> {
-    /// Uses a client on any platform, with the given key store. Nothing is sent yet.
+    /// Creates a bus from a client on any platform and a key store. Nothing is sent yet.
     ///
     /// ```no_run
     /// # async fn tour(client: unibus_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -124,17 +124,18 @@ impl<P: Platform> Unibus<P> {
     #[doc(hidden)]
     pub fn with_store(client: Client<P>, store: KeyStore) -> Self {
         let sealer = Sealer::with_store(client, store);
-        Self { client: sealer.pinning_client(), keys: sealer.into(), features: Arc::default() }
+        Self { client: sealer.pinning_client(), keys: sealer.into(), feature_state: Arc::default() }
     }
 
     /// Replaces the sealer, and drops the state that features have built with the previous one.
     pub(crate) fn with_sealer(mut self, sealer: Sealer<P>) -> Self {
         self.client.pins = sealer.pinning_client().pins;
-        Self { client: self.client, keys: sealer.into(), features: Arc::default() }
+        Self { client: self.client, keys: sealer.into(), feature_state: Arc::default() }
     }
 
-    /// Sets the directory of the key store, in place of the user's data directory. Rooms with letters need it to outlive
-    /// the program: a device without it cannot read their older messages.
+    /// Sets the directory of the key store, in place of the user's data directory. For rooms whose keys travel in
+    /// letters, such as forward-secret rooms, the directory must outlive the program: without it, the device cannot
+    /// read their older messages.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
@@ -174,7 +175,7 @@ impl<P: Platform> Unibus<P> {
         self.with_sealer(sealer)
     }
 
-    /// Returns the administration of this device's keys: backups, sharing with other devices, and trusted users.
+    /// Returns the object that manages this device's keys: backups, sharing with other devices, and trusted users.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
@@ -186,8 +187,8 @@ impl<P: Platform> Unibus<P> {
         self.keys.fork()
     }
 
-    /// Returns the client underneath, which has users, grants, consumers and the cluster's administration. Its reads
-    /// do not decrypt. The call does not wait, so there is nothing to cancel.
+    /// Returns the underlying client, which manages users, grants, consumers and the cluster. Its reads do not decrypt.
+    /// The call does not wait, so there is nothing to cancel.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {

@@ -10,8 +10,8 @@ use unibus_proto::subject::Subject;
 
 use crate::e2e::{Opener, RoomSealer, Sealer};
 use crate::request::protocol::{
-    ASKED_MAX, Answers, Exchange, Heard, Invitations, OFFER_STANDS, carry_out, failed, heard, travel_time,
-    unless_repeatable,
+    Answers, Invitations, OFFER_LIFETIME, ProtocolMessage, RequestTransport, WAITING_REQUESTS_MAX, failure_reply,
+    ignore_transient, parse_protocol_message, perform_request, travel_time,
 };
 use crate::transport::platform::{Platform, random, timeout};
 use crate::{Client, Error, ErrorCode, Item, Message, Publisher, Received, Reply, Subscription, TokioPlatform};
@@ -25,16 +25,16 @@ pub struct Asked {
     id: RequestId,
 }
 
-/// Both directions of a room.
-struct Talk<P: Platform> {
+/// The publisher and the subscription with which one requester or replier uses a room.
+struct RoomLink<P: Platform> {
     platform: P,
     publisher: Publisher,
     subscription: Subscription<P>,
     opener: Opener<P>,
 }
 
-impl<P: Platform> Talk<P> {
-    /// Opens the room for a requester, or without one for a replier.
+impl<P: Platform> RoomLink<P> {
+    /// Opens the room for the given requester, or for a replier if `requester` is `None`.
     async fn open(
         client: &Client<P>,
         room: &Subject,
@@ -53,14 +53,15 @@ impl<P: Platform> Talk<P> {
         Ok(Self { platform, publisher, subscription, opener })
     }
 
-    /// Publishes a message of a request. One that may not have arrived is repeated, or asked for again.
-    async fn say(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
+    /// Publishes a message of a request. A transient failure is ignored, because the protocol repeats lost messages.
+    async fn send_message(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
         let message = message.header(kind, id.to_string());
-        unless_repeatable(self.publisher.send(message).await)
+        ignore_transient(self.publisher.send(message).await)
     }
 
-    /// The next message that belongs to a request, with its kind and request id. `None` if none arrives by `until`.
-    async fn hear(&mut self, until: Option<Duration>) -> Result<Option<Heard>, Error> {
+    /// Waits for the next message that belongs to a request, and returns it with its kind and request id. Returns
+    /// `None` if none arrives by `until`.
+    async fn receive_message(&mut self, until: Option<Duration>) -> Result<Option<ProtocolMessage>, Error> {
         loop {
             let next = self.subscription.next();
             let next = match until {
@@ -78,18 +79,18 @@ impl<P: Platform> Talk<P> {
             }
             // A message that was taken is handled, however long its key takes.
             let (Item::Message(message), None) = self.opener.open(item).await? else { continue };
-            if let Some(heard) = heard(message) {
+            if let Some(heard) = parse_protocol_message(message) {
                 return Ok(Some(heard));
             }
         }
     }
 }
 
-impl<P: Platform> Exchange for Requester<P> {
+impl<P: Platform> RequestTransport for Requester<P> {
     type Platform = P;
 
     fn platform(&self) -> &P {
-        &self.talk.platform
+        &self.link.platform
     }
 
     fn invitations(&self) -> &Invitations {
@@ -101,27 +102,27 @@ impl<P: Platform> Exchange for Requester<P> {
         self.id.request(self.counter.to_be_bytes())
     }
 
-    async fn say(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
-        self.talk.say(kind, id, message).await
+    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
+        self.link.send_message(kind, id, message).await
     }
 
-    async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error> {
-        self.talk.hear(Some(until)).await
+    async fn receive_message(&mut self, until: Duration) -> Result<Option<ProtocolMessage>, Error> {
+        self.link.receive_message(Some(until)).await
     }
 
     fn is_downloading(&self) -> bool {
-        self.talk.subscription.is_downloading()
+        self.link.subscription.is_downloading()
     }
 
-    fn no_space(&self) -> Option<Error> {
-        self.talk.publisher.no_space()
+    fn no_space_error(&self) -> Option<Error> {
+        self.link.publisher.no_space_error()
     }
 }
 
 /// Asks the repliers of a room, one question at a time.
 #[doc(hidden)]
 pub struct Requester<P: Platform = TokioPlatform> {
-    talk: Talk<P>,
+    link: RoomLink<P>,
     id: RequesterId,
     /// The counter in the latest request id.
     counter: u64,
@@ -131,27 +132,27 @@ pub struct Requester<P: Platform = TokioPlatform> {
 /// Answers the requests of a room, one at a time. Any number of repliers share the work.
 #[doc(hidden)]
 pub struct Replier<P: Platform = TokioPlatform> {
-    talk: Talk<P>,
-    me: String,
-    /// Requests that wait for an offer; the latest is last.
+    link: RoomLink<P>,
+    own_producer: String,
+    /// Requests that wait for an offer, oldest first.
     asked: Vec<RequestId>,
-    /// The request that was offered an answer, and the end of the offer.
+    /// The request for which this replier has an open offer, and the time at which the offer expires.
     offered: Option<(RequestId, Duration)>,
     answers: Answers,
 }
 
 impl<P: Platform> Client<P> {
-    /// Opens a room to ask its repliers. `keys` is the directory for the keys of encrypted rooms. `INVALID`: the room
-    /// has consumers.
+    /// Opens a room for sending requests to its repliers. `keys` is the directory for the keys of encrypted rooms. The
+    /// error is `INVALID` if the room has consumers.
     #[doc(hidden)]
     pub async fn requester(&self, room: &Subject, keys: &Path) -> Result<Requester<P>, Error> {
         self.check_no_jobs(room).await?;
         let id = RequesterId(random(&self.core.platform));
-        let talk = Talk::open(self, room, keys, Some(id)).await?;
-        Ok(Requester { talk, id, counter: 0, invitations: Invitations::default() })
+        let link = RoomLink::open(self, room, keys, Some(id)).await?;
+        Ok(Requester { link, id, counter: 0, invitations: Invitations::default() })
     }
 
-    /// Refuses a room whose messages are delivered as jobs.
+    /// Fails if the room is stored and has consumers, whose workers would get requests as jobs.
     async fn check_no_jobs(&self, room: &Subject) -> Result<(), Error> {
         if !self.room(room).await?.policy.is_some_and(|policy| policy.persist) {
             return Ok(());
@@ -162,21 +163,23 @@ impl<P: Platform> Client<P> {
     /// Opens a room to answer its requests. `keys` is the directory for the keys of encrypted rooms.
     #[doc(hidden)]
     pub async fn replier(&self, room: &Subject, keys: &Path) -> Result<Replier<P>, Error> {
-        let talk = Talk::open(self, room, keys, None).await?;
-        let me = talk.publisher.producer_id().to_string();
-        Ok(Replier { talk, me, asked: Vec::new(), offered: None, answers: Answers::default() })
+        let link = RoomLink::open(self, room, keys, None).await?;
+        let own_producer = link.publisher.producer_id().to_string();
+        Ok(Replier { link, own_producer, asked: Vec::new(), offered: None, answers: Answers::default() })
     }
 }
 
 impl<P: Platform> Requester<P> {
-    /// Asks the first free replier, and waits for the answer for up to `patience`. `OVERLOADED`: no replier was free,
-    /// and nothing happened. `OUTCOME_UNKNOWN`: a replier was given the question, and may have done the work.
+    /// Sends a question to the first free replier, and waits up to `patience` for the answer. The error is `OVERLOADED`
+    /// if no replier was free, in which case nothing happened. It is `OUTCOME_UNKNOWN` if a replier was given the
+    /// question and may have done the work.
     pub async fn request(&mut self, question: impl Into<Message>, patience: Duration) -> Result<Reply, Error> {
         self.request_in_parts(question, patience, |_| {}).await
     }
 
-    /// As [`request`](Self::request), and shows the answer while it grows, if the replier sends it so. All parts
-    /// together are the answer, whatever was lost on the way. A replier that fails may have shown some already.
+    /// Like [`request`](Self::request), but passes each new part of the answer to `show` as it arrives, if the replier
+    /// sends parts. The parts add up to the whole answer, even if some messages are lost. A replier that fails may
+    /// already have sent some parts.
     pub async fn request_in_parts(
         &mut self,
         question: impl Into<Message>,
@@ -185,15 +188,15 @@ impl<P: Platform> Requester<P> {
     ) -> Result<Reply, Error> {
         let question = question.into();
         question.check()?;
-        let ends = self.talk.platform.now() + patience;
+        let ends = self.link.platform.now() + patience;
         Box::pin(self.catch_up()).await?;
-        carry_out(self, question, ends, patience, show).await
+        perform_request(self, question, ends, patience, show).await
     }
 
     /// Takes the items that have arrived since the last request, in order to notice a change of members.
     async fn catch_up(&mut self) -> Result<(), Error> {
         while !self.invitations.is_empty() {
-            let Some(item) = self.talk.subscription.next().now_or_never().flatten() else { break };
+            let Some(item) = self.link.subscription.next().now_or_never().flatten() else { break };
             let item = match item {
                 Err(error) if error.is_cut_of_kept_room() => continue,
                 item => item?,
@@ -201,8 +204,8 @@ impl<P: Platform> Requester<P> {
             if matches!(item, Item::Roster(_)) {
                 self.invitations.clear();
             }
-            if !self.talk.subscription.excludes(&item) {
-                self.talk.opener.open(item).await?;
+            if !self.link.subscription.excludes(&item) {
+                self.link.opener.open(item).await?;
             }
         }
         Ok(())
@@ -210,11 +213,11 @@ impl<P: Platform> Requester<P> {
 }
 
 impl<P: Platform> Replier<P> {
-    /// The next request, for this replier alone. If it is neither answered nor refused, no other replier gets it.
+    /// Waits for the next request. No other replier gets that request, even if this one neither answers nor refuses it.
     pub async fn next(&mut self) -> Result<Asked, Error> {
         loop {
             let until = self.offer().await?;
-            let Some((kind, id, message)) = self.talk.hear(until).await? else {
+            let Some((kind, id, message)) = self.link.receive_message(until).await? else {
                 self.offered = None;
                 continue;
             };
@@ -224,24 +227,24 @@ impl<P: Platform> Replier<P> {
             match kind {
                 ASK if !is_offered && !self.answers.forgotten.may_contain(id) => {
                     self.asked.push(id);
-                    let surplus = self.asked.len().saturating_sub(ASKED_MAX);
+                    let surplus = self.asked.len().saturating_sub(WAITING_REQUESTS_MAX);
                     self.asked.drain(..surplus);
                 }
                 REQUEST => {
                     if is_offered {
                         self.offered = None;
                     }
-                    if message.header(TO) != Some(&self.me) {
+                    if message.header(TO) != Some(&self.own_producer) {
                         continue;
                     }
                     if let Some(answer) = self.answers.get(id) {
-                        self.talk.say(REPLY, id, answer.clone()).await?;
+                        self.link.send_message(REPLY, id, answer.clone()).await?;
                         continue;
                     }
                     if self.answers.forgotten.may_contain(id) {
                         continue;
                     }
-                    self.answers.keep(id, failed("the replier gave up on the request"));
+                    self.answers.keep(id, failure_reply("the replier gave up on the request"));
                     return Ok(Asked { message, id });
                 }
                 _ => {}
@@ -254,7 +257,7 @@ impl<P: Platform> Replier<P> {
         let answer = answer.into().without_routing();
         answer.check()?;
         self.answers.keep(to.id, answer.clone());
-        self.talk.say(REPLY, to.id, answer).await
+        self.link.send_message(REPLY, to.id, answer).await
     }
 
     /// Shows the requester a part of the answer that is still to come; `offset` is the number of bytes before it. The
@@ -262,23 +265,24 @@ impl<P: Platform> Replier<P> {
     pub async fn show(&mut self, to: &Asked, offset: usize, part: impl Into<Message>) -> Result<(), Error> {
         let part = part.into().without_routing().header(OFFSET, offset.to_string());
         part.check()?;
-        self.talk.say(PART, to.id, part).await
+        self.link.send_message(PART, to.id, part).await
     }
 
     /// Answers that a request cannot be carried out, with the reason.
     pub async fn refuse(&mut self, to: &Asked, why: String) -> Result<(), Error> {
-        self.reply(to, failed(why)).await
+        self.reply(to, failure_reply(why)).await
     }
 
-    /// Offers to answer the latest requester, who is most likely still waiting. Returns the end of the offer.
+    /// Makes an offer to the newest requester, who is most likely still waiting, unless an offer is open. Returns the
+    /// time at which the open offer expires.
     async fn offer(&mut self) -> Result<Option<Duration>, Error> {
         if self.offered.is_none()
             && let Some(id) = self.asked.pop()
         {
-            let begun = self.talk.platform.now();
-            self.talk.say(OFFER, id, Message::default()).await?;
-            let now = self.talk.platform.now();
-            self.offered = Some((id, now + OFFER_STANDS + travel_time(now - begun)));
+            let begun = self.link.platform.now();
+            self.link.send_message(OFFER, id, Message::default()).await?;
+            let now = self.link.platform.now();
+            self.offered = Some((id, now + OFFER_LIFETIME + travel_time(now - begun)));
         }
         Ok(self.offered.map(|(_, until)| until))
     }

@@ -1,4 +1,4 @@
-//! Sealing for a publisher that was opened without a sealer, and that gets one with each call.
+//! Encryption for a `Publisher` that was opened without a sealer, and whose callers pass one with each call.
 
 use parking_lot::Mutex;
 use unibus_proto::id::RoomId;
@@ -7,7 +7,7 @@ use unibus_proto::subject::Subject;
 use crate::e2e::{RoomSealer, Sealer};
 use crate::message::ack::AckFuture;
 use crate::message::outgoing::Outgoing;
-use crate::publish::publisher::all_stored;
+use crate::publish::publisher::await_all_stored;
 use crate::publish::queue::{SealingStage, Series};
 use crate::{Ack, Client, Error, Message, MessageId, Platform, Publisher, TokioPlatform};
 
@@ -20,13 +20,13 @@ pub type Answer = AckFuture;
 pub struct Seals<P: Platform = TokioPlatform>(Option<RoomSealer<P>>);
 
 impl<P: Platform> Seals<P> {
-    /// Looks a room up. Nothing is published yet.
+    /// Looks up and verifies a room, in order to find out whether it is encrypted. Nothing is published yet.
     pub async fn of(sealer: Sealer<P>, subject: &Subject) -> Result<Self, Error> {
         let room = sealer.client().room(subject).await?;
         Ok(Self(RoomSealer::resolve(sealer, subject, &room).await?))
     }
 
-    /// For a room that is known to be plaintext.
+    /// Creates a value that does not encrypt, for a room that is known to be plaintext.
     pub fn plaintext() -> Self {
         Self(None)
     }
@@ -86,19 +86,20 @@ impl<P: Platform> Sealer<P> {
     pub async fn publish(&self, publisher: &Publisher, room: RoomId, messages: &[Message]) -> Result<Vec<Ack>, Error> {
         let stage = attached_stage(publisher, &RoomSealer::new(self, room));
         let messages = messages.iter().cloned().map(Outgoing::from).collect();
-        all_stored(publisher.submit_through(Some(&stage), messages, &Series::default()).await?).await
+        await_all_stored(publisher.submit_through(Some(&stage), messages, &Series::default()).await?).await
     }
 }
 
-/// The stage that the last call has attached to a publisher, with the address of its sealer's state and its room.
-type Attached = Mutex<Option<((usize, RoomId), SealingStage)>>;
+/// The sealing stage that the last call has attached to a publisher. Its key is the address of the sealer's state, with
+/// the room.
+type AttachedStage = Mutex<Option<((usize, RoomId), SealingStage)>>;
 
-/// Returns the stage of `sealer` in front of `publisher`. Successive calls share it, so that their messages keep their
-/// order and their session.
+/// Returns the sealing stage of `sealer` for `publisher`, and starts one if needed. Successive calls share the stage,
+/// so that their messages keep their order and their session.
 fn attached_stage<P: Platform>(publisher: &Publisher, sealer: &RoomSealer<P>) -> SealingStage {
     // The stage keeps its sealer's state alive, so no other state can have that address.
     let owner = (sealer.state_address(), sealer.room);
-    let attached = publisher.attachments.get::<Attached>();
+    let attached = publisher.compat_state.get::<AttachedStage>();
     let mut attached = attached.lock();
     attached.take_if(|(known, _)| *known != owner);
     attached.get_or_insert_with(|| (owner, SealingStage::start(sealer.clone(), publisher))).1.clone()

@@ -1,4 +1,5 @@
-//! The task of a publisher: takes messages, sends batches, waits, fails over.
+//! The background task of a publisher for a stored room. It sends the queued messages in batches, handles the answers,
+//! and fails over to another node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use unibus_proto::v1::{PublishRequest, PublishResponse};
 
 use super::inbox::{Command, FlushThreshold, Inbox};
 use super::resume::ResumePoint;
-use super::stream::{Lane, LaneReply};
-use super::window::{Verdict, Window};
+use super::stream::{PublishStream, StreamReply};
+use super::window::{NextAction, Window};
 use crate::error::reason::PUBLISHER_STOPPED;
 use crate::transport::core::Core;
 use crate::transport::failover::{Deadline, Failover};
@@ -23,80 +24,85 @@ use crate::transport::nodes::Target;
 use crate::transport::platform::{Platform, random};
 use crate::{ClientEvent, Error, ErrorCode};
 
-/// Resends in a row without an answer; more mean that the order is not the problem.
+/// Maximum number of immediate resends in a row without progress. Beyond that, reordered requests are not the cause, so
+/// the task pauses before each attempt.
 const RESENDS_MAX: u32 = 3;
-/// Opening times tried in a row; more refusals are not caused by clocks.
-const STAMPS_MAX: u32 = 3;
+/// Maximum number of times in a row that a producer's opening time is corrected. Further refusals are not caused by a
+/// wrong clock.
+const OPENING_CORRECTIONS_MAX: u32 = 3;
 
 enum Event {
-    /// Commands are queued (`true`), or there will be no more.
+    /// Commands are queued (`true`), or the publisher was dropped and no more will come (`false`).
     Commands(bool),
-    Answer(LaneReply),
-    Time,
+    Answer(StreamReply),
+    Timer,
 }
 
-/// The producer that numbers a publisher's messages.
+/// The id and the settings of the producer under which a publisher numbers its messages.
 pub(super) struct Producer {
     pub id: ProducerId,
-    /// The caller chose the id, so no other producer may replace it.
+    /// True if the caller chose the id. The task then never replaces the producer with a new one.
     pub is_chosen: bool,
-    /// Time for which nodes remember it after its last message; `None`: a day.
-    pub kept: Option<Duration>,
+    /// How long the nodes remember the producer after its last message; `None` means a day.
+    pub remembered_for: Option<Duration>,
     /// Time to live of the messages in milliseconds; 0 = no limit.
     pub ttl_ms: u64,
-    /// Number of the first message.
-    pub first: u64,
-    /// The state from which another run can resume; the publisher reads it.
+    /// The producer's number for the first message of this run.
+    pub first_number: u64,
+    /// The point from which another run can resume. The task updates it, and the `Publisher` reads it.
     pub point: Arc<Mutex<ResumePoint>>,
-    /// The last refusal for lack of space, until a message is answered; the publisher reads it.
-    pub no_space: Arc<Mutex<Option<Error>>>,
+    /// The latest refusal because a room or disk is full. The task clears it once a message is answered, and the
+    /// `Publisher` reads it.
+    pub no_space_error: Arc<Mutex<Option<Error>>>,
 }
 
-pub(super) struct Actor<P: Platform> {
+pub(super) struct PublishTask<P: Platform> {
     core: Arc<Core<P>>,
     room: RoomId,
     shard: GroupId,
     producer: Producer,
-    /// Set when number 1 is first sent, by the nodes' clocks.
+    /// The producer's opening time by the nodes' clocks, in milliseconds since the Unix epoch. It is set when the first
+    /// request is sent.
     opened_ms: Option<u64>,
-    /// The time at which number 1 was first sent, by this machine's monotonic clock.
-    first_sent: Duration,
-    patience: Duration,
+    /// The time at which the producer's first request was sent, by this machine's monotonic clock.
+    first_sent_at: Duration,
+    timeout: Duration,
     window: Window,
     inbox: Inbox,
     inbox_open: bool,
-    /// The messages that must arrive before the task has anything to do with them.
+    /// How many messages or bytes must arrive in the inbox before the task is woken.
     threshold: FlushThreshold,
     /// The time at which waiting messages are sent although they fill no request.
     paced_until: Option<Duration>,
-    lane: Option<Lane>,
-    reply: mpsc::UnboundedSender<LaneReply>,
-    answers: mpsc::UnboundedReceiver<LaneReply>,
+    stream: Option<PublishStream>,
+    reply: mpsc::UnboundedSender<StreamReply>,
+    answers: mpsc::UnboundedReceiver<StreamReply>,
     flushes: VecDeque<(u64, oneshot::Sender<Result<(), Error>>)>,
-    failed: Option<Error>,
-    /// A message may be stored although the publisher has failed.
+    failure: Option<Error>,
+    /// True if the publisher has failed, and a failed message may have been stored nevertheless.
     is_in_doubt: bool,
     failover: Failover,
     last_error: Option<Error>,
     paused_until: Duration,
-    /// The deadline of the oldest unresolved message, from the time at which it became the oldest.
+    /// The deadline for the oldest unanswered message. It counts from the time at which that message became the oldest.
     deadline: Deadline,
-    /// Time of the last request or answer.
-    heard_at: Duration,
-    /// The leader is elsewhere, or the stream's token is about to end: change streams once no request is in flight.
-    moving: bool,
+    /// The time of the last answer, or of the last request that was sent while none was in flight.
+    last_activity_at: Duration,
+    /// True if the task must change to another stream once no request is in flight, because another node is the leader,
+    /// the stream's token is about to expire, or the stream was abandoned.
+    must_change_stream: bool,
     resends: u32,
-    stamps: u32,
-    alarm: Option<(Duration, BoxFuture<'static, ()>)>,
+    opening_corrections: u32,
+    timer: Option<(Duration, BoxFuture<'static, ()>)>,
 }
 
-impl<P: Platform> Actor<P> {
+impl<P: Platform> PublishTask<P> {
     pub fn new(
         core: Arc<Core<P>>,
         room: RoomId,
         shard: GroupId,
         producer: Producer,
-        patience: Duration,
+        timeout: Duration,
         inbox: Inbox,
     ) -> Self {
         let (reply, answers) = mpsc::unbounded_channel();
@@ -104,71 +110,71 @@ impl<P: Platform> Actor<P> {
             core,
             room,
             shard,
-            window: Window::new(producer.first),
+            window: Window::new(producer.first_number),
             producer,
             opened_ms: None,
-            first_sent: Duration::ZERO,
-            patience,
+            first_sent_at: Duration::ZERO,
+            timeout,
             inbox,
             inbox_open: true,
             threshold: FlushThreshold::ANY,
             paced_until: None,
-            lane: None,
+            stream: None,
             reply,
             answers,
             flushes: VecDeque::new(),
-            failed: None,
+            failure: None,
             is_in_doubt: false,
             failover: Failover::default(),
             last_error: None,
             paused_until: Duration::ZERO,
-            deadline: Deadline::new(patience),
-            heard_at: Duration::ZERO,
-            moving: false,
+            deadline: Deadline::new(timeout),
+            last_activity_at: Duration::ZERO,
+            must_change_stream: false,
             resends: 0,
-            stamps: 0,
-            alarm: None,
+            opening_corrections: 0,
+            timer: None,
         }
     }
 
     pub async fn run(mut self) {
         while self.inbox_open || !self.window.is_empty() {
-            self.take_all();
+            self.drain_inbox();
             if !self.flushes.is_empty() || !self.inbox_open {
-                self.window.hurry();
+                self.window.stop_lingering();
             }
-            self.pump().await;
+            self.send_batches().await;
             self.answer_flushes();
             match self.wait().await {
                 Event::Commands(open) => self.inbox_open = open,
-                Event::Answer(LaneReply::Response(tag, response)) => {
-                    // Takes commands that arrived before the answer rather than because of it: the window recognizes
-                    // a steady stream by them.
-                    self.take_all();
-                    self.heard(tag, &response).await;
+                Event::Answer(StreamReply::Response(tag, response)) => {
+                    // First takes the commands that arrived before the answer rather than in reaction to it. The window
+                    // recognizes a steady flow of messages by them.
+                    self.drain_inbox();
+                    self.handle_response(tag, &response).await;
                 }
-                Event::Answer(LaneReply::Broken(error)) => self.lose_lane(error).await,
-                Event::Time => self.check_time().await,
+                Event::Answer(StreamReply::Broken(error)) => self.handle_stream_failure(error).await,
+                Event::Timer => self.handle_timer().await,
             }
         }
         self.answer_flushes();
     }
 
-    fn take_all(&mut self) {
+    fn drain_inbox(&mut self) {
         while let Some(command) = self.inbox.try_next() {
-            self.take(command);
+            self.handle_command(command);
         }
     }
 
-    fn take(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
-            Command::Push(push) => match &self.failed {
+            Command::Push(push) => match &self.failure {
                 Some(error) => drop(push.done.send(Err(never_sent(error)))),
                 None => {
                     if self.window.is_empty() {
                         let now = self.core.platform.now();
-                        self.deadline = Deadline::new(now + self.patience);
-                        self.replace_forgotten(now);
+                        self.deadline = Deadline::new(now + self.timeout);
+                        self.replace_producer_if_expired(now);
                     }
                     self.window.push(push);
                 }
@@ -177,65 +183,65 @@ impl<P: Platform> Actor<P> {
         }
     }
 
-    /// Replaces the producer after a long silence, as nodes may have forgotten it: the next message is the first of a
-    /// new producer. If that were found out later, with an answer lost in between, nobody could tell whether the
-    /// message was stored.
-    fn replace_forgotten(&mut self, now: Duration) {
-        let silence = now.saturating_sub(self.heard_at);
-        let is_doubted = self.producer.kept.is_some_and(|kept| silence > kept / 2);
+    /// Switches to a new producer after a long silence, because the nodes may have forgotten the current one. If the
+    /// task found that out only later, after a lost answer, nobody could tell whether the message was stored.
+    fn replace_producer_if_expired(&mut self, now: Duration) {
+        let silence = now.saturating_sub(self.last_activity_at);
+        let is_doubted = self.producer.remembered_for.is_some_and(|remembered_for| silence > remembered_for / 2);
         if is_doubted && !self.producer.is_chosen && self.window.end() > 1 {
-            self.reopen();
+            self.replace_producer();
         }
     }
 
-    fn reopen(&mut self) {
+    fn replace_producer(&mut self) {
         let answered = self.window.answered();
         self.window.reopen();
         self.producer.id = ProducerId(random(&self.core.platform));
         self.opened_ms = None;
-        self.note(|point| {
+        self.update_resume_point(|point| {
             point.before += answered;
             point.producer = self.producer.id;
         });
     }
 
-    fn note(&self, change: impl FnOnce(&mut ResumePoint)) {
+    fn update_resume_point(&self, change: impl FnOnce(&mut ResumePoint)) {
         change(&mut self.producer.point.lock());
     }
 
-    /// Sets the time at which the producer opens, `ms` by the nodes' clocks.
-    fn stamp(&mut self, ms: u64) -> u64 {
+    /// Sets the producer's opening time to `ms`, by the nodes' clocks, and returns it.
+    fn set_opening_time(&mut self, ms: u64) -> u64 {
         if self.opened_ms.replace(ms).is_none() {
-            self.first_sent = self.core.platform.now_with_suspensions();
+            self.first_sent_at = self.core.platform.now_with_suspensions();
         }
-        self.note(|point| point.opened_ms = ms);
+        self.update_resume_point(|point| point.opened_ms = ms);
         ms
     }
 
     fn answer_flushes(&mut self) {
         let resolved = |window: &Window, end: u64| window.is_empty() || window.first() >= end;
         while let Some((_, done)) = self.flushes.pop_front_if(|(end, _)| resolved(&self.window, *end)) {
-            let failed = self.failed.clone().map(|error| if self.is_in_doubt { error.unanswered() } else { error });
-            let _ = done.send(failed.map_or(Ok(()), Err));
+            let failure = self.failure.clone().map(|error| if self.is_in_doubt { error.unanswered() } else { error });
+            let _ = done.send(failure.map_or(Ok(()), Err));
         }
     }
 
     /// Sends every batch that can be sent now.
-    async fn pump(&mut self) {
+    async fn send_batches(&mut self) {
         self.threshold = FlushThreshold::ANY;
         self.paced_until = None;
         if self.window.is_empty() || self.core.platform.now() < self.paused_until {
             return;
         }
         let now = self.core.platform.now();
-        self.moving |= self.lane.as_ref().is_some_and(|lane| now >= lane.renew_at || lane.is_abandoned());
-        if self.moving && self.window.in_flight() == 0 {
-            self.drop_lane();
+        self.must_change_stream |=
+            self.stream.as_ref().is_some_and(|stream| now >= stream.renew_at || stream.is_abandoned());
+        if self.must_change_stream && self.window.in_flight() == 0 {
+            self.drop_stream();
         }
-        if self.lane.is_none() && !self.open_lane().await {
+        if self.stream.is_none() && !self.open_publish_stream().await {
             return;
         }
-        while !self.moving {
+        while !self.must_change_stream {
             let batch = match self.window.batch(now) {
                 Ok(batch) => batch,
                 Err(missing) => {
@@ -248,7 +254,7 @@ impl<P: Platform> Actor<P> {
                 self.core.events.emit(ClientEvent::Resent { count: batch.resent });
             }
             let count = batch.messages.len();
-            let opened_ms = self.opened_ms.unwrap_or_else(|| self.stamp(self.core.cluster_ms()));
+            let opened_ms = self.opened_ms.unwrap_or_else(|| self.set_opening_time(self.core.cluster_ms()));
             let request = PublishRequest {
                 request: 0,
                 room_id: self.room.to_bytes(),
@@ -256,25 +262,25 @@ impl<P: Platform> Actor<P> {
                 opened_ms,
                 first_number: batch.first,
                 messages: batch.messages,
-                kept_ms: self.producer.kept.map_or(0, |kept| kept.as_millis() as u64),
+                kept_ms: self.producer.remembered_for.map_or(0, |remembered_for| remembered_for.as_millis() as u64),
                 traceparents: batch.traceparents,
                 ttl_ms: self.producer.ttl_ms,
                 ..PublishRequest::default()
             };
-            let Some(lane) = &self.lane else { return };
+            let Some(stream) = &self.stream else { return };
             let now = self.core.platform.now();
             if self.window.in_flight() == 0 {
-                self.heard_at = now;
+                self.last_activity_at = now;
             }
-            match lane.submit(request, &self.reply) {
+            match stream.submit(request, &self.reply) {
                 Ok(tag) => self.window.note_sent(tag, batch.first, count, now),
-                Err(error) => return self.lose_lane(error).await,
+                Err(error) => return self.handle_stream_failure(error).await,
             }
         }
     }
 
-    /// Chooses a node and opens the stream to it; on failure, sets the time of the next attempt.
-    async fn open_lane(&mut self) -> bool {
+    /// Chooses a node and opens the publish stream to it. Returns false on failure, after scheduling the next attempt.
+    async fn open_publish_stream(&mut self) -> bool {
         let node = match self.core.node(&self.core.leader_target(self.shard)).await {
             Ok(node) => node,
             Err(error) => {
@@ -282,10 +288,10 @@ impl<P: Platform> Actor<P> {
                 return false;
             }
         };
-        match self.core.lane(&node).await {
-            Ok(lane) => {
-                self.failover.arrive(&self.core, &lane.node);
-                self.lane = Some(lane);
+        match self.core.publish_stream(&node).await {
+            Ok(stream) => {
+                self.failover.arrive(&self.core, &stream.node);
+                self.stream = Some(stream);
                 true
             }
             Err((generation, error)) => {
@@ -300,12 +306,12 @@ impl<P: Platform> Actor<P> {
         // A timer that fires a little early costs less than a new one for each answer.
         let early = self.core.config.answer_timeout / 2;
         let serves = |at: Duration| wake_at.is_none_or(|wanted| at <= wanted && wanted <= at + early);
-        if !self.alarm.as_ref().is_some_and(|(at, _)| serves(*at)) {
+        if !self.timer.as_ref().is_some_and(|(at, _)| serves(*at)) {
             let after = |at: Duration| at.saturating_sub(self.core.platform.now());
-            self.alarm = wake_at.map(|at| (at, self.core.platform.sleep(after(at))));
+            self.timer = wake_at.map(|at| (at, self.core.platform.sleep(after(at))));
         }
-        let alarm = async {
-            match &mut self.alarm {
+        let timer = async {
+            match &mut self.timer {
                 Some((_, sleep)) => sleep.await,
                 None => std::future::pending().await,
             }
@@ -314,15 +320,15 @@ impl<P: Platform> Actor<P> {
             biased;
             Some(answer) = self.answers.recv() => Event::Answer(answer),
             open = self.inbox.wait(self.threshold), if self.inbox_open => Event::Commands(open),
-            () = alarm => Event::Time,
+            () = timer => Event::Timer,
         };
-        if matches!(event, Event::Time) {
-            self.alarm = None;
+        if matches!(event, Event::Timer) {
+            self.timer = None;
         }
         event
     }
 
-    /// The time at which something must be done even if nothing arrives.
+    /// Returns the time at which the task must act even if no command or answer arrives; `None` if it has no messages.
     fn wake_at(&self) -> Option<Duration> {
         if self.window.is_empty() {
             return None;
@@ -331,37 +337,38 @@ impl<P: Platform> Actor<P> {
             None => self.window.lingers_until().unwrap_or_default().max(self.paused_until),
             Some(silent_at) => self.paced_until.map_or(silent_at, |paced| paced.min(silent_at)),
         };
-        Some(self.gives_up().min(next))
+        Some(self.timeout_at().min(next))
     }
 
-    /// The stream on which requests are in flight.
-    fn busy_lane(&self) -> Option<&Lane> {
-        self.lane.as_ref().filter(|_| self.window.in_flight() > 0)
+    /// Returns the current stream if requests are in flight on it.
+    fn busy_stream(&self) -> Option<&PublishStream> {
+        self.stream.as_ref().filter(|_| self.window.in_flight() > 0)
     }
 
-    /// The time at which the requests in flight are sent elsewhere, unless the node is heard before.
+    /// Returns the time at which the requests in flight are sent to another node, unless this node responds before.
     fn silent_at(&self) -> Option<Duration> {
-        self.busy_lane().map(|lane| lane.watch.silent_at(self.heard_at, self.core.config.answer_timeout))
+        self.busy_stream().map(|stream| stream.watch.silent_at(self.last_activity_at, self.core.config.answer_timeout))
     }
 
-    /// The time at which the publisher fails, unless the node is heard before.
-    fn gives_up(&self) -> Duration {
+    /// Returns the time at which the publisher fails with a timeout, unless the node responds before.
+    fn timeout_at(&self) -> Duration {
         let at = self.deadline.at();
-        self.busy_lane().map_or(at, |lane| lane.watch.postponed(at, self.heard_at, self.core.config.answer_timeout))
+        self.busy_stream()
+            .map_or(at, |stream| stream.watch.postponed(at, self.last_activity_at, self.core.config.answer_timeout))
     }
 
-    async fn check_time(&mut self) {
+    async fn handle_timer(&mut self) {
         let now = self.core.platform.now();
         if self.window.is_empty() {
             return;
         }
         if self.silent_at().is_some_and(|at| now >= at) {
-            if let Some(lane) = &self.lane {
-                lane.abandon();
-                self.core.note_silence(&lane.node);
+            if let Some(stream) = &self.stream {
+                stream.abandon();
+                self.core.note_silence(&stream.node);
             }
-            self.lose_lane(Error::lost("publish: the node does not answer")).await;
-        } else if now >= self.gives_up() {
+            self.handle_stream_failure(Error::lost("publish: the node does not answer")).await;
+        } else if now >= self.timeout_at() {
             let lost = || Error::lost("publish: no answer before the timeout");
             let error = self.last_error.clone().unwrap_or_else(lost);
             self.fail(error);
@@ -370,51 +377,52 @@ impl<P: Platform> Actor<P> {
         }
     }
 
-    async fn heard(&mut self, tag: u64, response: &PublishResponse) {
+    async fn handle_response(&mut self, tag: u64, response: &PublishResponse) {
         let (first, now) = (self.window.first(), self.core.platform.now());
-        self.credit_attempt();
-        self.heard_at = now;
+        self.record_attempt();
+        self.last_activity_at = now;
         let verdict = self.window.answer(tag, response, now);
         if self.window.first() > first {
-            self.deadline = Deadline::new(now + self.patience);
-            (self.resends, self.stamps, self.last_error) = (0, 0, None);
-            *self.producer.no_space.lock() = None;
+            self.deadline = Deadline::new(now + self.timeout);
+            (self.resends, self.opening_corrections, self.last_error) = (0, 0, None);
+            *self.producer.no_space_error.lock() = None;
             self.failover.succeed();
-            if let Some(lane) = &self.lane {
-                self.core.nodes().note_success(&lane.node);
+            if let Some(stream) = &self.stream {
+                self.core.nodes().note_success(&stream.node);
             }
         }
         match verdict {
-            Verdict::Go => self.follow_leader(response.leader),
-            Verdict::Resend(_) if self.resends < RESENDS_MAX => self.resends += 1,
-            Verdict::Resend(error) => self.pause(error),
-            Verdict::Retry(error) => self.retry(error).await,
-            Verdict::Reopen if !self.producer.is_chosen => self.reopen(),
-            Verdict::Reopen => self.fail(Error::new(
+            NextAction::Continue => self.follow_leader(response.leader),
+            NextAction::Resend(_) if self.resends < RESENDS_MAX => self.resends += 1,
+            NextAction::Resend(error) => self.pause(error),
+            NextAction::Retry(error) => self.retry(error).await,
+            NextAction::Reopen if !self.producer.is_chosen => self.replace_producer(),
+            NextAction::Reopen => self.fail(Error::new(
                 ErrorCode::UnknownProducer,
                 "publish: the named producer has expired in this room; open a new producer",
             )),
-            Verdict::NotOpened(error) => self.stamp_again(error, response.time_ms),
-            Verdict::Fatal(error) => self.fail(error),
+            NextAction::NotOpened(error) => self.correct_opening_time(error, response.time_ms),
+            NextAction::Fatal(error) => self.fail(error),
         }
     }
 
-    /// Handles a refusal of number 1 at `time_ms` because of its opening time, which was too old or is in the future.
-    /// The producer keeps its id, so that an earlier attempt that is still on its way does not store a second
-    /// message.
-    fn stamp_again(&mut self, error: Error, time_ms: u64) {
-        let kept_ms = self.producer.kept.unwrap_or(PRODUCER_LIFETIME).as_millis() as u64;
+    /// Corrects the producer's opening time after the nodes have refused its first message because that time was too
+    /// old or in the future. `time_ms` is the nodes' time of the refusal.
+    ///
+    /// The producer keeps its id, so that an earlier attempt that is still in transit does not store a second message.
+    fn correct_opening_time(&mut self, error: Error, time_ms: u64) {
+        let kept_ms = self.producer.remembered_for.unwrap_or(PRODUCER_LIFETIME).as_millis() as u64;
         // An opening time in the future came from a wrong clock, and says nothing about the producer's age.
-        let elapsed = self.core.platform.now_with_suspensions().saturating_sub(self.first_sent);
+        let elapsed = self.core.platform.now_with_suspensions().saturating_sub(self.first_sent_at);
         let age_ms = |opened_ms: u64| time_ms.checked_sub(opened_ms).unwrap_or(elapsed.as_millis() as u64);
-        // For as long as nodes would remember the producer, a refusal as unknown means that no attempt was stored.
-        let is_certain = |opened_ms: u64| !self.window.is_doubtful() || age_ms(opened_ms) < kept_ms;
-        if self.stamps == STAMPS_MAX || !self.opened_ms.is_some_and(is_certain) {
+        // Within the time for which nodes remember a producer, `UNKNOWN_PRODUCER` proves that no attempt was stored.
+        let is_certain = |opened_ms: u64| !self.window.any_maybe_stored() || age_ms(opened_ms) < kept_ms;
+        if self.opening_corrections == OPENING_CORRECTIONS_MAX || !self.opened_ms.is_some_and(is_certain) {
             return self.fail(error);
         }
-        self.stamps += 1;
+        self.opening_corrections += 1;
         self.core.note_cluster_ms(time_ms);
-        self.stamp(time_ms);
+        self.set_opening_time(time_ms);
     }
 
     /// Handles the failure of a request; the stream itself still works.
@@ -428,44 +436,44 @@ impl<P: Platform> Actor<P> {
             ErrorCode::RateLimited | ErrorCode::DiskFull => self.pause(error),
             // A burst passes, and leaving would lose the answers to the other requests in flight.
             ErrorCode::Overloaded if !is_repeated => self.pause(error),
-            _ => self.lose_lane(error).await,
+            _ => self.handle_stream_failure(error).await,
         }
     }
 
     fn follow_leader(&mut self, leader: u64) {
-        let Some(lane) = &self.lane else { return };
+        let Some(stream) = &self.stream else { return };
         if leader == 0 || self.core.config.pin.is_some() {
             return;
         }
         let mut nodes = self.core.nodes();
         nodes.note_leader(self.shard, leader);
-        if nodes.id_of(&lane.node).is_none_or(|id| id.0 == leader) {
+        if nodes.id_of(&stream.node).is_none_or(|id| id.0 == leader) {
             return;
         }
         let better = nodes.pick(&self.core.platform, &Target::Prefer(leader.into()));
-        self.moving |= better.is_ok_and(|node| node.address != lane.node);
+        self.must_change_stream |= better.is_ok_and(|node| node.address != stream.node);
     }
 
-    fn drop_lane(&mut self) {
-        self.lane = None;
-        self.moving = false;
+    fn drop_stream(&mut self) {
+        self.stream = None;
+        self.must_change_stream = false;
         self.window.lose_connection();
         // Answers that still arrive from the old stream are ignored.
         (self.reply, self.answers) = mpsc::unbounded_channel();
     }
 
-    fn credit_attempt(&mut self) {
-        if let Some(lane) = &self.lane {
-            self.deadline.note_attempt(self.heard_at, &lane.watch);
+    fn record_attempt(&mut self) {
+        if let Some(stream) = &self.stream {
+            self.deadline.note_attempt(self.last_activity_at, &stream.watch);
         }
     }
 
-    async fn lose_lane(&mut self, error: Error) {
-        self.credit_attempt();
-        let lane = self.lane.take();
-        self.drop_lane();
-        if let Some(lane) = lane {
-            self.fail_at(&lane.node, lane.generation, error).await;
+    async fn handle_stream_failure(&mut self, error: Error) {
+        self.record_attempt();
+        let stream = self.stream.take();
+        self.drop_stream();
+        if let Some(stream) = stream {
+            self.fail_at(&stream.node, stream.generation, error).await;
         }
     }
 
@@ -476,7 +484,7 @@ impl<P: Platform> Actor<P> {
         }
     }
 
-    /// Waits before the next attempt, unless the error is final.
+    /// Schedules the next attempt after a backoff, or fails the publisher if the error is permanent.
     fn pause(&mut self, error: Error) {
         let is_signed_out = error.code == ErrorCode::Unauthenticated && !self.failover.may_sign_in();
         if is_signed_out || matches!(error.code.retry(), Retry::Never) {
@@ -485,7 +493,7 @@ impl<P: Platform> Actor<P> {
         let after = self.failover.pause(&self.core.platform, &error);
         self.paused_until = self.core.platform.now() + after;
         if error.code == ErrorCode::DiskFull {
-            *self.producer.no_space.lock() = Some(error.clone());
+            *self.producer.no_space_error.lock() = Some(error.clone());
             // An attempt that is in flight at the deadline would turn a certain refusal into an unknown outcome.
             if self.paused_until + after / 2 > self.deadline.at() {
                 self.paused_until += after;
@@ -497,11 +505,11 @@ impl<P: Platform> Actor<P> {
 
     fn fail(&mut self, error: Error) {
         self.is_in_doubt |= self.window.fail_all(&error);
-        self.failed = Some(error);
+        self.failure = Some(error);
     }
 }
 
-/// The publisher's error, for a message that was never sent.
+/// Converts the error that stopped the publisher into the error for a later message, which was never sent.
 fn never_sent(error: &Error) -> Error {
     let code = if error.code == ErrorCode::OutcomeUnknown { ErrorCode::Invalid } else { error.code };
     Error::new(code, format!("{PUBLISHER_STOPPED}{error}"))

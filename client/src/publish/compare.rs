@@ -1,5 +1,5 @@
-//! Compares a duplicate with what was first published under its id. The nodes decide if both have a digest under the
-//! same key. Otherwise this device reads the first one.
+//! Compares a duplicate with the content that was first published under its id. The nodes decide if both have a digest
+//! that was made with the same key. Otherwise this device reads the first message and compares it itself.
 
 use std::ops::Range;
 use std::{iter, slice};
@@ -19,7 +19,7 @@ use crate::{Ack, Client, Comparison, Error, ErrorCode, Message, MessageId, Platf
 unary!(read look_up_ids, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
 
 impl<P: Platform> Client<P> {
-    /// Looks up at most 256 ids in a cluster that has the feature level for that.
+    /// Looks up at most 256 message ids in a room. The cluster must have `BATCH_IDS_LEVEL`.
     async fn find_ids(&self, room: &v1::Room, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
         let find_ids = ids.into_iter().map(|id| *id.0).collect();
         let request = v1::PublishRequest { room_id: room.room_id.clone(), find_ids, ..Default::default() };
@@ -28,11 +28,12 @@ impl<P: Platform> Client<P> {
 }
 
 impl<P: Platform> RoomPublisher<P> {
-    /// Finds out whether duplicates have the content that was first published under their ids. Give each as its id, its
-    /// message or the messages of its batch, and the answer to the first of them.
+    /// Finds out whether duplicates have the same content as what was first published under their ids. Each element of
+    /// `duplicates` has the id, the message or the messages of the batch, and the acknowledgement of the first of them.
     ///
-    /// This takes a round trip for 256 duplicates. It also reads the stored messages if another device has published
-    /// them, or if the room is forward secret. A plaintext room refuses other content, so the call asks nothing there.
+    /// This takes one round trip for every 256 duplicates. It also reads the stored messages if another device has
+    /// published them, or if the room is forward-secret. A plaintext room refuses different content under a known id,
+    /// so there the call sends nothing.
     ///
     /// Cancel safe.
     ///
@@ -64,7 +65,9 @@ impl<P: Platform> RoomPublisher<P> {
             for (_, messages, first) in chunk {
                 let found = found.next().unwrap_or_default();
                 comparisons.push(match Comparison::of(found.content()) {
-                    Comparison::Unknown => stored.compare(sequences(&found, first, messages.len()), messages).await?,
+                    Comparison::Unknown => {
+                        stored.compare(duplicate_sequences(&found, first, messages.len()), messages).await?
+                    }
                     decided => decided,
                 });
             }
@@ -72,9 +75,11 @@ impl<P: Platform> RoomPublisher<P> {
         Ok(comparisons)
     }
 
-    /// Returns answers that drop a batch if an interrupted one under its id began with other messages. Without a digest
-    /// under the same key, the nodes would append the end of this batch to the beginning of that one.
-    pub(super) async fn drop_other_batch(
+    /// Checks whether an interrupted batch under the same id began with different messages. If so, returns
+    /// acknowledgements that mark all `messages` as duplicates, and the caller must not send them.
+    ///
+    /// Without a digest under the same key, the nodes would append the end of this batch to the beginning of that one.
+    pub(super) async fn check_interrupted_batch(
         &self,
         id: &MessageId,
         messages: &[Message],
@@ -83,7 +88,7 @@ impl<P: Platform> RoomPublisher<P> {
             return Ok(None);
         }
         let found = self.find_ids(vec![id.in_batch(0, messages.len())]).await?.pop().unwrap_or_default();
-        let stored = listed(&found, messages.len());
+        let stored = listed_sequences(&found, messages.len());
         let is_undecided = Comparison::of(found.content()) == Comparison::Unknown && stored.len() < messages.len();
         let Some(&last) = stored.last().filter(|_| is_undecided) else { return Ok(None) };
         if StoredMessages::new(self, stored.len()).compare(stored.clone(), messages).await? != Comparison::Different {
@@ -96,7 +101,7 @@ impl<P: Platform> RoomPublisher<P> {
         Ok(Some(stored.into_iter().chain(iter::repeat(last)).take(messages.len()).map(duplicate).collect()))
     }
 
-    /// Looks ids up. The answer is empty if the cluster is too old for that.
+    /// Looks up message ids in the publisher's room. The result is empty if the cluster is too old for such lookups.
     pub(crate) async fn find_ids(&self, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
         if !self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
             return Ok(Vec::new());
@@ -105,17 +110,17 @@ impl<P: Platform> RoomPublisher<P> {
     }
 }
 
-/// The sequences of the first `count` messages under an id, as far as they are known.
-fn sequences(found: &FoundId, first: &Ack, count: usize) -> Vec<u64> {
-    if found.runs.is_empty() { vec![first.sequence.0] } else { listed(found, count) }
+/// Returns the sequences of the first `count` messages under an id, or only that of `first` if the nodes list none.
+fn duplicate_sequences(found: &FoundId, first: &Ack, count: usize) -> Vec<u64> {
+    if found.runs.is_empty() { vec![first.sequence.0] } else { listed_sequences(found, count) }
 }
 
-fn listed(found: &FoundId, count: usize) -> Vec<u64> {
+fn listed_sequences(found: &FoundId, count: usize) -> Vec<u64> {
     let runs = found.runs.iter().map(|run| run.first_sequence..run.first_sequence.saturating_add(run.count.into()));
     runs.flatten().take(count).collect()
 }
 
-/// Reads messages of a publisher's room by sequence, and reads ahead because most follow each other.
+/// Reads messages of a publisher's room by sequence. It reads ahead, because most requested sequences are consecutive.
 pub(crate) struct StoredMessages<'a, P: Platform> {
     publisher: &'a RoomPublisher<P>,
     sealer: Option<Sealer<P>>,
@@ -145,7 +150,7 @@ impl<'a, P: Platform> StoredMessages<'a, P> {
         Ok(if equal == messages.len() { Comparison::Same } else { Comparison::Unknown })
     }
 
-    /// The decrypted message at a sequence; `None` if it is deleted or unreadable.
+    /// Returns the decrypted message at a sequence, or `None` if it is deleted or unreadable.
     pub async fn read(&mut self, sequence: u64) -> Result<Option<Received>, Error> {
         if !self.covered.contains(&sequence) {
             let fetched = self.publisher.client.messages_from(self.publisher.room(), sequence, self.page_size).await;

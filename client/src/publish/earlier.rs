@@ -1,7 +1,8 @@
-//! The messages that an earlier run of a producer has stored in an encrypted room.
+//! Counts the messages that an earlier run of a producer has stored in an encrypted room.
 //!
-//! A message that was sealed for former members is refused, which uses up its number, and is stored under a later one.
-//! So the numbers are no count of the stored messages there, and the room's timeline is searched instead.
+//! The nodes refuse a message that was encrypted for former members. That uses up its number, and the message is stored
+//! under a later one. The producer's numbers therefore do not count the stored messages, and the room's timeline is
+//! searched instead.
 
 use std::time::Duration;
 
@@ -12,27 +13,28 @@ use crate::read::look_back::Seen;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
-/// The most that a client's clock may be ahead of log time when it opens a producer.
-pub(super) const AHEAD: Duration = Duration::from_secs(10 * 60);
+/// Maximum time by which a client's clock may be ahead of log time when the client opens a producer.
+pub(super) const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// The result of an earlier run.
+/// What the room's timeline shows of a producer's earlier run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Earlier {
-    /// Numbers that belong to no stored message.
+pub(super) struct EarlierRun {
+    /// How many of the producer's numbers were used up by refusals, and so belong to no stored message.
     pub refused: u64,
     /// The last stored message.
     pub last: Option<Seen>,
 }
 
 impl<P: Platform> Client<P> {
-    /// The result of a producer whose next number is `next`, and which was opened at `since_ms` of log time or later.
-    pub(super) async fn earlier(
+    /// Searches the room for the messages of a producer's earlier run. `next` is the producer's next number, and the
+    /// search goes back no further than the log time `since_ms`.
+    pub(super) async fn find_earlier_run(
         &self,
         room: &v1::Room,
         producer: ProducerId,
         next: u64,
         since_ms: u64,
-    ) -> Result<Earlier, Error> {
+    ) -> Result<EarlierRun, Error> {
         let id =
             RoomId::from_bytes(&room.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))?;
         let (mut stored, mut lowest, mut last) = (0, next, None);
@@ -47,6 +49,6 @@ impl<P: Platform> Client<P> {
         let is_whole = first.await?.is_some() || room.floor <= 1 && self.room(id).await?.floor <= 1;
         // Messages below the room's floor cannot be counted any more; most of them were stored.
         let from = if is_whole { 1 } else { lowest };
-        Ok(Earlier { refused: next - from - stored, last })
+        Ok(EarlierRun { refused: next - from - stored, last })
     }
 }

@@ -1,4 +1,4 @@
-//! The entrance of a publisher's task, with the window that limits the messages in flight.
+//! The input side of a publisher's background task. It makes callers wait while too many messages are unanswered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,32 +8,33 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_WINDOW};
 use unibus_proto::v1::OutgoingMessage;
 
-use super::inbox::{Command, Outbox, Push};
-use super::publisher::closed;
+use super::inbox::{Command, Outbox, QueuedMessage};
+use super::publisher::publisher_ended;
 use crate::e2e::SendWindow;
 use crate::message::outgoing::Outgoing;
 use crate::{Error, Receipt};
 
-/// Bytes of unresolved messages of a publisher: two full requests, so that the next is ready while one is in flight.
+/// Maximum size in bytes of a publisher's unanswered messages: two full requests, so that the next is ready while one
+/// is in flight.
 const WINDOW_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
 
-/// Hands checked messages to a publisher's task, which ends after the last clone is dropped.
+/// Hands validated messages to a publisher's background task. The task ends after the last clone is dropped.
 #[derive(Clone, Debug)]
-pub(super) struct Feed {
+pub(super) struct WindowHandle {
     /// The time to live of the messages.
     pub ttl: Option<Duration>,
     commands: Arc<Outbox>,
-    count: Arc<Semaphore>,
-    bytes: Arc<Semaphore>,
+    count_permits: Arc<Semaphore>,
+    byte_permits: Arc<Semaphore>,
 }
 
-impl Feed {
+impl WindowHandle {
     pub fn new(commands: Outbox, ttl: Option<Duration>) -> Self {
         Self {
             ttl,
             commands: Arc::new(commands),
-            count: Arc::new(Semaphore::new(PRODUCER_WINDOW as usize)),
-            bytes: Arc::new(Semaphore::new(WINDOW_BYTES_MAX)),
+            count_permits: Arc::new(Semaphore::new(PRODUCER_WINDOW as usize)),
+            byte_permits: Arc::new(Semaphore::new(WINDOW_BYTES_MAX)),
         }
     }
 
@@ -50,8 +51,8 @@ impl Feed {
         size: usize,
         traceparent: Option<Arc<str>>,
     ) -> Result<Receipt, Error> {
-        let count = self.count.clone().acquire_owned().await.map_err(|_| closed())?;
-        let bytes = self.bytes.clone().acquire_many_owned(size as u32).await.map_err(|_| closed())?;
+        let count = self.count_permits.clone().acquire_owned().await.map_err(|_| publisher_ended())?;
+        let bytes = self.byte_permits.clone().acquire_many_owned(size as u32).await.map_err(|_| publisher_ended())?;
         self.admit(message, size, traceparent, (count, bytes))
     }
 
@@ -63,7 +64,7 @@ impl Feed {
         permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
     ) -> Result<Receipt, Error> {
         let (done, receipt) = Receipt::pending();
-        self.commands.send(Command::Push(Push { message, size, traceparent, done, permits }))?;
+        self.commands.send(Command::Push(QueuedMessage { message, size, traceparent, done, permits }))?;
         Ok(receipt)
     }
 
@@ -71,19 +72,19 @@ impl Feed {
     pub async fn flush(&self) -> Result<(), Error> {
         let (done, flushed) = oneshot::channel();
         self.commands.send(Command::Flush(done))?;
-        flushed.await.map_err(|_| closed())?
+        flushed.await.map_err(|_| publisher_ended())?
     }
 }
 
-impl SendWindow for Feed {
+impl SendWindow for WindowHandle {
     fn enqueue(&self, message: Outgoing) -> BoxFuture<'_, Result<Receipt, Error>> {
-        Box::pin(Feed::enqueue(self, message))
+        Box::pin(WindowHandle::enqueue(self, message))
     }
 
     fn try_enqueue(&self, message: &Outgoing) -> Result<Option<Receipt>, Error> {
         let size = message.size();
-        let count = self.count.clone().try_acquire_owned().ok();
-        let permits = count.zip(self.bytes.clone().try_acquire_many_owned(size as u32).ok());
+        let count = self.count_permits.clone().try_acquire_owned().ok();
+        let permits = count.zip(self.byte_permits.clone().try_acquire_many_owned(size as u32).ok());
         permits
             .map(|permits| self.admit(message.clone().into_wire(), size, message.traceparent.clone(), permits))
             .transpose()

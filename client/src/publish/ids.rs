@@ -9,14 +9,14 @@ use unibus_proto::id::ProducerId;
 use unibus_proto::limits::{MESSAGE_ID_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_proto::signed::sha256;
 
-use super::publisher::{all_stored, partly_stored};
+use super::publisher::{await_all_stored, into_batch_error};
 use super::queue::Series;
 use crate::e2e::AckFuture;
 use crate::e2e::digest::{ContentHash, hash_of};
 use crate::message::outgoing::Outgoing;
 use crate::{Ack, Error, ErrorCode, Message, MessageId, Platform, PublisherBuilder, RoomPublisher};
 
-/// Attempts to publish while other programs with the same key come between.
+/// Maximum number of attempts to publish under a key while other programs publish under the same key.
 const ATTEMPTS_MAX: usize = 8;
 
 impl<P: Platform> RoomPublisher<P> {
@@ -64,8 +64,8 @@ impl<P: Platform> RoomPublisher<P> {
     /// Like [`send_with_id`](Self::send_with_id), for any number of messages under one id. The room stores each of them
     /// once and in order, also if several programs send the batch at the same time. Other messages may come between.
     ///
-    /// A failed call may have stored the first messages, and repeating it stores the rest. A duplicate in the middle of a
-    /// batch has the sequence 0 if other messages came between 64 times before it.
+    /// A failed call may have stored the first messages, and repeating it stores the rest. If other messages have
+    /// interrupted the batch 64 times, the acknowledgement of a duplicate in its middle has the sequence 0.
     ///
     /// Cancel safe: a cancelled call may have published messages, and repeating it stores none twice.
     ///
@@ -88,7 +88,7 @@ impl<P: Platform> RoomPublisher<P> {
 
         let ids: Vec<MessageId> = if self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
             let id = self.digester().await.attach(id, &hash_of(&messages));
-            if let Some(dropped) = Box::pin(self.drop_other_batch(&id, &messages)).await? {
+            if let Some(dropped) = Box::pin(self.check_interrupted_batch(&id, &messages)).await? {
                 return Ok(dropped);
             }
             (0..size).map(|index| id.in_batch(index, size)).collect()
@@ -96,22 +96,23 @@ impl<P: Platform> RoomPublisher<P> {
             && self.client.answered(self.room(), producer).await? > 0
         {
             // The first attempt was made with `send_once`.
-            return self.send_plain_as(producer, PRODUCER_LIFETIME, messages).await;
+            return self.send_plaintext_as_producer(producer, PRODUCER_LIFETIME, messages).await;
         } else {
             (0..size).map(|index| id.of_line(index)).collect()
         };
         let messages = ids.into_iter().zip(messages).map(Outgoing::from).collect();
         let answers = self.publisher.submit(messages, &Series::default()).await;
-        all_stored(answers.map_err(partly_stored)?).await
+        await_all_stored(answers.map_err(into_batch_error)?).await
     }
 
-    /// Publishes the message that names a file. Its body has a random key, so the nodes compare `content` instead.
+    /// Publishes the message that names a file, under an id. The body holds a random key and so differs each time,
+    /// which is why the nodes compare the hash `content` instead.
     pub(crate) async fn send_file(&self, id: MessageId, content: &ContentHash, message: Message) -> Result<Ack, Error> {
         let _running = self.begin_call(1).await;
         let id = match id.producer() {
             _ if self.publisher.level() >= BATCH_IDS_LEVEL => self.digester().await.attach(id, content),
             Some(producer) if self.publisher.level() < IDS_LEVEL => {
-                return self.send_as(producer, PRODUCER_LIFETIME, message).await;
+                return self.send_as_producer(producer, PRODUCER_LIFETIME, message).await;
             }
             _ => id.alias(""),
         };
@@ -119,8 +120,8 @@ impl<P: Platform> RoomPublisher<P> {
         self.publisher.submit(vec![(id, message).into()], &Series::default()).await?.swap_remove(0).await
     }
 
-    /// Returns the id for a key of any length. It also recognises what this device has published under that key with
-    /// [`send_once`](Self::send_once).
+    /// Returns the message id for an idempotency key of any length. The id also matches what this device has published
+    /// under that key with [`send_once`](Self::send_once).
     ///
     /// ```no_run
     /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
@@ -152,7 +153,7 @@ impl<P: Platform> RoomPublisher<P> {
         Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 
-    /// Returns whether all nodes know message ids, which they do once the upgrade from an older version is complete.
+    /// Returns whether all nodes support message ids, which they do once the upgrade from an older version is complete.
     ///
     /// Cancel safe.
     ///
@@ -169,13 +170,14 @@ impl<P: Platform> RoomPublisher<P> {
         self.publisher.has_level(&self.client, IDS_LEVEL).await
     }
 
-    /// Publishes messages that may have been published under this key before, by any program of this device; then it
-    /// returns the earlier answers. Other messages under the same key are refused, except in encrypted rooms. Prefer
-    /// [`send_batch`](Self::send_batch) unless the cluster may not [know ids](Self::knows_ids).
+    /// Publishes messages under an idempotency key. If any program of this device has published them under that key
+    /// before, the call returns the earlier acknowledgements. Different messages under the same key are refused, except
+    /// in encrypted rooms. Prefer [`send_batch`](Self::send_batch), unless the cluster may not [support
+    /// ids](Self::knows_ids).
     ///
-    /// The key of a single message is its [id](Self::send_with_id). The key of several messages names a producer, as
-    /// does any key in a cluster that knows no ids yet. Nodes remember a producer for the time `kept`, from a minute to a
-    /// day, and at most 10,000 of a user in a room.
+    /// For a single message, the key is its [id](Self::send_with_id). For several messages, and in a cluster without
+    /// ids, the key names a producer. The nodes remember a producer for the time `kept`, from a minute to a day, and
+    /// remember at most 10,000 producers per user and room.
     ///
     /// Other messages of this publisher may be sent at the same time.
     ///
@@ -198,7 +200,7 @@ impl<P: Platform> RoomPublisher<P> {
             return Ok(vec![self.send_one(self.id_of_key(key), message.clone()).await?]);
         }
         if !self.is_encrypted() {
-            return self.send_plain_as(self.client.producer_named(key), kept, messages).await;
+            return self.send_plaintext_as_producer(self.client.producer_named(key), kept, messages).await;
         }
 
         // A producer cannot repeat several sealed messages, because they differ each time.
@@ -209,37 +211,38 @@ impl<P: Platform> RoomPublisher<P> {
             let name = if is_single { key.to_owned() } else { line_id(key, index) };
             let sent = match uses_ids {
                 true => self.send_one(self.id_of_key(&name), message).await,
-                false => self.send_as(self.client.producer_named(&name), kept, message).await,
+                false => self.send_as_producer(self.client.producer_named(&name), kept, message).await,
             };
-            acks.push(sent.map_err(|error| if index > 0 { partly_stored(error) } else { error })?);
+            acks.push(sent.map_err(|error| if index > 0 { into_batch_error(error) } else { error })?);
         }
         Ok(acks)
     }
 
-    /// Publishes plaintext as the first messages of a producer.
-    async fn send_plain_as(
+    /// Publishes unencrypted messages as the first messages of `producer`, so that a repeated call stores nothing
+    /// twice.
+    async fn send_plaintext_as_producer(
         &self,
         producer: ProducerId,
         kept: Duration,
         messages: Vec<Message>,
     ) -> Result<Vec<Ack>, Error> {
-        let publisher = self.keyed(producer, kept).open().await?;
+        let publisher = self.builder_for_producer(producer, kept).open().await?;
         let mut receipts = Vec::with_capacity(messages.len());
         for message in messages {
             receipts.push(publisher.enqueue(message).await?);
         }
-        all_stored(receipts).await
+        await_all_stored(receipts).await
     }
 
-    /// Publishes the only message of a producer.
-    async fn send_as(&self, producer: ProducerId, kept: Duration, message: Message) -> Result<Ack, Error> {
+    /// Publishes a message as the only message of `producer`, so that a repeated call stores nothing twice.
+    async fn send_as_producer(&self, producer: ProducerId, kept: Duration, message: Message) -> Result<Ack, Error> {
         if !self.is_encrypted() {
-            return self.keyed(producer, kept).open().await?.send(message).await;
+            return self.builder_for_producer(producer, kept).open().await?.send(message).await;
         }
         for _ in 0..ATTEMPTS_MAX {
-            let builder = self.keyed(producer, kept).go_on().opened_within(PRODUCER_LIFETIME);
+            let builder = self.builder_for_producer(producer, kept).go_on().opened_within(PRODUCER_LIFETIME);
             let publisher = builder.open_with(self.sealer.clone()).await?;
-            if let Some(seen) = publisher.last_before() {
+            if let Some(seen) = publisher.last_earlier_message() {
                 let sequence = seen.sequence;
                 let time_ms = seen.time_ms;
                 return Ok(Ack { sequence, duplicate: true, time_ms, voters: 0, sent_to: None });
@@ -259,11 +262,11 @@ impl<P: Platform> RoomPublisher<P> {
         ))
     }
 
-    /// A publisher for the messages of a key.
-    fn keyed(&self, producer: ProducerId, kept: Duration) -> PublisherBuilder<P> {
+    /// Prepares a publisher for this room that uses `producer`, which the nodes remember for the time `kept`.
+    fn builder_for_producer(&self, producer: ProducerId, kept: Duration) -> PublisherBuilder<P> {
         let publisher = self.client.publisher(self.publisher.room_id()).producer_id(producer);
         let publisher = if let Some(ttl) = self.publisher.ttl() { publisher.ttl(ttl) } else { publisher };
-        // A day is the default, and lets a producer be opened later than any other time.
+        // A day is the default. Leaving it unset gives the producer a longer time to open than any explicit value.
         if kept < PRODUCER_LIFETIME { publisher.kept(kept) } else { publisher }
     }
 }

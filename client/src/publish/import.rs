@@ -10,7 +10,7 @@ use crate::e2e::{AckFuture, RoomSealer};
 use crate::{Error, Message, Platform, Publisher, TokioPlatform};
 
 /// Publishes the entries of another timeline, such as that of a backup, and continues where an earlier run stopped.
-/// Unlike a [`RoomPublisher`](crate::RoomPublisher), it also takes the stored parts of files. [`Unibus::close`] does
+/// Unlike a [`RoomPublisher`](crate::RoomPublisher), it also accepts the stored parts of files. [`Unibus::close`] does
 /// not wait for an importer, so await its answers.
 #[doc(hidden)]
 pub struct Importer<P: Platform = TokioPlatform> {
@@ -19,7 +19,7 @@ pub struct Importer<P: Platform = TokioPlatform> {
 }
 
 impl<P: Platform> Unibus<P> {
-    /// Opens an importer. Runs of this device with the same `name` continue each other for a day.
+    /// Opens an importer. It continues an earlier run of this device that had the same `name`, for up to a day.
     ///
     /// Cancel safe.
     ///

@@ -1,5 +1,5 @@
-//! The queue from a publisher to its task. Waking a task costs more than a message, so the task states the number of
-//! messages that it waits for.
+//! The queue from a publisher to its background task. Waking a task costs more than handling a message, so the task
+//! states how many messages it waits for.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -11,30 +11,30 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use unibus_proto::v1::OutgoingMessage;
 
-use super::publisher::closed;
+use super::publisher::publisher_ended;
 use crate::Error;
 use crate::message::ack::Ack;
 
-/// A command of a [`Publisher`](super::publisher::Publisher).
+/// A command from a [`Publisher`](super::publisher::Publisher) to its background task.
 pub(super) enum Command {
     /// Sends a message.
-    Push(Push),
+    Push(QueuedMessage),
     /// Reports when every earlier message has its answer.
     Flush(oneshot::Sender<Result<(), Error>>),
 }
 
-/// A message to send.
-pub(super) struct Push {
+/// A message that waits to be sent or answered, with the channel for its answer.
+pub(super) struct QueuedMessage {
     pub message: OutgoingMessage,
     pub size: usize,
-    /// The caller's trace.
+    /// The W3C `traceparent` of the call that published the message.
     pub traceparent: Option<Arc<str>>,
     pub done: oneshot::Sender<Result<Ack, Error>>,
-    /// Its share of the window's count and bytes, released with its answer.
+    /// The message's permits for the window's limits on count and bytes. They are released when it is answered.
     pub permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
 }
 
-/// A threshold that is reached by that many messages, or by that many bytes.
+/// An amount of queued content. It is reached as soon as either the number of messages or the number of bytes is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FlushThreshold {
     pub messages: usize,
@@ -42,54 +42,54 @@ pub(super) struct FlushThreshold {
 }
 
 impl FlushThreshold {
-    /// Reached by any message.
+    /// The threshold that a single message reaches.
     pub const ANY: Self = Self { messages: 1, bytes: 0 };
-    /// Never reached by messages.
+    /// The threshold that no amount of messages reaches.
     pub const NONE: Self = Self { messages: usize::MAX, bytes: usize::MAX };
 }
 
-/// The publisher's end of the queue; dropping it tells the task.
-pub(super) struct Outbox(Arc<Mutex<Queue>>);
+/// The publisher's end of the command queue. Dropping it tells the task that no more commands will come.
+pub(super) struct Outbox(Arc<Mutex<CommandQueue>>);
 
-/// The task's end of the queue.
-pub(super) struct Inbox(Arc<Mutex<Queue>>);
+/// The background task's end of the command queue.
+pub(super) struct Inbox(Arc<Mutex<CommandQueue>>);
 
 #[derive(Default)]
-struct Queue {
-    /// Bounded by the window: each message in it holds a permit.
+struct CommandQueue {
+    /// The queued commands. The window bounds their number, because each message holds a permit.
     commands: VecDeque<Command>,
     messages: usize,
     bytes: usize,
     flushes: usize,
-    /// The sleeping task, with the threshold that it waits for.
-    asleep: Option<(FlushThreshold, Waker)>,
-    /// One of the ends was dropped.
+    /// The waker of the sleeping task, with the threshold that the task waits for.
+    sleeping_task: Option<(FlushThreshold, Waker)>,
+    /// True once the `Outbox` or the `Inbox` was dropped.
     closed: bool,
 }
 
-impl Queue {
-    fn is_worth(&self, threshold: FlushThreshold) -> bool {
+impl CommandQueue {
+    fn should_wake(&self, threshold: FlushThreshold) -> bool {
         let more = self.messages > 0 && (self.messages >= threshold.messages || self.bytes >= threshold.bytes);
         more || self.flushes > 0 || self.closed
     }
 }
 
-fn lock(queue: &Mutex<Queue>) -> MutexGuard<'_, Queue> {
+fn lock(queue: &Mutex<CommandQueue>) -> MutexGuard<'_, CommandQueue> {
     queue.lock()
 }
 
 /// Wakes the task if its threshold is reached.
-fn wake(mut queue: MutexGuard<'_, Queue>) {
-    if queue.asleep.as_ref().is_some_and(|(threshold, _)| queue.is_worth(*threshold)) {
-        let asleep = queue.asleep.take();
+fn wake(mut queue: MutexGuard<'_, CommandQueue>) {
+    if queue.sleeping_task.as_ref().is_some_and(|(threshold, _)| queue.should_wake(*threshold)) {
+        let sleeping_task = queue.sleeping_task.take();
         drop(queue);
-        asleep.into_iter().for_each(|(_, task)| task.wake());
+        sleeping_task.into_iter().for_each(|(_, task)| task.wake());
     }
 }
 
 /// Creates a queue and returns its two ends.
 pub(super) fn inbox() -> (Outbox, Inbox) {
-    let queue = Arc::<Mutex<Queue>>::default();
+    let queue = Arc::<Mutex<CommandQueue>>::default();
     (Outbox(queue.clone()), Inbox(queue))
 }
 
@@ -98,7 +98,7 @@ impl Outbox {
     pub fn send(&self, command: Command) -> Result<(), Error> {
         let mut queue = lock(&self.0);
         if queue.closed {
-            return Err(closed());
+            return Err(publisher_ended());
         }
         match &command {
             Command::Push(push) => {
@@ -128,7 +128,7 @@ impl Drop for Outbox {
 }
 
 impl Inbox {
-    /// The next command, if there is one.
+    /// Takes the next command without waiting.
     pub fn try_next(&self) -> Option<Command> {
         let mut queue = lock(&self.0);
         let command = queue.commands.pop_front()?;
@@ -147,16 +147,16 @@ impl Inbox {
     pub async fn wait(&self, threshold: FlushThreshold) -> bool {
         poll_fn(|task| {
             let mut queue = lock(&self.0);
-            if queue.is_worth(threshold) {
+            if queue.should_wake(threshold) {
                 return Poll::Ready(!queue.commands.is_empty());
             }
-            queue.asleep = Some((threshold, task.waker().clone()));
+            queue.sleeping_task = Some((threshold, task.waker().clone()));
             Poll::Pending
         })
         .await
     }
 
-    /// The next command, or `None` once the publisher is gone.
+    /// Waits for the next command. Returns `None` once the publisher is dropped and the queue is empty.
     pub async fn next(&self) -> Option<Command> {
         loop {
             match self.try_next() {
@@ -175,7 +175,7 @@ impl Drop for Inbox {
             queue.closed = true;
             std::mem::take(&mut queue.commands)
         };
-        // Callers that wait for an answer learn that there is none.
+        // Dropping the commands closes their answer channels, which wakes the callers that wait.
         drop(left);
     }
 }
@@ -194,7 +194,7 @@ mod tests {
         let permit = || Arc::clone(&permits).try_acquire_owned().expect("enough");
         let done = oneshot::channel().0;
         let permits = (permit(), permit());
-        Command::Push(Push { message: OutgoingMessage::default(), size, traceparent: None, done, permits })
+        Command::Push(QueuedMessage { message: OutgoingMessage::default(), size, traceparent: None, done, permits })
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Looks up the room of a new publisher, and opens the stream to its leader during the read barrier of that lookup.
+//! Looks up the room of a new publisher. While that lookup waits for its quorum, the publish stream to the room's
+//! leader is already being opened.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,15 +16,15 @@ use crate::transport::signin::Authorization;
 use crate::{Client, Error};
 
 impl<P: Platform> Client<P> {
-    /// Like [`room`](Self::room), for a caller that is about to publish there.
+    /// Looks up a room like [`room`](Self::room). If the client has no publish stream yet, it opens one meanwhile.
     pub(crate) async fn room_to_publish(&self, room: RoomKey) -> Result<v1::Room, Error> {
         let mut lookup = pin!(self.room(room.clone()));
         // The lookup is polled first, so it has begun the sign-in that the other branch waits for.
         tokio::select! {
             biased;
             found = &mut lookup => return found,
-            Some(token) = self.core.held_token(), if self.core.lanes().is_empty() => {
-                let opening = open_ahead(self.core.clone(), room, token);
+            Some(token) = self.core.held_token(), if self.core.publish_streams().is_empty() => {
+                let opening = open_stream_early(self.core.clone(), room, token);
                 self.core.platform.spawn(Box::pin(async { opening.await.unwrap_or_default() }));
             }
         }
@@ -31,8 +32,9 @@ impl<P: Platform> Client<P> {
     }
 }
 
-/// Opens the stream to the likely leader of a room. The publisher repeats any step that fails here.
-async fn open_ahead<P: Platform>(core: Arc<Core<P>>, room: RoomKey, token: Authorization) -> Option<()> {
+/// Opens the publish stream to the likely leader of a room. Failures are ignored, because the publisher repeats any
+/// step that fails here.
+async fn open_stream_early<P: Platform>(core: Arc<Core<P>>, room: RoomKey, token: Authorization) -> Option<()> {
     // An older node would answer only after a barrier of its own.
     let node = core.node(&core.target(Target::Any)).await.ok().filter(|node| node.link.reports_progress())?;
     let watch = node.link.watch();
@@ -43,5 +45,5 @@ async fn open_ahead<P: Platform>(core: Arc<Core<P>>, room: RoomKey, token: Autho
 
     let leader = NodeId(hint.into_inner().room?.leader);
     let node = core.node(&core.target(Target::Prefer(leader))).await.ok()?;
-    core.lane(&node).await.inspect_err(|(_, error)| core.note_failure(&node.address, error)).ok().map(drop)
+    core.publish_stream(&node).await.inspect_err(|(_, error)| core.note_failure(&node.address, error)).ok().map(drop)
 }

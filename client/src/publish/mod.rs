@@ -12,6 +12,9 @@
 //! When an answer is lost, a node dies or the leader changes, the same numbers are sent again in order, from the first
 //! that has no answer. The room stores each number once. In an ephemeral room, `ephemeral.rs` replaces the last stage:
 //! it sends a message once to the current subscribers, and fails it if its answer is lost.
+//!
+//! `room_publisher.rs` is what applications use, and `publisher.rs` opens the pipeline behind it. `ids.rs` and
+//! `compare.rs` handle message ids, `resume.rs` and `earlier.rs` continue an earlier run, and `signer.rs` signs.
 
 mod actor;
 pub(crate) mod compare;

@@ -11,20 +11,20 @@ use unibus_proto::id::ProducerId;
 use crate::message::ack::AckFuture;
 use crate::{Ack, Error};
 
-/// Number of remembered answers below which resolved ones are not looked for.
+/// Minimum number of remembered answers at which the resolved ones are pruned.
 const PRUNE_AT_MIN: usize = 64;
 
-/// The publishes of a client that may have no answer yet.
+/// Tracks the publishes of a client that may be unanswered, so that `Unibus::close` can wait for them.
 #[derive(Default)]
-pub(crate) struct Pending {
-    /// Each running call of a publisher holds this for reading.
+pub(crate) struct PendingPublishes {
+    /// Each running publish call holds a read lock, so taking the write lock waits for all of them.
     calls: RwLock<()>,
-    /// Calls of `close` take turns, so that none passes over a failure that another has just taken.
+    /// Serializes the calls of `close`, so that none misses a failure that another one is about to record.
     closing: tokio::sync::Mutex<()>,
     answers: Mutex<LastAnswers>,
 }
 
-/// The last answer of each publisher. Answers resolve in order, so the last one stands for all before it.
+/// The future of each publisher's last answer. Answers resolve in order, so waiting for the last one waits for all.
 #[derive(Default)]
 struct LastAnswers {
     by_producer: BTreeMap<ProducerId, Shared<AckFuture>>,
@@ -34,9 +34,9 @@ struct LastAnswers {
     unseen_failure: Option<Error>,
 }
 
-impl Pending {
+impl PendingPublishes {
     /// Counts a call as running until the guard is dropped. Calls must not be nested.
-    pub async fn call(&self) -> RwLockReadGuard<'_, ()> {
+    pub async fn begin_call(&self) -> RwLockReadGuard<'_, ()> {
         self.calls.read().await
     }
 
@@ -52,7 +52,7 @@ impl Pending {
         answers
     }
 
-    /// Waits for the running calls and then for all answers. Fails with the first failure that no caller has seen.
+    /// Waits for the running calls and then for all answers. Fails with the first error that no caller has seen.
     pub async fn settle(&self) -> Result<(), Error> {
         let _turn = self.closing.lock().await;
         drop(self.calls.write().await);
@@ -96,14 +96,14 @@ mod tests {
 
     #[test]
     fn a_dropped_answer_is_waited_for() {
-        let publishes = Pending::default();
+        let publishes = PendingPublishes::default();
         drop(publishes.track(producer(1), vec![pending().boxed()]));
         assert_eq!(publishes.settle().now_or_never(), None);
     }
 
     #[test]
     fn every_close_reports_a_failure_that_an_earlier_one_has_seen() {
-        let publishes = Pending::default();
+        let publishes = PendingPublishes::default();
         let (answer, answered) = futures::channel::oneshot::channel();
         drop(publishes.track(producer(1), vec![ready(Err(Error::lost(1))).boxed()]));
         drop(publishes.track(producer(2), vec![answered.map(|_| Err(Error::lost(2))).boxed()]));
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn short_lived_publishers_are_forgotten_but_an_unseen_failure_is_not() {
-        let publishes = Pending::default();
+        let publishes = PendingPublishes::default();
         for number in 0..1_000 {
             drop(publishes.track(producer(number), vec![ready(Err(Error::lost(number))).boxed()]));
         }

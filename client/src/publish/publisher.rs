@@ -14,12 +14,12 @@ use unibus_proto::id::{GroupId, ProducerId, RoomId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::v1;
 
-use super::actor::{Actor, Producer};
-use super::earlier::{AHEAD, Earlier};
-use super::ephemeral::EphemeralActor;
-use super::feed::Feed;
+use super::actor::{Producer, PublishTask};
+use super::earlier::{CLOCK_AHEAD_MAX, EarlierRun};
+use super::ephemeral::EphemeralTask;
+use super::feed::WindowHandle;
 use super::inbox::inbox;
-use super::queue::{Queue, SealingStage, Series};
+use super::queue::{SealingQueue, SealingStage, Series};
 use super::signer::Signer;
 use crate::e2e::RoomSealer;
 use crate::message::ack::AckFuture;
@@ -29,54 +29,55 @@ use crate::transport::singletons::Singletons;
 use crate::transport::{retries, trace};
 use crate::{Ack, Client, Error, ErrorCode, Message, Receipt, ResumePoint, RoomKey, Seen};
 
-/// Opens a [`Publisher`].
+/// The settings of a publisher that is about to be opened. See
+/// [`Unibus::publisher_with`](crate::Unibus::publisher_with).
 pub struct PublisherBuilder<P: Platform> {
     client: Client<P>,
     room: RoomKey,
-    /// The room, if it was just looked up.
-    found: Option<Box<v1::Room>>,
+    /// The room, if the caller has just looked it up, so that opening needs no second lookup.
+    looked_up_room: Option<Box<v1::Room>>,
     producer_id: Option<ProducerId>,
-    kept: Option<Duration>,
+    remembered_for: Option<Duration>,
     /// The earlier run to continue.
-    resumes: Option<ResumePoint>,
-    goes_on: bool,
-    /// The longest time since which a producer that goes on may be open; `None` if that is unknown.
+    resume_from: Option<ResumePoint>,
+    continues_run: bool,
+    /// Upper bound on the age of the producer that is continued; `None` if its age is unknown.
     opened_within: Option<Duration>,
-    patience: Duration,
+    timeout: Duration,
     ttl: Option<Duration>,
 }
 
 impl<P: Platform> Client<P> {
-    /// A publisher for a room, with a new producer id.
+    /// Prepares a publisher for a room. By default it gets a new producer id.
     #[doc(hidden)]
     pub fn publisher(&self, room: impl Into<RoomKey>) -> PublisherBuilder<P> {
-        let patience = self.core.config.patience;
+        let timeout = self.core.config.patience;
         let (client, room) = (self.clone(), room.into());
         PublisherBuilder {
             client,
             room,
-            found: None,
+            looked_up_room: None,
             producer_id: None,
-            kept: None,
-            resumes: None,
-            goes_on: false,
+            remembered_for: None,
+            resume_from: None,
+            continues_run: false,
             opened_within: None,
-            patience,
+            timeout,
             ttl: None,
         }
     }
 }
 
 impl<P: Platform> PublisherBuilder<P> {
-    /// Continues this producer. No other publisher may use it at the same time.
+    /// Publishes under this producer id. No other publisher may use the id at the same time.
     #[doc(hidden)]
     pub fn producer_id(mut self, id: ProducerId) -> Self {
         self.producer_id = Some(id);
         self
     }
 
-    /// Uses the producer of this name on this device: a later run that sends the same messages from the first on gets
-    /// the answers of the earlier run, and nothing is stored twice.
+    /// Derives the producer id from this name and this device. A later run with the same name that sends the same
+    /// messages from the first on gets the acknowledgements of the earlier run, and nothing is stored twice.
     pub fn named(self, name: &str) -> Self {
         let id = self.client.producer_named(name);
         self.producer_id(id)
@@ -86,27 +87,29 @@ impl<P: Platform> PublisherBuilder<P> {
     /// is sent again within that time is not stored twice. The default is a day for a producer that the caller has
     /// chosen, and long enough for the retries of this publisher for all others. A user has at most 10,000 remembered
     /// producers in a room.
-    pub fn kept(mut self, kept: Duration) -> Self {
-        self.kept = Some(kept.clamp(PRODUCER_OPENING, PRODUCER_LIFETIME));
+    pub fn kept(mut self, remembered_for: Duration) -> Self {
+        self.remembered_for = Some(remembered_for.clamp(PRODUCER_OPENING, PRODUCER_LIFETIME));
         self
     }
 
     /// Continues after the last message that an earlier run of the producer has published.
-    /// [`Publisher::published_before`] is the number of those messages, which must not be sent again. For messages
-    /// whose bytes differ when they are sent again, as in encrypted rooms.
+    /// [`RoomPublisher::published_before`](crate::RoomPublisher::published_before) returns the number of those
+    /// messages, which must not be sent again. Use this for messages whose bytes would differ if they were sent again,
+    /// as in encrypted rooms.
     pub fn go_on(mut self) -> Self {
-        self.goes_on = true;
+        self.continues_run = true;
         self
     }
 
-    /// Continues after the last stored message of another run whose answers were lost. The caller has the same
-    /// messages, and leaves out the first [`Publisher::published_before`].
+    /// Resumes an interrupted run after its last stored message, even if its acknowledgements were lost. The caller
+    /// must have the same messages, and skips as many as
+    /// [`RoomPublisher::published_before`](crate::RoomPublisher::published_before) returns.
     pub fn resume(mut self, point: ResumePoint) -> Self {
-        self.resumes = Some(point);
+        self.resume_from = Some(point);
         self.producer_id(point.producer).kept(PRODUCER_LIFETIME).go_on()
     }
 
-    /// Limits the search for the messages of an earlier run to those of this time.
+    /// Limits the search for the messages of an earlier run to those that are at most `time` old.
     pub(crate) fn opened_within(mut self, time: Duration) -> Self {
         self.opened_within = Some(time);
         self
@@ -114,7 +117,7 @@ impl<P: Platform> PublisherBuilder<P> {
 
     /// Uses a room that was just looked up, which saves a second lookup.
     pub(crate) fn in_room(mut self, room: v1::Room) -> Self {
-        self.found = Some(Box::new(room));
+        self.looked_up_room = Some(Box::new(room));
         self
     }
 
@@ -125,15 +128,15 @@ impl<P: Platform> PublisherBuilder<P> {
 
     /// Sets the time after which the publisher gives up if its oldest message has no answer, or if its room cannot be
     /// looked up. The default is that of the client.
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn patience(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
-    /// Sets the time after which no reader or consumer gets a message of this publisher any more, by the cluster's clock.
-    /// Its space is freed once everything before it is gone as well.
+    /// Sets the time to live of this publisher's messages, by the cluster's clock. No reader or consumer gets an
+    /// expired message. Its space is freed once all earlier entries of the room are gone as well.
     ///
-    /// [`open`](Self::open) fails if the room is ephemeral, or if a node is too old for that.
+    /// Opening the publisher fails if the room is ephemeral, or if a node is too old to support a time to live.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
@@ -141,14 +144,14 @@ impl<P: Platform> PublisherBuilder<P> {
 
     /// Looks up the room, within the publisher's time limit.
     pub(super) async fn look_up(&self) -> Result<v1::Room, Error> {
-        let retries_end = self.client.core.end_of_patience(self.patience);
+        let retries_end = self.client.core.end_of_patience(self.timeout);
         retries::until(retries_end, self.client.room_to_publish(self.room.clone())).await
     }
 
     /// Looks up the room and starts the publisher.
     #[doc(hidden)]
     pub async fn open(mut self) -> Result<Publisher, Error> {
-        let room = match self.found.take() {
+        let room = match self.looked_up_room.take() {
             Some(room) => *room,
             None => self.look_up().await?,
         };
@@ -172,42 +175,42 @@ impl<P: Platform> PublisherBuilder<P> {
         }
         let (commands, inbox) = inbox();
         let (platform, is_chosen) = (core.platform.clone(), self.producer_id.is_some());
-        let (mut first, mut earlier) = (1, Earlier::default());
+        let (mut first_number, mut earlier) = (1, EarlierRun::default());
         let mut point = ResumePoint { producer: producer_id, opened_ms: core.cluster_ms(), before: 0 };
         let shared = Arc::new(Mutex::new(point));
-        let no_space = Arc::new(Mutex::new(None));
+        let no_space_error = Arc::new(Mutex::new(None));
         if room.policy.is_some_and(|policy| !policy.persist) {
             if is_chosen {
                 return Err(not_resumable(&room));
             }
-            let actor = EphemeralActor::new(core, room_id, producer_id, self.patience, inbox);
+            let actor = EphemeralTask::new(core, room_id, producer_id, self.timeout, inbox);
             platform.spawn_io(Box::pin(actor.run()));
         } else {
-            if self.goes_on {
-                point = self.resumes.unwrap_or(point);
-                first = core.first_number(&room, &point).await?;
-                if first > 1 && room.policy.is_some_and(|policy| policy.encrypt) {
+            if self.continues_run {
+                point = self.resume_from.unwrap_or(point);
+                first_number = core.first_number(&room, &point).await?;
+                if first_number > 1 && room.policy.is_some_and(|policy| policy.encrypt) {
                     let since = |time: Duration| core.cluster_ms().saturating_sub(time.as_millis() as u64);
-                    let opened_ms = self.resumes.map(|point| point.opened_ms).or(self.opened_within.map(since));
-                    let since_ms = opened_ms.unwrap_or(0).saturating_sub(AHEAD.as_millis() as u64);
-                    earlier = self.client.earlier(&room, producer_id, first, since_ms).await?;
+                    let opened_ms = self.resume_from.map(|point| point.opened_ms).or(self.opened_within.map(since));
+                    let since_ms = opened_ms.unwrap_or(0).saturating_sub(CLOCK_AHEAD_MAX.as_millis() as u64);
+                    earlier = self.client.find_earlier_run(&room, producer_id, first_number, since_ms).await?;
                 }
             }
             *shared.lock() = point;
             // A message is sent again only within the time limit of the publisher.
-            let own = || 2 * self.patience.min(PRODUCER_LIFETIME / 4) + PRODUCER_OPENING;
-            let kept = self.kept.or_else(|| (!is_chosen).then(own));
+            let own = || 2 * self.timeout.min(PRODUCER_LIFETIME / 4) + PRODUCER_OPENING;
+            let remembered_for = self.remembered_for.or_else(|| (!is_chosen).then(own));
             let ttl_ms = self.ttl.map_or(0, |ttl| (ttl.as_millis() as u64).max(1));
             let producer = Producer {
                 id: producer_id,
                 is_chosen,
-                kept,
+                remembered_for,
                 ttl_ms,
-                first,
+                first_number,
                 point: shared.clone(),
-                no_space: no_space.clone(),
+                no_space_error: no_space_error.clone(),
             };
-            let actor = Actor::new(core, room_id, GroupId(room.shard), producer, self.patience, inbox);
+            let actor = PublishTask::new(core, room_id, GroupId(room.shard), producer, self.timeout, inbox);
             platform.spawn_io(Box::pin(actor.run()));
         }
         let is_signed = room.policy.is_some_and(|policy| policy.sign);
@@ -215,21 +218,21 @@ impl<P: Platform> PublisherBuilder<P> {
             signer: is_signed.then(|| Box::new(Signer::new(&self.client, room_id))),
             level: AtomicU32::new(room.feature_level),
             room,
-            published_before: point.published(first) - earlier.refused,
-            last_before: earlier.last,
+            published_before: point.published_count(first_number) - earlier.refused,
+            last_earlier_message: earlier.last,
             point: shared,
-            no_space,
-            patience: self.patience,
-            feed: Feed::new(commands, self.ttl),
-            queue: Queue::default(),
+            no_space_error,
+            timeout: self.timeout,
+            window: WindowHandle::new(commands, self.ttl),
+            queue: SealingQueue::default(),
             sealing: None,
             series: Series::default(),
-            attachments: Singletons::default(),
+            compat_state: Singletons::default(),
         })
     }
 
-    /// Like [`open`](Self::open), with a sealing stage if there is a sealer. Every message of the publisher then passes
-    /// through that stage.
+    /// Like [`open`](Self::open). If `sealer` is given, the publisher gets a sealing stage that encrypts all its
+    /// messages.
     pub(crate) async fn open_with(self, sealer: Option<RoomSealer<P>>) -> Result<Publisher, Error> {
         let mut publisher = self.open().await?;
         publisher.sealing = sealer.map(|sealer| SealingStage::start(sealer, &publisher));
@@ -240,9 +243,9 @@ impl<P: Platform> PublisherBuilder<P> {
 /// Publishes to one room as one producer. Dropping it still sends the enqueued messages; [`Publisher::close`] waits
 /// for that.
 ///
-/// A message without an answer within the time limit may or may not have been stored, and as the order is kept
-/// nothing after it can be sent: all unresolved messages fail, and the publisher with them. In an ephemeral room only
-/// messages fail that may or may not have been sent.
+/// A message that gets no answer within the timeout may or may not have been stored. No later message can be sent
+/// without breaking the order, so all unanswered messages fail, and the publisher with them. In an ephemeral room, only
+/// the messages whose outcome is unknown fail.
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct Publisher {
@@ -251,18 +254,19 @@ pub struct Publisher {
     level: AtomicU32,
     signer: Option<Box<Signer>>,
     point: Arc<Mutex<ResumePoint>>,
-    no_space: Arc<Mutex<Option<Error>>>,
+    no_space_error: Arc<Mutex<Option<Error>>>,
     published_before: u64,
-    last_before: Option<Seen>,
-    pub(super) patience: Duration,
-    pub(super) feed: Feed,
-    queue: Queue,
+    last_earlier_message: Option<Seen>,
+    pub(super) timeout: Duration,
+    pub(super) window: WindowHandle,
+    queue: SealingQueue,
     /// The stage that encrypts the messages; `None` if they are sent as they are.
     pub(super) sealing: Option<SealingStage>,
-    /// The series of all messages whose callers do not wait for each answer.
+    /// The series shared by all messages whose callers do not wait for each answer. In an encrypted room, one failure
+    /// stops the later ones.
     pub(crate) series: Series,
-    /// State that callers of earlier versions' methods keep with the publisher.
-    pub(crate) attachments: Singletons,
+    /// Per-publisher state of the types in `compat`, such as their sealing stage.
+    pub(crate) compat_state: Singletons,
 }
 
 impl Publisher {
@@ -271,7 +275,7 @@ impl Publisher {
         &self.room
     }
 
-    /// The current producer. After a long silence a new one replaces it, unless the caller chose the id.
+    /// The id of the current producer. After a long silence a new producer replaces it, unless the caller chose the id.
     pub fn producer_id(&self) -> ProducerId {
         self.resume_point().producer
     }
@@ -288,21 +292,21 @@ impl Publisher {
     }
 
     /// The last message that an earlier run has stored in an encrypted room.
-    pub(crate) fn last_before(&self) -> Option<&Seen> {
-        self.last_before.as_ref()
+    pub(crate) fn last_earlier_message(&self) -> Option<&Seen> {
+        self.last_earlier_message.as_ref()
     }
 
-    /// The refusal of a full room or disk, if that holds the messages back.
-    pub(crate) fn no_space(&self) -> Option<Error> {
-        self.no_space.lock().clone()
+    /// Returns the nodes' refusal if a full room or disk is holding the messages back.
+    pub(crate) fn no_space_error(&self) -> Option<Error> {
+        self.no_space_error.lock().clone()
     }
 
     /// The time to live of the messages.
     pub(crate) fn ttl(&self) -> Option<Duration> {
-        self.feed.ttl
+        self.window.ttl
     }
 
-    /// Publishes a message and waits until it is stored, or sent.
+    /// Publishes a message and waits until it is stored or, in an ephemeral room, sent.
     pub async fn send(&self, message: impl Into<Message>) -> Result<Ack, Error> {
         self.enqueue(message).await?.await
     }
@@ -317,8 +321,8 @@ impl Publisher {
         }
     }
 
-    /// Sends messages that fail together with those of `series`, and returns their pending answers. Waits only while too
-    /// many messages are in flight.
+    /// Sends messages and returns the futures of their answers. Waits only while too many messages are in flight. In an
+    /// encrypted room, no message of `series` is sent after an earlier one has failed.
     pub(crate) async fn submit(&self, messages: Vec<Outgoing>, series: &Series) -> Result<Vec<AckFuture>, Error> {
         self.submit_through(self.sealing.as_ref(), messages, series).await
     }
@@ -341,8 +345,8 @@ impl Publisher {
         Ok(answers)
     }
 
-    /// Sends messages, and returns once nothing can overtake them. Sealed messages may have to be sealed again, so they
-    /// are already stored by then.
+    /// Sends messages, and returns once no later message can overtake them. An encrypted message may have to be sealed
+    /// again, so with `sealing` the call waits until all are stored.
     pub(crate) async fn enqueue_in_order(
         &self,
         sealing: Option<&SealingStage>,
@@ -353,7 +357,7 @@ impl Publisher {
         if sealing.is_none() {
             return Ok(answers);
         }
-        Ok(all_stored(answers).await?.into_iter().map(|ack| ready(Ok(ack)).boxed()).collect())
+        Ok(await_all_stored(answers).await?.into_iter().map(|ack| ready(Ok(ack)).boxed()).collect())
     }
 
     /// Passes a message that needs no sealing to the window.
@@ -367,7 +371,7 @@ impl Publisher {
         }
         outgoing.check()?;
         outgoing.traceparent = trace::current();
-        self.feed.enqueue(outgoing).await
+        self.window.enqueue(outgoing).await
     }
 
     pub(crate) fn room_id(&self) -> RoomId {
@@ -379,7 +383,8 @@ impl Publisher {
         self.level.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the cluster has a feature level by now. An older node would ignore the fields of that level.
+    /// Returns whether the cluster has reached a feature level, and looks it up again if the known level is lower. An
+    /// older node would ignore the fields of that level.
     pub(crate) async fn has_level<P: Platform>(&self, client: &Client<P>, level: u32) -> Result<bool, Error> {
         if self.level() < level {
             self.level.fetch_max(client.room(self.room_id()).await?.feature_level, Ordering::Relaxed);
@@ -400,18 +405,18 @@ impl Publisher {
         Ok(())
     }
 
-    /// Like [`enqueue`](Self::enqueue), for a part of a blob, which is sealed already. Readers find it only through a
-    /// message that names its place.
+    /// Like [`enqueue`](Self::enqueue), for a part of a file, which is already encrypted. Readers find the part only
+    /// through a message that names its sequence.
     pub async fn enqueue_part(&self, body: Bytes) -> Result<Receipt, Error> {
         let size = Message::new(body.clone()).size();
-        self.feed.push(v1::OutgoingMessage { body, part: true, ..Default::default() }, size, trace::current()).await
+        self.window.push(v1::OutgoingMessage { body, part: true, ..Default::default() }, size, trace::current()).await
     }
 
     /// Waits until every message enqueued so far has its answer; fails if the publisher has failed.
     pub async fn flush(&self) -> Result<(), Error> {
         self.queue.flush().await;
         self.series.error().map_or(Ok(()), Err)?;
-        self.feed.flush().await
+        self.window.flush().await
     }
 
     /// Waits like [`flush`](Self::flush), and ends the publisher.
@@ -420,17 +425,20 @@ impl Publisher {
     }
 }
 
-/// Waits for the answers to a batch. The outcome of its first error is unknown if some of its messages may be stored.
-pub(crate) async fn all_stored(answers: Vec<impl Future<Output = Result<Ack, Error>>>) -> Result<Vec<Ack>, Error> {
+/// Waits for all answers to a batch, and returns the acknowledgements or the first error. That error's outcome is
+/// unknown if some messages of the batch may be stored.
+pub(crate) async fn await_all_stored(
+    answers: Vec<impl Future<Output = Result<Ack, Error>>>,
+) -> Result<Vec<Ack>, Error> {
     let answers = join_all(answers).await;
     let is_refused = |answer: &Result<Ack, Error>| answer.as_ref().is_err_and(|error| error.outcome == Outcome::None);
     let is_none_stored = answers.iter().all(is_refused);
     let acks: Result<Vec<Ack>, Error> = answers.into_iter().collect();
-    acks.map_err(|error| if is_none_stored { error } else { partly_stored(error) })
+    acks.map_err(|error| if is_none_stored { error } else { into_batch_error(error) })
 }
 
-/// The error of a batch of which one message has failed with `error`, while others may be stored.
-pub(super) fn partly_stored(error: Error) -> Error {
+/// Converts the error of one message into the error of its batch, whose other messages may be stored.
+pub(super) fn into_batch_error(error: Error) -> Error {
     if error.outcome == Outcome::Unknown {
         return error;
     }
@@ -447,6 +455,6 @@ fn not_resumable(room: &v1::Room) -> Error {
     Error::new(ErrorCode::Invalid, message)
 }
 
-pub(super) fn closed() -> Error {
+pub(super) fn publisher_ended() -> Error {
     Error::new(ErrorCode::Invalid, "the publisher has ended; open a new one")
 }

@@ -1,24 +1,26 @@
-//! The queue in front of the sealing stage. A message counts against its limits until it is stored, because a change of
-//! the room's readers makes the stage seal it again.
+//! The queue in front of the sealing stage. A message counts against the queue's limits until it is stored, because the
+//! stage must encrypt it again if the room's readers change.
 
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_WINDOW};
 
-use super::publisher::closed;
+use super::publisher::publisher_ended;
 use crate::message::outgoing::Outgoing;
 use crate::transport::trace;
 use crate::{Ack, Error, Receipt};
 
-/// Limits of the queue: twice the publisher's window, so that the next messages are ready when it opens.
+/// Maximum number of queued messages: twice the publisher's window, so that the next ones are ready when it has space.
 const MESSAGES_MAX: u32 = 2 * PRODUCER_WINDOW as u32;
+/// Maximum total size in bytes of the queued messages: twice the publisher's window.
 const BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
-/// Limits of a chunk, whose messages enter the queue together.
+/// Maximum number of messages in a chunk, which is a group of messages that enter the queue together.
 const CHUNK_MESSAGES_MAX: usize = PRODUCER_WINDOW as usize / 2;
+/// Total size in bytes after which a chunk of messages ends.
 const CHUNK_BYTES_MAX: usize = BATCH_BYTES_MAX;
 
-/// A series of messages of which none is sent after an earlier one has failed.
+/// Links messages so that none of them is sent after an earlier one has failed. It holds the first error.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Series(Arc<OnceLock<Error>>);
 
@@ -32,16 +34,16 @@ impl Series {
 /// A message for an encrypted room. It is kept until it is acknowledged, because it may have to be sealed again.
 pub(super) struct PendingMessage {
     pub plaintext: Outgoing,
-    /// Number of times that nodes have refused it because it was sealed for former readers.
+    /// How often the nodes have refused the message because it was encrypted for former readers.
     pub refusals: u32,
     pub series: Series,
     done: oneshot::Sender<Result<Ack, Error>>,
-    /// The share of the queue's count and bytes that its chunk holds.
+    /// The permits for the queue's limits on count and bytes, which all messages of a chunk share.
     _permits: Arc<(OwnedSemaphorePermit, OwnedSemaphorePermit)>,
 }
 
 impl PendingMessage {
-    /// Resolves the message's receipt. An error also ends its series.
+    /// Resolves the message's receipt. An error also stops the later messages of its series.
     pub fn finish(self, answer: Result<Ack, Error>) {
         if let Err(error) = &answer {
             self.series.0.get_or_init(|| error.clone());
@@ -50,24 +52,28 @@ impl PendingMessage {
     }
 }
 
-/// The way into a running sealing stage, which ends once every clone is dropped and every message has its answer.
+/// A handle for sending messages to a running sealing task. The task ends once every clone is dropped and every message
+/// has its answer.
 #[derive(Clone, Debug)]
 pub(crate) struct SealingStage(pub(super) mpsc::UnboundedSender<Vec<PendingMessage>>);
 
-/// Limits the messages that a publisher has handed to sealing.
+/// Limits the number and the bytes of the unanswered messages that a publisher has handed to its sealing stage.
 #[derive(Debug)]
-pub(super) struct Queue {
-    count: Arc<Semaphore>,
-    bytes: Arc<Semaphore>,
+pub(super) struct SealingQueue {
+    count_permits: Arc<Semaphore>,
+    byte_permits: Arc<Semaphore>,
 }
 
-impl Default for Queue {
+impl Default for SealingQueue {
     fn default() -> Self {
-        Self { count: Arc::new(Semaphore::new(MESSAGES_MAX as usize)), bytes: Arc::new(Semaphore::new(BYTES_MAX)) }
+        Self {
+            count_permits: Arc::new(Semaphore::new(MESSAGES_MAX as usize)),
+            byte_permits: Arc::new(Semaphore::new(BYTES_MAX)),
+        }
     }
 }
 
-impl Queue {
+impl SealingQueue {
     /// Queues messages for `stage`, and waits while the queue is full. If one message is invalid, none is queued.
     pub async fn push(
         &self,
@@ -82,8 +88,14 @@ impl Queue {
         let mut messages = messages.into_iter();
         while !messages.as_slice().is_empty() {
             let (chunk_len, chunk_bytes) = first_chunk(messages.as_slice());
-            let count = self.count.clone().acquire_many_owned(chunk_len as u32).await.map_err(|_| closed())?;
-            let bytes = self.bytes.clone().acquire_many_owned(chunk_bytes as u32).await.map_err(|_| closed())?;
+            let count =
+                self.count_permits.clone().acquire_many_owned(chunk_len as u32).await.map_err(|_| publisher_ended())?;
+            let bytes = self
+                .byte_permits
+                .clone()
+                .acquire_many_owned(chunk_bytes as u32)
+                .await
+                .map_err(|_| publisher_ended())?;
             let permits = Arc::new((count, bytes));
 
             let chunk = messages.by_ref().take(chunk_len).map(|mut plaintext| {
@@ -92,14 +104,14 @@ impl Queue {
                 receipts.push(receipt);
                 PendingMessage { plaintext, refusals: 0, series: series.clone(), done, _permits: permits.clone() }
             });
-            stage.0.send(chunk.collect()).map_err(|_| closed())?;
+            stage.0.send(chunk.collect()).map_err(|_| publisher_ended())?;
         }
         Ok(receipts)
     }
 
     /// Waits until every message queued so far has its answer.
     pub async fn flush(&self) {
-        drop(self.count.acquire_many(MESSAGES_MAX).await);
+        drop(self.count_permits.acquire_many(MESSAGES_MAX).await);
     }
 }
 

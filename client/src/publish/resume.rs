@@ -9,7 +9,7 @@ use unibus_proto::id::{GroupId, ProducerId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING, PRODUCER_QUESTION};
 use unibus_proto::v1;
 use unibus_proto::v1::message_service_client::MessageServiceClient;
-use unibus_proto::v1::publish_outcome::Outcome as Became;
+use unibus_proto::v1::publish_outcome::Outcome as MessageOutcome;
 
 use super::publisher::Publisher;
 use crate::transport::core::{Core, unary};
@@ -18,17 +18,17 @@ use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
 /// Time for the tasks of a connection to write a small request to the socket.
-const WRITE_TIME: Duration = Duration::from_millis(3);
+const SOCKET_WRITE_TIME: Duration = Duration::from_millis(3);
 
-/// Identifies a run of a publisher for a later one with the same messages: see
-/// [`PublisherBuilder::resume`](super::publisher::PublisherBuilder::resume). It is valid for a day after the run's last message,
-/// if the publisher was [kept](super::publisher::PublisherBuilder::kept) for a day. Its text is a single word.
+/// Identifies a run of a publisher, so that a later run with the same messages can
+/// [resume](crate::PublisherBuilder::resume) it. The point is valid for a day after the run's last message, if the
+/// publisher was [kept](crate::PublisherBuilder::kept) for a day. Its text form is a single word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResumePoint {
     pub(super) producer: ProducerId,
-    /// Time at which it was opened, by the nodes' clocks.
+    /// The time at which the producer was opened, by the nodes' clocks, in milliseconds since the Unix epoch.
     pub(super) opened_ms: u64,
-    /// Messages that were answered before this producer replaced another one.
+    /// Number of messages that were answered under the run's previous producers.
     pub(super) before: u64,
 }
 
@@ -39,8 +39,9 @@ impl ResumePoint {
         self.producer
     }
 
-    /// The number of stored messages when the producer's next number is `next`; numbers begin at 1.
-    pub(super) fn published(&self, next: u64) -> u64 {
+    /// Returns the number of messages that the run has published if the producer's next number is `next`. Numbers begin
+    /// at 1.
+    pub(super) fn published_count(&self, next: u64) -> u64 {
         self.before + next - 1
     }
 }
@@ -74,8 +75,8 @@ impl FromStr for ResumePoint {
 unary!(publish_once, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
 
 impl<P: Platform> Client<P> {
-    /// Tells nodes that a publisher has ended and will not be resumed: they forget its producer within two minutes
-    /// instead of after its whole time. Call it when all messages are answered.
+    /// Tells the nodes that a publisher has ended and will not be resumed. They then forget its producer within two
+    /// minutes, instead of keeping it for the full time. Call it when all messages are answered.
     #[doc(hidden)]
     pub async fn release(&self, publisher: &Publisher) -> Result<(), Error> {
         self.core.next_number(&publisher.room, publisher.producer_id(), PRODUCER_OPENING).await.map(drop)
@@ -91,15 +92,15 @@ impl<P: Platform> Client<P> {
     pub(crate) async fn release_unconfirmed(&self, publisher: &Publisher) -> Result<(), Error> {
         let core = &self.core;
         let node = core.node(&core.leader_target(GroupId(publisher.room.shard))).await?;
-        let request = core.question(&publisher.room, publisher.producer_id(), PRODUCER_OPENING);
+        let request = core.next_number_request(&publisher.room, publisher.producer_id(), PRODUCER_OPENING);
         // An older node drops the request if the client has disconnected.
         if node.link.reports_progress()
             && node.link.round_trip() >= LONG_ROUND_TRIP
-            && let Some(lane) = core.lanes().open_to(&node.address)
-            && core.platform.now() < lane.renew_at
-            && lane.submit(request, &mpsc::unbounded_channel().0).is_ok()
+            && let Some(stream) = core.publish_streams().open_to(&node.address)
+            && core.platform.now() < stream.renew_at
+            && stream.submit(request, &mpsc::unbounded_channel().0).is_ok()
         {
-            core.platform.sleep(WRITE_TIME).await;
+            core.platform.sleep(SOCKET_WRITE_TIME).await;
             return Ok(());
         }
         self.release(publisher).await
@@ -107,8 +108,8 @@ impl<P: Platform> Client<P> {
 }
 
 impl<P: Platform> Core<P> {
-    /// The request for a producer's next number, which stores nothing.
-    fn question(&self, room: &v1::Room, producer: ProducerId, kept: Duration) -> v1::PublishRequest {
+    /// Builds the publish request that asks for a producer's next number and stores nothing.
+    fn next_number_request(&self, room: &v1::Room, producer: ProducerId, kept: Duration) -> v1::PublishRequest {
         v1::PublishRequest {
             room_id: room.room_id.clone(),
             producer_id: producer.to_bytes(),
@@ -120,12 +121,13 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    /// The number of a producer's next message; 1 for an unknown producer. Nodes remember the producer for `kept`
-    /// from now on, or for as long as before if that is zero.
+    /// Asks for the number of a producer's next message, which is 1 for an unknown producer. The nodes then remember
+    /// the producer for the time `kept` from now on. Zero leaves that time unchanged.
     async fn next_number(&self, room: &v1::Room, producer: ProducerId, kept: Duration) -> Result<u64, Error> {
-        let request = self.question(room, producer, kept);
+        let request = self.next_number_request(room, producer, kept);
         let answer = self.publish_once(&self.leader_target(GroupId(room.shard)), request).await?;
-        let Some(Became::Reject(reject)) = answer.outcomes.into_iter().next().and_then(|became| became.outcome) else {
+        let Some(MessageOutcome::Reject(reject)) = answer.outcomes.into_iter().next().and_then(|became| became.outcome)
+        else {
             return Err(Error::new(
                 ErrorCode::VersionSkew,
                 "publish: the node did not report the producer's next sequence number",
@@ -138,7 +140,8 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    /// The number from which a producer continues.
+    /// Returns the number of the first message of a resumed run. Fails if the nodes may have forgotten the run's
+    /// progress.
     pub(super) async fn first_number(&self, room: &v1::Room, point: &ResumePoint) -> Result<u64, Error> {
         let next = self.next_number(room, point.producer, Duration::ZERO).await?;
         if next == 1 && self.cluster_ms() >= point.opened_ms.saturating_add(PRODUCER_LIFETIME.as_millis() as u64) {
@@ -150,7 +153,7 @@ impl<P: Platform> Core<P> {
             );
             return Err(Error::new(ErrorCode::UnknownProducer, message));
         }
-        // The backup has the earlier producers of the run if it has this one.
+        // A restored backup that has this producer also has the run's previous ones. Without it, they may be lost too.
         if next == 1 && point.before > 0 && room.history > point.opened_ms {
             let message = format!(
                 "publish to {}: the interrupted publish cannot be resumed, because the cluster was restored since, and may \

@@ -7,7 +7,7 @@ use tokio::sync::RwLockReadGuard;
 use unibus_proto::v1;
 
 use super::compare::StoredMessages;
-use super::pending::Pending;
+use super::pending::PendingPublishes;
 use crate::bus::{Unibus, subject};
 use crate::e2e::RoomSealer;
 use crate::e2e::digest::Digester;
@@ -35,11 +35,11 @@ pub struct RoomPublisher<P: Platform = TokioPlatform> {
     pub(crate) publisher: Publisher,
     /// The sealer that the sealing stage uses; `None` in a plaintext room.
     pub(super) sealer: Option<RoomSealer<P>>,
-    pub(super) pending: Arc<Pending>,
+    pub(super) pending: Arc<PendingPublishes>,
 }
 
 impl<P: Platform> Unibus<P> {
-    /// Opens a publisher. It seals its messages if the room is encrypted, and keeps their order.
+    /// Opens a publisher. It encrypts its messages if the room is encrypted, and keeps their order.
     ///
     /// Cancel safe.
     ///
@@ -54,8 +54,8 @@ impl<P: Platform> Unibus<P> {
         self.publisher_with(room, |publisher| publisher).await
     }
 
-    /// Opens a publisher with settings: a name, an earlier run to continue, a time limit. If earlier runs have
-    /// published, the caller leaves out the first [`RoomPublisher::published_before`] messages.
+    /// Opens a publisher with settings, such as a name, an earlier run to continue, or a timeout. If earlier runs have
+    /// published, the caller skips as many messages as [`RoomPublisher::published_before`] returns.
     ///
     /// Cancel safe.
     ///
@@ -87,7 +87,7 @@ impl<P: Platform> Unibus<P> {
 }
 
 impl<P: Platform> RoomPublisher<P> {
-    /// The digester for the ids of this publisher's messages.
+    /// Returns the digester that attaches a digest of the content to this publisher's message ids.
     pub(crate) async fn digester(&self) -> Digester {
         match &self.sealer {
             Some(sealer) => sealer.digester(self.room()).await,
@@ -95,15 +95,16 @@ impl<P: Platform> RoomPublisher<P> {
         }
     }
 
-    /// Counts the messages of a call, for which `close` waits until the guard is dropped.
+    /// Adds `messages` to the counter of published messages, and returns a guard. `Unibus::close` waits until the guard
+    /// is dropped.
     pub(super) async fn begin_call(&self, messages: usize) -> RwLockReadGuard<'_, ()> {
         self.client.core.vitals.published.add(messages);
-        self.pending.call().await
+        self.pending.begin_call().await
     }
 
-    /// Like [`send`](Self::send), for a step of a request, which the counters leave out.
+    /// Like [`send`](Self::send), but does not count the message as published. It is used for the messages of requests.
     pub(crate) async fn send_uncounted(&self, message: Message) -> Result<Ack, Error> {
-        let _running = self.pending.call().await;
+        let _running = self.pending.begin_call().await;
         self.publisher.send(message).await
     }
 
@@ -123,8 +124,8 @@ impl<P: Platform> RoomPublisher<P> {
         self.publisher.send(message.into()).await
     }
 
-    /// Sends messages in order and returns their pending answers; waits while too many are in flight. Those of an
-    /// encrypted room are already stored when this returns.
+    /// Sends messages in order and returns the futures of their answers. Waits while too many messages are in flight.
+    /// In an encrypted room, the messages are already stored when this returns.
     ///
     /// Not cancel safe: some of the first messages of a cancelled call may be published.
     ///
@@ -143,8 +144,8 @@ impl<P: Platform> RoomPublisher<P> {
         Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 
-    /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. So
-    /// messages that are handed over one by one travel together. Await the answers before the program ends.
+    /// Sends messages in order and returns the futures of their answers. The call waits only while too many messages
+    /// are in flight, so the messages of successive calls travel together. Await the answers before the program ends.
     ///
     /// Not cancel safe: some of the first messages of a cancelled call may be published.
     ///
@@ -164,7 +165,7 @@ impl<P: Platform> RoomPublisher<P> {
     }
 
     /// Asks the nodes how many messages of this producer they have stored or refused, including those of earlier runs.
-    /// In a plaintext room, they compare at least the last 1,024 of them with messages that are sent again.
+    /// In a plaintext room, the nodes compare at least the last 1,024 of those messages with any that are sent again.
     ///
     /// Cancel safe.
     ///
@@ -179,10 +180,12 @@ impl<P: Platform> RoomPublisher<P> {
         self.client.answered(self.room(), self.publisher.producer_id()).await
     }
 
-    /// Checks that a repeated run has the same input: `message` must be the one at position `count`, from 1 to
-    /// [`published_before`](Self::published_before). The nodes cannot compare the messages of an encrypted room, so this
-    /// reads the stored one, and fails with `ID_REUSED` if it differs. Returns false if there is nothing to compare with,
-    /// as when the stored one is deleted or unreadable.
+    /// Checks that a repeated run has the same input as the earlier one: `message` must equal that run's message number
+    /// `count`, from 1 to [`published_before`](Self::published_before).
+    ///
+    /// The nodes cannot compare the messages of an encrypted room, so this reads the stored message, and fails with
+    /// `ID_REUSED` if it differs. Returns false if there is nothing to compare with, as when the stored message is
+    /// deleted or unreadable.
     ///
     /// Cancel safe.
     ///
@@ -247,18 +250,21 @@ impl<P: Platform> RoomPublisher<P> {
         self.publisher.resume_point()
     }
 
-    /// Number of messages that earlier runs have published, and that must not be sent again. Always 0 for a new
-    /// producer, and for a named one in a plaintext room, whose nodes recognize the messages, unless it is opened with
-    /// [`go_on`](PublisherBuilder::go_on).
+    /// Returns the number of messages that earlier runs have published, and that must not be sent again.
+    ///
+    /// It is 0 for a new producer. It is also 0 for a named producer in a plaintext room, where the nodes recognize
+    /// repeated messages, unless the publisher was opened with [`go_on`](PublisherBuilder::go_on).
     ///
     /// See the example of [`RoomPublisher`].
     pub fn published_before(&self) -> u64 {
         self.publisher.published_before()
     }
 
-    /// Tells nodes that the run has ended and will not be resumed: see [`Client::release`].
+    /// Tells the nodes that this run has ended and will not be resumed. They then forget its producer within two
+    /// minutes, instead of keeping it for the [full time](PublisherBuilder::kept). Call it when all messages are
+    /// answered.
     ///
-    /// Cancel safe: after a cancelled call, nodes may remember the run for its whole time.
+    /// Cancel safe: after a cancelled call, the nodes may remember the run for the full time.
     ///
     /// ```no_run
     /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {

@@ -1,8 +1,8 @@
 //! The sealing stage: a task that encrypts the messages of one publisher in order, and encrypts them again if the room's
 //! readers changed before they were stored.
 //!
-//! Under a keyring it sends each message at once. If keys travel in letters, it seals all waiting messages together, so
-//! that they share the writes of the key store.
+//! With a keyring, the task sends each message at once. If keys travel in letters, it seals all waiting messages
+//! together, so that they share the writes to the key store.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,25 +10,25 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::sync::mpsc;
 
-use super::feed::Feed;
+use super::feed::WindowHandle;
 use super::queue::{PendingMessage, SealingStage};
 use crate::e2e::{KeyringSession, RoomSealer, SEALS_MAX, changed_too_often};
 use crate::transport::{retries, trace};
 use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
 
-/// Number of messages that are sealed before the answers that have arrived are passed on.
+/// Maximum number of messages that are sealed in a row before the task passes on the answers that have arrived.
 const SEAL_BATCH_SIZE: usize = 64;
 
 impl SealingStage {
-    /// Starts a stage in front of the window of `publisher`.
+    /// Spawns a sealing task that feeds the window of `publisher`.
     pub(crate) fn start<P: Platform>(sealer: RoomSealer<P>, publisher: &Publisher) -> Self {
         let platform = sealer.sealer.client().core.platform.clone();
         let task = SealingTask {
             platform: platform.clone(),
             sealer,
             is_stored: publisher.room().policy.is_some_and(|policy| policy.persist),
-            patience: publisher.patience,
-            feed: publisher.feed.clone(),
+            timeout: publisher.timeout,
+            window: publisher.window.clone(),
             waiting: VecDeque::new(),
             in_flight: VecDeque::new(),
             session: None,
@@ -44,9 +44,9 @@ struct SealingTask<P: Platform> {
     sealer: RoomSealer<P>,
     /// Whether the room stores its messages.
     is_stored: bool,
-    /// The time limit of the publisher, which also holds for the calls that sealing needs.
-    patience: Duration,
-    feed: Feed,
+    /// The publisher's timeout, which also applies to the calls that sealing needs.
+    timeout: Duration,
+    window: WindowHandle,
     /// Messages that are not sealed yet, in order.
     waiting: VecDeque<PendingMessage>,
     /// Sealed messages without an answer. All belong to `session`.
@@ -57,7 +57,7 @@ struct SealingTask<P: Platform> {
 struct InFlight {
     message: PendingMessage,
     receipt: Receipt,
-    /// The message's index in the session.
+    /// The message's index in its encryption session.
     index: u32,
 }
 
@@ -81,7 +81,7 @@ impl<P: Platform> SealingTask<P> {
             };
             tokio::select! {
                 biased;
-                answer = &mut oldest.receipt => self.settle(answer).await,
+                answer = &mut oldest.receipt => self.handle_answer(answer).await,
                 Some(more) = queue.recv() => self.waiting.extend(more),
             }
         }
@@ -90,7 +90,7 @@ impl<P: Platform> SealingTask<P> {
     /// Seals and sends the next waiting messages. An error applies to all messages that still wait.
     async fn send_batch(&mut self) -> Result<(), Error> {
         while let Some(answer) = self.in_flight.front_mut().and_then(|oldest| (&mut oldest.receipt).now_or_never()) {
-            self.settle(answer).await;
+            self.handle_answer(answer).await;
         }
 
         let retries_end = self.retries_end();
@@ -110,7 +110,7 @@ impl<P: Platform> SealingTask<P> {
             let Some(message) = self.next_message() else { break };
             let session = self.session.as_mut().expect("there is a session");
             let (sealed, index) = self.sealer.seal(session, &message.plaintext, now_ms);
-            match self.feed.enqueue(sealed).await {
+            match self.window.enqueue(sealed).await {
                 Ok(receipt) => self.in_flight.push_back(InFlight { message, receipt, index }),
                 Err(error) => message.finish(Err(error)),
             }
@@ -119,10 +119,11 @@ impl<P: Platform> SealingTask<P> {
     }
 
     fn retries_end(&self) -> Duration {
-        self.sealer.sealer.client().core.end_of_patience(self.patience)
+        self.sealer.sealer.client().core.end_of_patience(self.timeout)
     }
 
-    /// Takes the next waiting message that may still be sent, and fails those before it.
+    /// Takes the next waiting message that may still be sent. Earlier ones fail, because their series has failed or
+    /// they were refused too often.
     fn next_message(&mut self) -> Option<PendingMessage> {
         loop {
             let message = self.waiting.pop_front()?;
@@ -134,12 +135,13 @@ impl<P: Platform> SealingTask<P> {
         }
     }
 
-    /// Begins a new session, or leaves none if the room needs letters.
+    /// Waits for the messages in flight, and then begins a new keyring session. A room whose keys travel in letters is
+    /// left without a session.
     async fn replace_session(&mut self, now_ms: u64) -> Result<(), Error> {
         // Messages of the new session could overtake those in flight, which nodes may still refuse.
         while let Some(oldest) = self.in_flight.front_mut() {
             let answer = (&mut oldest.receipt).await;
-            self.settle(answer).await;
+            self.handle_answer(answer).await;
         }
         // A failure must not leave the previous session in place.
         self.session = None;
@@ -147,9 +149,9 @@ impl<P: Platform> SealingTask<P> {
         Ok(())
     }
 
-    /// Passes on the answer to the oldest message in flight. If that message was sealed for former readers, so were the
-    /// later ones: all go back to the front of the queue.
-    async fn settle(&mut self, mut answer: Result<Ack, Error>) {
+    /// Passes on the answer to the oldest message in flight. If that message was encrypted for former readers, so were
+    /// the later ones, and all of them go back to the front of the queue.
+    async fn handle_answer(&mut self, mut answer: Result<Ack, Error>) {
         let mut refused = Vec::new();
         while let Some(InFlight { mut message, index, .. }) = self.in_flight.pop_front() {
             match answer {
@@ -174,10 +176,10 @@ impl<P: Platform> SealingTask<P> {
         refused.into_iter().rev().for_each(|message| self.waiting.push_front(message));
     }
 
-    /// Lets later messages name the sequence of a stored one. Later readers do not see a message whose time to live is
-    /// over, so no other message may refer to it.
+    /// Records the sequence of a stored message in the session, so that later messages can refer to it. Messages with a
+    /// time to live are not recorded, because later readers would not find them.
     fn note_stored(&mut self, index: u32, ack: Option<&Ack>) {
-        let session = self.session.as_mut().filter(|_| self.feed.ttl.is_none());
+        let session = self.session.as_mut().filter(|_| self.window.ttl.is_none());
         if let Some((session, ack)) = session.zip(ack) {
             session.note_stored(index, ack.sequence);
         }
@@ -190,7 +192,7 @@ impl<P: Platform> SealingTask<P> {
         }
         let plaintexts: Vec<_> = messages.iter().map(|message| &message.plaintext).collect();
         let mut acks = vec![None; messages.len()];
-        let result = self.sealer.publish_with_letters(&self.feed, &plaintexts, &mut acks).await;
+        let result = self.sealer.publish_with_letters(&self.window, &plaintexts, &mut acks).await;
         for (message, ack) in messages.into_iter().zip(acks) {
             message.finish(ack.ok_or_else(|| result.clone().expect_err("a message without an answer has an error")));
         }

@@ -16,9 +16,9 @@ pub(super) struct Signer {
     cluster: ClusterId,
     room: RoomId,
     key: SigningKey,
-    /// The fields that all signatures of the run share.
-    shared: MessageSignature,
-    signed: AtomicU64,
+    /// The fields that are the same in all signatures of this publisher.
+    common_fields: MessageSignature,
+    signed_count: AtomicU64,
     wall_ms: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
@@ -29,7 +29,7 @@ impl fmt::Debug for Signer {
 }
 
 impl Signer {
-    /// Begins a run. The client must have signed in.
+    /// Creates a signer with a new random run id. The client must have signed in.
     pub fn new<P: Platform>(client: &Client<P>, room: RoomId) -> Self {
         let cluster = client.cluster_id();
         let platform = client.core.platform.clone();
@@ -39,17 +39,17 @@ impl Signer {
             cluster,
             room,
             key: client.identity().device_key.clone(),
-            shared: MessageSignature { run, user_key, bundle, ..MessageSignature::default() },
-            signed: AtomicU64::new(0),
+            common_fields: MessageSignature { run, user_key, bundle, ..MessageSignature::default() },
+            signed_count: AtomicU64::new(0),
             wall_ms: Box::new(move || platform.wall_ms()),
         }
     }
 
-    /// Adds the signature as the last header, in place of one that a forwarded message has brought along.
+    /// Adds the signature as the last header. It replaces any signature that a forwarded message already has.
     pub fn sign(&self, message: &mut Message) {
         message.headers.retain(|header| header.name != HEADER);
-        let counter = self.signed.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut signature = MessageSignature { counter, signed_ms: (self.wall_ms)(), ..self.shared.clone() };
+        let counter = self.signed_count.fetch_add(1, Ordering::Relaxed) + 1;
+        let mut signature = MessageSignature { counter, signed_ms: (self.wall_ms)(), ..self.common_fields.clone() };
         let content =
             Content { cluster: self.cluster, room: self.room, headers: &message.headers, body: &message.body };
         signature.sign(content, &self.key);

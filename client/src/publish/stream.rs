@@ -20,69 +20,75 @@ use crate::transport::nodes::Node;
 use crate::transport::platform::Platform;
 use crate::transport::signin::Authorization;
 
-/// Time limit for opening a stream at a near node. It does so without asking others, so a slower one hangs.
-const OPEN_PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for opening a stream at a nearby node. A node opens it without asking other nodes, so one that takes longer
+/// is stuck.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The result of a request.
-pub(super) enum LaneReply {
+/// What a publish stream reports for one request.
+pub(super) enum StreamReply {
     /// The node's answer to the request with this tag.
     Response(u64, PublishResponse),
     /// The stream broke before the answer.
     Broken(Error),
 }
 
-/// An open stream.
+/// The publish stream to one node. All publishers of a client share it.
 #[derive(Clone)]
-pub(super) struct Lane {
+pub(super) struct PublishStream {
     pub node: Arc<str>,
-    /// The sign-in under which it was opened.
+    /// The generation of the sign-in whose token opened the stream.
     pub generation: u64,
-    /// Time from which on a stream with a fresh token should be used, as nodes check the token with each request.
+    /// The time after which publishers should switch to a stream with a fresh token, because nodes check the token with
+    /// each request.
     pub renew_at: Duration,
     pub watch: Watch,
-    /// Bounded by the windows of the publishers.
+    /// The requests to write to the stream. The publishers' windows bound their number.
     requests: mpsc::UnboundedSender<PublishRequest>,
-    routes: Arc<Mutex<Routes>>,
-    /// Once all publishers have dropped the stream, its reader closes it, even if the node sends nothing.
-    _used: mpsc::Sender<()>,
+    routes: Arc<Mutex<ReplyRoutes>>,
+    /// Dropped with the last clone, which makes the reading task close the stream even if the node sends nothing.
+    _keep_open: mpsc::Sender<()>,
 }
 
 #[derive(Default)]
-struct Routes {
+struct ReplyRoutes {
     last_tag: u64,
-    waiting: BTreeMap<u64, mpsc::UnboundedSender<LaneReply>>,
+    waiting: BTreeMap<u64, mpsc::UnboundedSender<StreamReply>>,
     broken: Option<Error>,
     abandoned: bool,
 }
 
-type Slot = Arc<tokio::sync::Mutex<Option<Lane>>>;
+type StreamSlot = Arc<tokio::sync::Mutex<Option<PublishStream>>>;
 
-/// The streams of a client, one per node.
+/// The publish streams of a client, one per node.
 #[derive(Default)]
-pub(crate) struct Lanes {
-    slots: Mutex<BTreeMap<Arc<str>, Slot>>,
+pub(crate) struct PublishStreams {
+    slots: Mutex<BTreeMap<Arc<str>, StreamSlot>>,
 }
 
-impl Lanes {
+impl PublishStreams {
     /// Returns whether the client has never opened a stream.
     pub(super) fn is_empty(&self) -> bool {
         self.slots.lock().is_empty()
     }
 
-    /// The open stream to a node.
-    pub(super) fn open_to(&self, address: &Arc<str>) -> Option<Lane> {
-        self.slot(address).try_lock().ok()?.clone().filter(Lane::is_usable)
+    /// Returns the stream to a node if one is open and usable, without waiting.
+    pub(super) fn open_to(&self, address: &Arc<str>) -> Option<PublishStream> {
+        self.slot(address).try_lock().ok()?.clone().filter(PublishStream::is_usable)
     }
 
-    fn slot(&self, address: &Arc<str>) -> Slot {
+    fn slot(&self, address: &Arc<str>) -> StreamSlot {
         let mut slots = self.slots.lock();
         slots.entry(address.clone()).or_default().clone()
     }
 }
 
-impl Lane {
-    /// Sends a request; its answer, or the error of the stream, is sent to `reply`.
-    pub fn submit(&self, mut request: PublishRequest, reply: &mpsc::UnboundedSender<LaneReply>) -> Result<u64, Error> {
+impl PublishStream {
+    /// Sends a request and returns its tag. The node's answer, or the stream's error, is sent to `reply`.
+    pub fn submit(
+        &self,
+        mut request: PublishRequest,
+        reply: &mpsc::UnboundedSender<StreamReply>,
+    ) -> Result<u64, Error> {
         let mut routes = lock(&self.routes);
         if let Some(error) = &routes.broken {
             return Err(error.clone());
@@ -96,7 +102,8 @@ impl Lane {
         Ok(tag)
     }
 
-    /// Makes later publishers open another stream; those that wait for answers on this one may go on waiting.
+    /// Marks the stream as unresponsive, so that publishers open another one. Those with requests in flight may go on
+    /// waiting for their answers.
     pub fn abandon(&self) {
         lock(&self.routes).abandoned = true;
     }
@@ -112,33 +119,38 @@ impl Lane {
     }
 }
 
-fn lock(routes: &Mutex<Routes>) -> MutexGuard<'_, Routes> {
+fn lock(routes: &Mutex<ReplyRoutes>) -> MutexGuard<'_, ReplyRoutes> {
     routes.lock()
 }
 
 impl<P: Platform> Core<P> {
-    pub(super) fn lanes(&self) -> Arc<Lanes> {
+    pub(super) fn publish_streams(&self) -> Arc<PublishStreams> {
         self.shared()
     }
 
-    /// The stream to a node, opened if there is none. An error comes with the sign-in that it used.
-    pub(super) fn lane<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Lane, (u64, Error)>> {
+    /// Returns the publish stream to a node, and opens one if none is usable. An error comes with the generation of the
+    /// sign-in that was used.
+    pub(super) fn publish_stream<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<PublishStream, (u64, Error)>> {
         Box::pin(async move {
-            let slot = self.lanes().slot(&node.address);
+            let slot = self.publish_streams().slot(&node.address);
             let mut slot = slot.lock().await;
             let authorization = self.authorization(node).await.map_err(|error| (0, error))?;
-            let usable = |lane: &&Lane| lane.is_usable() && lane.generation == authorization.generation;
-            if let Some(lane) = slot.as_ref().filter(usable) {
-                return Ok(lane.clone());
+            let usable = |stream: &&PublishStream| stream.is_usable() && stream.generation == authorization.generation;
+            if let Some(stream) = slot.as_ref().filter(usable) {
+                return Ok(stream.clone());
             }
             *slot = None;
-            let lane = self.open_lane(node, authorization).await?;
-            *slot = Some(lane.clone());
-            Ok(lane)
+            let stream = self.open_publish_stream(node, authorization).await?;
+            *slot = Some(stream.clone());
+            Ok(stream)
         })
     }
 
-    async fn open_lane(&self, node: &Node, authorization: Authorization) -> Result<Lane, (u64, Error)> {
+    async fn open_publish_stream(
+        &self,
+        node: &Node,
+        authorization: Authorization,
+    ) -> Result<PublishStream, (u64, Error)> {
         let (generation, renew_at) = (authorization.generation, authorization.renew_at);
         let (requests, mut outgoing) = mpsc::unbounded_channel();
         let outgoing = stream::poll_fn(move |context| outgoing.poll_recv(context));
@@ -147,21 +159,33 @@ impl<P: Platform> Core<P> {
         let request = rpc.request(outgoing);
         let mut client = MessageServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
         let opening: CallFuture<_> = Box::pin(async move { client.publish_stream(request).await });
-        let opened = watch.until_silent(&self.platform, self.config.answer_timeout.min(OPEN_PATIENCE), opening).await;
+        let opened = watch.until_silent(&self.platform, self.config.answer_timeout.min(OPEN_TIMEOUT), opening).await;
         let answers = match opened {
             Some(Ok(answer)) => answer.into_inner(),
             Some(Err(status)) => return Err((generation, status.into())),
             None => return Err((generation, Error::unreachable(&node.address, &"no answer to the publish stream"))),
         };
-        let routes = Arc::<Mutex<Routes>>::default();
+        let routes = Arc::<Mutex<ReplyRoutes>>::default();
         let (used, unused) = mpsc::channel(1);
-        self.platform.spawn_io(Box::pin(read(answers, routes.clone(), unused)));
-        Ok(Lane { node: node.address.clone(), generation, renew_at, watch, requests, routes, _used: used })
+        self.platform.spawn_io(Box::pin(route_answers(answers, routes.clone(), unused)));
+        Ok(PublishStream {
+            node: node.address.clone(),
+            generation,
+            renew_at,
+            watch,
+            requests,
+            routes,
+            _keep_open: used,
+        })
     }
 }
 
-/// Routes each answer to its publisher, and the end of the stream to all that wait.
-async fn read(mut answers: Streaming<PublishResponse>, routes: Arc<Mutex<Routes>>, mut unused: mpsc::Receiver<()>) {
+/// Routes each answer to its publisher. When the stream ends, all publishers that still wait get the error.
+async fn route_answers(
+    mut answers: Streaming<PublishResponse>,
+    routes: Arc<Mutex<ReplyRoutes>>,
+    mut unused: mpsc::Receiver<()>,
+) {
     let error = loop {
         let answer = tokio::select! {
             biased;
@@ -173,7 +197,7 @@ async fn read(mut answers: Streaming<PublishResponse>, routes: Arc<Mutex<Routes>
                 let tag = response.request;
                 if let Some(reply) = lock(&routes).waiting.remove(&tag) {
                     // A publisher that moved to another stream no longer wants it.
-                    let _ = reply.send(LaneReply::Response(tag, response));
+                    let _ = reply.send(StreamReply::Response(tag, response));
                 }
             }
             Ok(None) => break Error::lost("the node has closed the publish stream"),
@@ -184,6 +208,6 @@ async fn read(mut answers: Streaming<PublishResponse>, routes: Arc<Mutex<Routes>
     let mut routes = lock(&routes);
     routes.broken = Some(error.clone());
     for reply in std::mem::take(&mut routes.waiting).into_values() {
-        let _ = reply.send(LaneReply::Broken(error.clone()));
+        let _ = reply.send(StreamReply::Broken(error.clone()));
     }
 }

@@ -1,4 +1,5 @@
-//! The unresolved messages of a producer: chooses what to send next, and interprets answers. Does no I/O.
+//! The sliding window of a producer's unanswered messages. It chooses what to send next and interprets the answers, and
+//! does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -6,133 +7,140 @@ use std::time::Duration;
 use unibus_proto::code::{Outcome, Retry};
 use unibus_proto::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, REQUEST_BYTES_TARGET};
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::publish_outcome::Outcome as Became;
+use unibus_proto::v1::publish_outcome::Outcome as MessageOutcome;
 use unibus_proto::v1::{OutgoingMessage, PublishResponse, Reject};
 
-use super::inbox::{FlushThreshold, Push};
+use super::inbox::{FlushThreshold, QueuedMessage};
 use crate::message::ack::Ack;
 use crate::transport::flight::FlightLimit;
 use crate::transport::trace;
 use crate::{Error, ErrorCode};
 
-/// Maximum number of requests in flight on a short path.
+/// Maximum number of requests in flight on a low-latency connection.
 const REQUESTS_MAX: usize = 8;
-/// Requests per round trip on a long path that need not be full: a message waits 3 % of the round trip on average.
-const PACED_REQUESTS: u32 = 16;
-/// Maximum number of requests in flight on a long path: the paced ones, and 8 MiB of full ones.
+/// Number of requests per round trip that may be sent without being full, on a high-latency connection. A message then
+/// waits 3 % of the round trip on average.
+const PACED_REQUESTS_PER_ROUND_TRIP: u32 = 16;
+/// Maximum number of requests in flight on a high-latency connection: the paced ones, and 8 MiB of full ones.
 const LONG_PATH_REQUESTS_MAX: usize = 48;
-/// Content from which on a second request is sent beside the first.
-const SECOND: FlushThreshold = FlushThreshold { messages: 8, bytes: 16 << 10 };
-/// Round trip from which on the second request is sent at once, as waiting for an answer would be felt.
-const FAR: Duration = Duration::from_millis(5);
-/// Content from which on a further request is sent.
-const FURTHER: FlushThreshold = FlushThreshold { messages: BATCH_MESSAGES_MAX, bytes: REQUEST_BYTES_TARGET };
-/// Approximate time between the requests of a steady stream; each carries the messages of that time.
-const STREAM_TIME: Duration = Duration::from_millis(1);
-/// Messages in that time that make a steady stream; fewer are each sent at once.
-const STREAM_MESSAGES: u128 = 4;
+/// Minimum content of a request that is sent while one other request is in flight.
+const SECOND_REQUEST_MIN: FlushThreshold = FlushThreshold { messages: 8, bytes: 16 << 10 };
+/// Round-trip time from which a second request is sent at once, because waiting for an answer would add noticeable
+/// latency.
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(5);
+/// The content of a full request, which is the minimum while two or more requests are in flight.
+const FULL_REQUEST: FlushThreshold = FlushThreshold { messages: BATCH_MESSAGES_MAX, bytes: REQUEST_BYTES_TARGET };
+/// Approximate interval between requests while messages arrive steadily. Each request carries one interval's messages.
+const STEADY_INTERVAL: Duration = Duration::from_millis(1);
+/// Number of messages per `STEADY_INTERVAL` from which the flow counts as steady. In a slower flow, each message is
+/// sent at once.
+const STEADY_MESSAGES_MIN: u128 = 4;
 
-/// The least content of another request on a short path, by the number in flight. The first one leaves at once.
-/// With a few messages, a second one to a near node would cost more than the time that it saves (Nagle, RFC 896).
-/// Further ones must be full, up to the limit of requests.
-fn enough(in_flight: usize, round_trip: Duration) -> FlushThreshold {
+/// Returns the minimum content of the next request on a low-latency connection, given the number of requests in flight.
+///
+/// The first request leaves at once. A second one with only a few messages would cost a nearby node more than the time
+/// that it saves (Nagle, RFC 896). Further requests must be full, up to `REQUESTS_MAX`.
+fn min_content_by_load(in_flight: usize, round_trip: Duration) -> FlushThreshold {
     match in_flight {
         0 => FlushThreshold::ANY,
-        1 if round_trip >= FAR => FlushThreshold::ANY,
-        1 => SECOND,
-        2..REQUESTS_MAX => FURTHER,
+        1 if round_trip >= SLOW_ROUND_TRIP => FlushThreshold::ANY,
+        1 => SECOND_REQUEST_MIN,
+        2..REQUESTS_MAX => FULL_REQUEST,
         _ => FlushThreshold::NONE,
     }
 }
 
-struct Slot {
-    push: Push,
+struct MessageSlot {
+    push: QueuedMessage,
     attempts: u32,
-    /// An attempt had no answer, so the message may have been stored.
-    doubtful: bool,
+    /// True if an attempt got no answer, so that the message may have been stored.
+    maybe_stored: bool,
     result: Option<Result<Ack, Error>>,
 }
 
 /// A request in flight.
-struct Sent {
+struct SentRequest {
     first: u64,
     count: u64,
     bytes: usize,
-    /// Bytes in flight when it was sent, its own included.
+    /// Total bytes in flight when the request was sent, including its own.
     bytes_in_flight: usize,
-    /// Time at which it was sent.
+    /// The time at which the request was sent.
     at: Duration,
-    /// Time at which the one before it was sent.
-    since: Duration,
-    /// The first message without an answer when it was sent: all earlier ones precede it in the log.
-    open: u64,
-    /// Its messages are sent again, so only a final answer for them still counts.
-    stale: bool,
+    /// The time at which the previous request was sent.
+    previous_sent_at: Duration,
+    /// Number of the first unanswered message when the request was sent. All earlier messages precede the request in
+    /// the log.
+    first_unanswered: u64,
+    /// True if the request's messages are being sent again, so that only final answers to this request still count.
+    is_superseded: bool,
 }
 
 /// Consecutive messages to send.
 pub(super) struct Batch {
     pub first: u64,
     pub messages: Vec<OutgoingMessage>,
-    /// Number of them that were sent before.
+    /// How many of the messages were sent before.
     pub resent: usize,
-    /// The traces that they belong to.
+    /// The `traceparent` values of the calls that published the messages.
     pub traceparents: Vec<String>,
 }
 
-/// The next step after an answer.
+/// What the publisher's task must do after an answer.
 #[derive(Debug, PartialEq)]
-pub(super) enum Verdict {
-    /// Continue.
-    Go,
+pub(super) enum NextAction {
+    /// Continue with the next messages.
+    Continue,
     /// Send again from the current start of the window.
     Resend(Error),
     /// Wait, choose a node, and send again.
     Retry(Error),
-    /// Nodes have forgotten the producer and no message is in doubt: continue as a new producer.
+    /// Continue as a new producer: the nodes have forgotten this one, and no unanswered message can have been stored.
     Reopen,
-    /// Number 1 opened no producer because of its opening time. It is sent again unless the publisher ends.
+    /// The nodes refused the producer's first message because of its opening time. It is sent again with a corrected
+    /// time, unless the publisher fails.
     NotOpened(Error),
-    /// Nothing more can be sent.
+    /// Fail the publisher, because nothing more can be sent.
     Fatal(Error),
 }
 
-/// The unresolved messages of a producer, numbered without a gap.
+/// The unanswered messages of a producer, with consecutive numbers, and the requests that carry them.
 pub(super) struct Window {
-    /// Number of the first slot.
+    /// The producer's number for the message in the first slot.
     first: u64,
     /// Number of the next message to send.
-    next: u64,
-    /// Answered messages that were sealed for former members; each is stored under another number.
-    stale: u64,
-    slots: VecDeque<Slot>,
-    sent: BTreeMap<u64, Sent>,
-    /// Round trip of the last answer.
+    next_to_send: u64,
+    /// Number of messages that the nodes refused because they were encrypted for former members. Each of them is stored
+    /// under a later number.
+    resealed_count: u64,
+    slots: VecDeque<MessageSlot>,
+    sent: BTreeMap<u64, SentRequest>,
+    /// Round-trip time of the last answered request.
     round_trip: Duration,
-    /// Time of the last request.
-    last_at: Duration,
+    /// The time at which the last request was sent.
+    last_sent_at: Duration,
     linger: Option<Linger>,
     limit: FlightLimit,
 }
 
-/// The content that the next request waits for although none is in flight.
+/// A short wait for more messages although no request is in flight: the content to wait for, and the end of the wait.
 struct Linger {
-    least: FlushThreshold,
+    min_content: FlushThreshold,
     until: Duration,
 }
 
 impl Window {
-    /// Numbers messages from `first` on.
+    /// Creates an empty window whose first message gets the number `first`.
     pub fn new(first: u64) -> Self {
         let (slots, sent) = (VecDeque::new(), BTreeMap::new());
         Self {
             first,
-            next: first,
-            stale: 0,
+            next_to_send: first,
+            resealed_count: 0,
             slots,
             sent,
-            round_trip: FAR,
-            last_at: Duration::ZERO,
+            round_trip: SLOW_ROUND_TRIP,
+            last_sent_at: Duration::ZERO,
             linger: None,
             limit: FlightLimit::default(),
         }
@@ -147,37 +155,37 @@ impl Window {
         self.first
     }
 
-    /// Number of messages of the caller that have an answer.
+    /// Returns how many of the caller's messages are answered. One that was sealed and sent again counts once.
     pub fn answered(&self) -> u64 {
-        self.first - 1 - self.stale
+        self.first - 1 - self.resealed_count
     }
 
-    /// Number of the next message that is pushed.
+    /// Returns the number that the next pushed message will get.
     pub fn end(&self) -> u64 {
         self.first + self.slots.len() as u64
     }
 
-    /// Number of requests in flight whose messages are not sent again.
+    /// Returns the number of requests in flight, without those whose messages are being sent again.
     pub fn in_flight(&self) -> usize {
-        self.sent.values().filter(|sent| !sent.stale).count()
+        self.sent.values().filter(|sent| !sent.is_superseded).count()
     }
 
     fn bytes_in_flight(&self) -> usize {
-        self.sent.values().filter(|sent| !sent.stale).map(|sent| sent.bytes).sum()
+        self.sent.values().filter(|sent| !sent.is_superseded).map(|sent| sent.bytes).sum()
     }
 
-    pub fn push(&mut self, push: Push) {
-        self.slots.push_back(Slot { push, attempts: 0, doubtful: false, result: None });
+    pub fn push(&mut self, push: QueuedMessage) {
+        self.slots.push_back(MessageSlot { push, attempts: 0, maybe_stored: false, result: None });
     }
 
-    fn slot(&mut self, number: u64) -> Option<&mut Slot> {
+    fn slot(&mut self, number: u64) -> Option<&mut MessageSlot> {
         self.slots.get_mut(usize::try_from(number.checked_sub(self.first)?).ok()?)
     }
 
-    /// The messages that the next request would carry, as a range of numbers, and their bytes.
+    /// Returns the first number, the end number (exclusive) and the size in bytes of the next request's messages.
     fn next_extent(&self) -> (u64, u64, usize) {
         let waiting = |number: &u64| self.slots[(number - self.first) as usize].result.is_none();
-        let start = (self.next..self.end()).find(waiting).unwrap_or(self.end());
+        let start = (self.next_to_send..self.end()).find(waiting).unwrap_or(self.end());
         let (mut end, mut bytes) = (start, 0);
         while end < self.end() && waiting(&end) {
             let size = self.slots[(end - self.first) as usize].push.size;
@@ -191,18 +199,20 @@ impl Window {
         (start, end, bytes)
     }
 
-    /// The content that the next request waits for after the answer to `sent`, if messages arrive steadily. At most
-    /// one message more than that request carried: a caller with a fixed number of messages in flight sends that many
-    /// again, and no more.
-    fn linger(&self, sent: &Sent, now: Duration) -> Option<Linger> {
-        let waiting = self.end() - self.next;
-        let came = u128::from(sent.count + waiting) * STREAM_TIME.as_nanos();
-        let took = now.saturating_sub(sent.since).as_nanos().max(1);
+    /// Decides whether the next request waits for more messages after the answer to `sent`, which it does if messages
+    /// arrive steadily. It waits for at most one message more than `sent` carried, because a caller with a fixed number
+    /// of messages in flight sends that many again, and no more.
+    fn linger(&self, sent: &SentRequest, now: Duration) -> Option<Linger> {
+        let waiting = self.end() - self.next_to_send;
+        let came = u128::from(sent.count + waiting) * STEADY_INTERVAL.as_nanos();
+        let took = now.saturating_sub(sent.previous_sent_at).as_nanos().max(1);
         let messages = (came + took / 2) / took;
-        let streams = waiting > 0 && messages >= STREAM_MESSAGES && self.round_trip < FAR;
-        let least =
-            FlushThreshold { messages: SECOND.messages.min(messages as usize).min(sent.count as usize + 1), ..SECOND };
-        streams.then_some(Linger { least, until: now + STREAM_TIME })
+        let streams = waiting > 0 && messages >= STEADY_MESSAGES_MIN && self.round_trip < SLOW_ROUND_TRIP;
+        let min_content = FlushThreshold {
+            messages: SECOND_REQUEST_MIN.messages.min(messages as usize).min(sent.count as usize + 1),
+            ..SECOND_REQUEST_MIN
+        };
+        streams.then_some(Linger { min_content, until: now + STEADY_INTERVAL })
     }
 
     /// Time until which the next request may wait for more messages.
@@ -210,38 +220,39 @@ impl Window {
         self.linger.as_ref().map(|linger| linger.until)
     }
 
-    /// On a long path: the time from which on another request may leave however little it carries.
+    /// Returns the time from which the next request may leave even if it is not full; `None` on a low-latency
+    /// connection.
     pub fn paced_until(&self) -> Option<Duration> {
-        self.limit.is_long_path().then(|| self.last_at + self.round_trip / PACED_REQUESTS)
+        self.limit.is_long_path().then(|| self.last_sent_at + self.round_trip / PACED_REQUESTS_PER_ROUND_TRIP)
     }
 
-    /// The least content of a request that leaves now.
-    fn least(&self, now: Duration) -> FlushThreshold {
+    /// Returns the minimum content of a request that is sent at `now`.
+    fn min_content(&self, now: Duration) -> FlushThreshold {
         match (self.in_flight(), &self.linger, self.paced_until()) {
-            (0, Some(linger), _) if now < linger.until => linger.least,
-            (2..LONG_PATH_REQUESTS_MAX, _, Some(until)) if now < until => FURTHER,
+            (0, Some(linger), _) if now < linger.until => linger.min_content,
+            (2..LONG_PATH_REQUESTS_MAX, _, Some(until)) if now < until => FULL_REQUEST,
             (2..LONG_PATH_REQUESTS_MAX, _, Some(_)) => FlushThreshold::ANY,
-            (in_flight, ..) => enough(in_flight, self.round_trip),
+            (in_flight, ..) => min_content_by_load(in_flight, self.round_trip),
         }
     }
 
-    /// Stops waiting: no more messages will arrive soon.
-    pub fn hurry(&mut self) {
+    /// Ends the wait for more messages, because none will arrive soon.
+    pub fn stop_lingering(&mut self) {
         self.linger = None;
     }
 
-    /// The next request, or the content that it still lacks.
+    /// Takes the messages of the next request. If none may be sent yet, the error is the content that is still missing.
     pub fn batch(&mut self, now: Duration) -> Result<Batch, FlushThreshold> {
-        let least = self.least(now);
-        if least == FlushThreshold::NONE {
-            return Err(least);
+        let min_content = self.min_content(now);
+        if min_content == FlushThreshold::NONE {
+            return Err(min_content);
         }
         let (start, end, bytes) = self.next_extent();
         let messages = (end - start) as usize;
-        if messages == 0 || messages < least.messages && bytes < least.bytes {
+        if messages == 0 || messages < min_content.messages && bytes < min_content.bytes {
             return Err(FlushThreshold {
-                messages: least.messages - messages,
-                bytes: least.bytes.saturating_sub(bytes),
+                messages: min_content.messages - messages,
+                bytes: min_content.bytes.saturating_sub(bytes),
             });
         }
         if self.in_flight() > 0 && self.bytes_in_flight() + bytes > self.limit.bytes() {
@@ -255,59 +266,72 @@ impl Window {
             slot.attempts += 1;
             messages.push(slot.push.message.clone());
         }
-        self.next = end;
+        self.next_to_send = end;
         self.linger = None;
         Ok(Batch { first: start, messages, resent, traceparents })
     }
 
-    /// Records that a batch was sent under this tag at `at`.
+    /// Records that a batch was sent under `tag` at the time `at`.
     pub fn note_sent(&mut self, tag: u64, batch_first: u64, count: usize, at: Duration) {
-        let open = self.first_open();
-        let since = std::mem::replace(&mut self.last_at, at);
+        let first_unanswered = self.first_unanswered();
+        let previous_sent_at = std::mem::replace(&mut self.last_sent_at, at);
         let start = (batch_first - self.first) as usize;
         let bytes = self.slots.range(start..start + count).map(|slot| slot.push.size).sum();
         let bytes_in_flight = self.bytes_in_flight() + bytes;
         let count = count as u64;
-        self.sent
-            .insert(tag, Sent { first: batch_first, count, bytes, bytes_in_flight, at, since, open, stale: false });
+        self.sent.insert(
+            tag,
+            SentRequest {
+                first: batch_first,
+                count,
+                bytes,
+                bytes_in_flight,
+                at,
+                previous_sent_at,
+                first_unanswered,
+                is_superseded: false,
+            },
+        );
     }
 
-    /// Sends everything without an answer again, in order. Late answers count if they are final.
+    /// Schedules all unanswered messages to be sent again, in order. Late answers to the earlier requests count only if
+    /// they are final.
     pub fn rewind(&mut self) {
-        self.next = self.first;
-        self.sent.values_mut().for_each(|sent| sent.stale = true);
+        self.next_to_send = self.first;
+        self.sent.values_mut().for_each(|sent| sent.is_superseded = true);
     }
 
-    /// Gives up the connection: no answer to its requests will arrive.
+    /// Records the loss of the connection. Its requests will get no answer, so their messages may or may not be stored,
+    /// and are sent again.
     pub fn lose_connection(&mut self) {
         self.limit = FlightLimit::default();
         self.rewind();
         for sent in std::mem::take(&mut self.sent).into_values() {
-            self.doubt(&sent);
+            self.mark_maybe_stored(&sent);
         }
     }
 
-    fn doubt(&mut self, sent: &Sent) {
+    fn mark_maybe_stored(&mut self, sent: &SentRequest) {
         for number in sent.first..sent.first + sent.count {
             if let Some(slot) = self.slot(number) {
-                slot.doubtful = true;
+                slot.maybe_stored = true;
             }
         }
     }
 
-    /// Handles an answer that arrived at `at`.
-    pub fn answer(&mut self, tag: u64, response: &PublishResponse, at: Duration) -> Verdict {
-        let Some(sent) = self.sent.remove(&tag) else { return Verdict::Go };
+    /// Applies the answer to the request `tag`, which arrived at the time `at`, and returns what to do next.
+    pub fn answer(&mut self, tag: u64, response: &PublishResponse, at: Duration) -> NextAction {
+        let Some(sent) = self.sent.remove(&tag) else { return NextAction::Continue };
         self.round_trip = at.saturating_sub(sent.at);
         if let Some(failure) = &response.failure {
             let error = Error::from_failure(failure, response.leader);
             if error.outcome == Outcome::Unknown {
-                self.doubt(&sent);
+                self.mark_maybe_stored(&sent);
             }
-            return if sent.stale { Verdict::Go } else { self.fail(error) };
+            return if sent.is_superseded { NextAction::Continue } else { self.fail(error) };
         }
         self.limit.note_answer(sent.bytes_in_flight, self.round_trip);
-        let mut verdict = Verdict::Go;
+        let mut verdict = NextAction::Continue;
         for became in &response.outcomes {
             let numbers = became.first_number..became.first_number.saturating_add(u64::from(became.count));
             let numbers = numbers.start.max(sent.first)..numbers.end.min(sent.first + sent.count);
@@ -319,148 +343,150 @@ impl Window {
                 sent_to: None,
             };
             match &became.outcome {
-                Some(Became::Stored(stored)) => {
-                    numbers.for_each(|number| self.settle(number, Ok(ack(number, stored.first_sequence, false))));
+                Some(MessageOutcome::Stored(stored)) => {
+                    numbers.for_each(|number| self.set_result(number, Ok(ack(number, stored.first_sequence, false))));
                 }
-                Some(Became::Duplicate(stored)) => {
-                    numbers.for_each(|number| self.settle(number, Ok(ack(number, stored.first_sequence, true))));
+                Some(MessageOutcome::Duplicate(stored)) => {
+                    numbers.for_each(|number| self.set_result(number, Ok(ack(number, stored.first_sequence, true))));
                 }
-                Some(Became::Reject(reject)) if !sent.stale && verdict == Verdict::Go => {
+                Some(MessageOutcome::Reject(reject)) if !sent.is_superseded && verdict == NextAction::Continue => {
                     verdict = self.reject(&sent, numbers, reject);
                 }
-                Some(Became::Reject(reject)) if uses_number(reject.error_code()) => {
-                    numbers.for_each(|number| self.settle(number, Err(error_of(reject))));
+                Some(MessageOutcome::Reject(reject)) if uses_number(reject.error_code()) => {
+                    numbers.for_each(|number| self.set_result(number, Err(error_of(reject))));
                 }
                 // An answer that fits no stored room leaves the message without one.
-                Some(Became::Reject(_) | Became::Accepted(_)) | None => {}
+                Some(MessageOutcome::Reject(_) | MessageOutcome::Accepted(_)) | None => {}
             }
         }
-        self.resolve();
+        self.deliver_results();
         self.linger = self.linger(&sent, at);
-        if verdict == Verdict::Go && !sent.stale && self.unanswered(&sent) {
+        if verdict == NextAction::Continue && !sent.is_superseded && self.has_unanswered(&sent) {
             self.rewind();
-            return Verdict::Retry(Error::lost("publish: the node's response does not cover all messages"));
+            return NextAction::Retry(Error::lost("publish: the node's response does not cover all messages"));
         }
         verdict
     }
 
-    fn unanswered(&mut self, sent: &Sent) -> bool {
+    fn has_unanswered(&mut self, sent: &SentRequest) -> bool {
         (sent.first..sent.first + sent.count).any(|number| self.slot(number).is_some_and(|slot| slot.result.is_none()))
     }
 
-    fn reject(&mut self, sent: &Sent, numbers: std::ops::Range<u64>, reject: &Reject) -> Verdict {
+    fn reject(&mut self, sent: &SentRequest, numbers: std::ops::Range<u64>, reject: &Reject) -> NextAction {
         let error = error_of(reject);
         match error.code {
             // Messages that were answered before this request was sent precede it in the log, so the room cannot lack
             // them.
-            ErrorCode::OutOfOrder if reject.expected < sent.open => {
+            ErrorCode::OutOfOrder if reject.expected < sent.first_unanswered => {
                 let message = format!(
                     "publish: the node asks for this producer's message number {}, although it has already answered \
                      number {}, so the cluster has lost messages of this producer, as in a restore from a backup; open a \
                      new publisher to continue",
                     reject.expected,
-                    sent.open - 1
+                    sent.first_unanswered - 1
                 );
-                Verdict::Fatal(Error { message, ..error })
+                NextAction::Fatal(Error { message, ..error })
             }
             // A later request overtook an earlier one on its way into the log.
             ErrorCode::OutOfOrder => {
                 self.rewind();
-                Verdict::Resend(error)
+                NextAction::Resend(error)
             }
             // The same at the start: the request that opens the producer was overtaken.
-            ErrorCode::UnknownProducer if sent.open == 1 && sent.first > 1 => {
+            ErrorCode::UnknownProducer if sent.first_unanswered == 1 && sent.first > 1 => {
                 self.rewind();
-                Verdict::Resend(error)
+                NextAction::Resend(error)
             }
-            ErrorCode::UnknownProducer if self.first_open() == 1 => {
+            ErrorCode::UnknownProducer if self.first_unanswered() == 1 => {
                 self.rewind();
-                Verdict::NotOpened(error)
+                NextAction::NotOpened(error)
             }
-            ErrorCode::UnknownProducer if self.can_reopen() => Verdict::Reopen,
-            ErrorCode::UnknownProducer => Verdict::Fatal(error),
+            ErrorCode::UnknownProducer if self.can_reopen() => NextAction::Reopen,
+            ErrorCode::UnknownProducer => NextAction::Fatal(error),
             _ => {
-                numbers.for_each(|number| self.settle(number, Err(error.clone())));
-                Verdict::Go
+                numbers.for_each(|number| self.set_result(number, Err(error.clone())));
+                NextAction::Continue
             }
         }
     }
 
-    fn fail(&mut self, error: Error) -> Verdict {
+    fn fail(&mut self, error: Error) -> NextAction {
         let again = matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::OutOfOrder);
         if error.is_transient() || again {
             self.rewind();
-            return Verdict::Retry(error);
+            return NextAction::Retry(error);
         }
         if error.code == ErrorCode::UnknownProducer && self.can_reopen() {
-            return Verdict::Reopen;
+            return NextAction::Reopen;
         }
-        Verdict::Fatal(error)
+        NextAction::Fatal(error)
     }
 
     /// Number of the first message without a known answer.
-    fn first_open(&self) -> u64 {
+    fn first_unanswered(&self) -> u64 {
         self.first + self.slots.iter().take_while(|slot| slot.result.is_some()).count() as u64
     }
 
     /// Returns whether an attempt to send one of the messages had no answer.
-    pub fn is_doubtful(&self) -> bool {
-        self.slots.iter().any(|slot| slot.doubtful)
+    pub fn any_maybe_stored(&self) -> bool {
+        self.slots.iter().any(|slot| slot.maybe_stored)
     }
 
-    /// Returns whether no message can have been stored under its number: each attempt was or will be refused, as only
-    /// number 1 opens a producer.
+    /// Returns whether the messages can move to a new producer because none can have been stored under its number. Each
+    /// attempt was or will be refused, since only number 1 opens a producer.
     fn can_reopen(&self) -> bool {
-        self.first_open() > 1 && self.slots.iter().all(|slot| !slot.doubtful && slot.result.is_none())
+        self.first_unanswered() > 1 && self.slots.iter().all(|slot| !slot.maybe_stored && slot.result.is_none())
     }
 
     /// Renumbers the unresolved messages as the first ones of a new producer.
     pub fn reopen(&mut self) {
-        (self.first, self.next, self.stale) = (1, 1, 0);
+        (self.first, self.next_to_send, self.resealed_count) = (1, 1, 0);
         self.sent.clear();
         self.slots.iter_mut().for_each(|slot| slot.attempts = 0);
     }
 
-    fn settle(&mut self, number: u64, result: Result<Ack, Error>) {
+    fn set_result(&mut self, number: u64, result: Result<Ack, Error>) {
         if let Some(slot) = self.slot(number) {
             slot.result.get_or_insert(result);
         }
     }
 
-    /// Delivers the available answers, in order.
-    fn resolve(&mut self) {
+    /// Passes the known answers at the front of the window to their receipts, in order, and frees their slots.
+    fn deliver_results(&mut self) {
         while self.slots.front().is_some_and(|slot| slot.result.is_some()) {
-            let Some(Slot { push, result: Some(result), .. }) = self.slots.pop_front() else { return };
+            let Some(MessageSlot { push, result: Some(result), .. }) = self.slots.pop_front() else { return };
             self.first += 1;
-            self.stale += u64::from(result.as_ref().is_err_and(|error| error.code == ErrorCode::EpochStale));
+            self.resealed_count += u64::from(result.as_ref().is_err_and(|error| error.code == ErrorCode::EpochStale));
             // The receipt may have been dropped.
             let _ = push.done.send(result);
             drop(push.permits);
         }
-        self.next = self.next.max(self.first);
+        self.next_to_send = self.next_to_send.max(self.first);
     }
 
-    /// Answers all messages with `error`; those with an attempt without an answer may have been stored. Returns whether
-    /// there is such a message.
+    /// Fails all unanswered messages with `error`. A message whose attempt got no answer may have been stored, so its
+    /// outcome is unknown. Returns whether there was such a message.
     pub fn fail_all(&mut self, error: &Error) -> bool {
         self.lose_connection();
-        let is_in_doubt = self.slots.iter().any(|slot| slot.doubtful && slot.result.is_none());
+        let is_in_doubt = self.slots.iter().any(|slot| slot.maybe_stored && slot.result.is_none());
         let certain = error.clone().without_effect();
-        let doubtful = certain.clone().unanswered();
+        let maybe_stored = certain.clone().unanswered();
         for slot in &mut self.slots {
-            slot.result.get_or_insert_with(|| Err(if slot.doubtful { doubtful.clone() } else { certain.clone() }));
+            slot.result
+                .get_or_insert_with(|| Err(if slot.maybe_stored { maybe_stored.clone() } else { certain.clone() }));
         }
-        self.resolve();
+        self.deliver_results();
         is_in_doubt
     }
 }
 
-/// Returns whether the log remembers a refusal with this code under the message's number.
+/// Returns whether a refusal with this code uses up the message's number, because the log records the refusal.
 fn uses_number(code: ErrorCode) -> bool {
     code.retry() == Retry::Never || matches!(code, ErrorCode::EpochStale | ErrorCode::OutOfRange)
 }
 
-/// The error of a refused message. Only a reply can be out of range.
+/// Converts the nodes' refusal of a message into an error. `OUT_OF_RANGE` can only mean that the message replies to one
+/// that a restore has lost.
 fn error_of(reject: &Reject) -> Error {
     let error = Error::from_reject(reject);
     if error.code == ErrorCode::OutOfRange { error.into_lost_message() } else { error }

@@ -21,7 +21,7 @@ fn push(window: &mut Window, messages: usize) {
     for _ in 0..messages {
         let done = oneshot::channel().0;
         let permits = (permit(), permit());
-        window.push(Push { message: OutgoingMessage::default(), size: 1, traceparent: None, done, permits });
+        window.push(QueuedMessage { message: OutgoingMessage::default(), size: 1, traceparent: None, done, permits });
     }
 }
 
@@ -34,14 +34,14 @@ fn send_all(window: &mut Window, tags: std::ops::RangeInclusive<u64>) {
 }
 
 fn stored(first: u64, count: u32) -> PublishResponse {
-    let outcome = Some(Became::Stored(Stored { first_sequence: first }));
+    let outcome = Some(MessageOutcome::Stored(Stored { first_sequence: first }));
     let outcomes = vec![PublishOutcome { first_number: first, count, outcome }];
     PublishResponse { outcomes, ..PublishResponse::default() }
 }
 
 fn refused(first: u64, count: u32, code: ErrorCode, expected: u64) -> PublishResponse {
     let reject = Reject { expected, ..Reject::new(code, "") };
-    let outcomes = vec![PublishOutcome { first_number: first, count, outcome: Some(Became::Reject(reject)) }];
+    let outcomes = vec![PublishOutcome { first_number: first, count, outcome: Some(MessageOutcome::Reject(reject)) }];
     PublishResponse { outcomes, ..PublishResponse::default() }
 }
 
@@ -49,7 +49,7 @@ fn refused(first: u64, count: u32, code: ErrorCode, expected: u64) -> PublishRes
 fn answered_after(time: Duration) -> Window {
     let mut window = window(1);
     send_all(&mut window, 0..=0);
-    assert_eq!(window.answer(0, &stored(1, 1), NOW + time), Verdict::Go);
+    assert_eq!(window.answer(0, &stored(1, 1), NOW + time), NextAction::Continue);
     window
 }
 
@@ -57,7 +57,7 @@ fn answered_after(time: Duration) -> Window {
 /// load.
 #[test]
 fn the_more_requests_are_on_their_way_the_more_another_one_carries() {
-    let mut window = answered_after(FAR / 2);
+    let mut window = answered_after(SLOW_ROUND_TRIP / 2);
     let mut carried = |tag: u64, pushed: usize| {
         push(&mut window, pushed);
         let batch = window.batch(NOW).ok()?;
@@ -65,14 +65,14 @@ fn the_more_requests_are_on_their_way_the_more_another_one_carries() {
         Some(batch.messages.len())
     };
     assert_eq!(carried(1, 1), Some(1));
-    assert_eq!(carried(2, SECOND.messages - 1), None);
-    assert_eq!(carried(2, 1), Some(SECOND.messages));
+    assert_eq!(carried(2, SECOND_REQUEST_MIN.messages - 1), None);
+    assert_eq!(carried(2, 1), Some(SECOND_REQUEST_MIN.messages));
     assert_eq!(carried(3, BATCH_MESSAGES_MAX - 1), None);
     for tag in 3..=REQUESTS_MAX as u64 {
         assert_eq!(carried(tag, BATCH_MESSAGES_MAX), Some(BATCH_MESSAGES_MAX));
     }
     assert_eq!(carried(9, BATCH_MESSAGES_MAX), None);
-    assert_eq!(window.answer(1, &stored(2, 1), NOW), Verdict::Go);
+    assert_eq!(window.answer(1, &stored(2, 1), NOW), NextAction::Continue);
     assert_eq!(window.batch(NOW).ok().map(|batch| batch.messages.len()), Some(BATCH_MESSAGES_MAX));
 }
 
@@ -81,16 +81,16 @@ fn the_more_requests_are_on_their_way_the_more_another_one_carries() {
 fn a_message_that_is_sealed_anew_counts_once() {
     let mut window = window(1);
     send_all(&mut window, 0..=0);
-    assert_eq!(window.answer(0, &refused(1, 1, ErrorCode::EpochStale, 0), NOW), Verdict::Go);
+    assert_eq!(window.answer(0, &refused(1, 1, ErrorCode::EpochStale, 0), NOW), NextAction::Continue);
     push(&mut window, 1);
     send_all(&mut window, 1..=1);
-    assert_eq!(window.answer(1, &stored(2, 1), NOW), Verdict::Go);
+    assert_eq!(window.answer(1, &stored(2, 1), NOW), NextAction::Continue);
     assert_eq!((window.first(), window.answered()), (3, 1));
 }
 
 #[test]
 fn a_second_request_to_a_far_node_leaves_at_once() {
-    for (round_trip, leaves) in [(FAR / 2, false), (FAR, true)] {
+    for (round_trip, leaves) in [(SLOW_ROUND_TRIP / 2, false), (SLOW_ROUND_TRIP, true)] {
         let mut window = answered_after(round_trip);
         push(&mut window, 1);
         send_all(&mut window, 1..=1);
@@ -104,7 +104,7 @@ const STEP: Duration = Duration::from_micros(100);
 /// A window into which a message arrives each `gap` steps, until it waits for more, if it does; answers take six
 /// steps. Also returns the time at the end, and the number of messages in each of the last requests.
 fn stream(gap: u32) -> (Window, Duration, Vec<usize>) {
-    let (mut window, mut now, mut carried) = (answered_after(FAR / 2), NOW, Vec::new());
+    let (mut window, mut now, mut carried) = (answered_after(SLOW_ROUND_TRIP / 2), NOW, Vec::new());
     let mut on_its_way: Option<(u32, u64, u32)> = None;
     for step in 0..600 {
         now += STEP;
@@ -112,7 +112,7 @@ fn stream(gap: u32) -> (Window, Duration, Vec<usize>) {
             push(&mut window, 1);
         }
         if let Some((_, first, count)) = on_its_way.take_if(|(left, ..)| *left == step) {
-            assert_eq!(window.answer(1, &stored(first, count), now), Verdict::Go);
+            assert_eq!(window.answer(1, &stored(first, count), now), NextAction::Continue);
         }
         if let Ok(batch) = window.batch(now) {
             window.note_sent(1, batch.first, batch.messages.len(), now);
@@ -135,10 +135,10 @@ fn requests_of_a_stream_are_a_millisecond_apart() {
     assert!(carried.iter().all(|carried| *carried <= 2), "{carried:?}");
     let (mut window, now, _) = stream(2);
     let until = window.lingers_until().expect("it waits");
-    assert!(now < until && until <= now + STREAM_TIME);
+    assert!(now < until && until <= now + STEADY_INTERVAL);
     assert!(window.batch(now).is_err() && window.batch(until).is_ok());
     let (mut window, now, _) = stream(2);
-    window.hurry();
+    window.stop_lingering();
     assert!(window.batch(now).is_ok());
 }
 
@@ -146,7 +146,7 @@ fn requests_of_a_stream_are_a_millisecond_apart() {
 #[test]
 fn a_fixed_number_on_the_way_is_no_stream() {
     for (fixed, first) in (1..=20).flat_map(|fixed| (1..=fixed).map(move |first| (fixed, first))) {
-        let mut window = answered_after(FAR / 2);
+        let mut window = answered_after(SLOW_ROUND_TRIP / 2);
         push(&mut window, first);
         let (mut sent, mut next) = (VecDeque::new(), 2);
         for tag in 1..=30 {
@@ -162,7 +162,7 @@ fn a_fixed_number_on_the_way_is_no_stream() {
             }
             let (tag, number, count) =
                 sent.pop_front().unwrap_or_else(|| panic!("{fixed}, {first} at first: nothing sent"));
-            assert_eq!(window.answer(tag, &stored(number, count as u32), NOW), Verdict::Go);
+            assert_eq!(window.answer(tag, &stored(number, count as u32), NOW), NextAction::Continue);
             push(&mut window, count);
         }
     }
@@ -175,12 +175,12 @@ const FULL: u32 = BATCH_MESSAGES_MAX as u32;
 fn an_overtaken_request_is_no_loss() {
     let mut window = window(2 * BATCH_MESSAGES_MAX + 300);
     send_all(&mut window, 1..=1);
-    assert_eq!(window.answer(1, &stored(1, FULL), NOW), Verdict::Go);
+    assert_eq!(window.answer(1, &stored(1, FULL), NOW), NextAction::Continue);
     send_all(&mut window, 2..=3);
     let second = u64::from(FULL) + 1;
-    assert_eq!(window.answer(2, &stored(second, FULL), NOW), Verdict::Go);
+    assert_eq!(window.answer(2, &stored(second, FULL), NOW), NextAction::Continue);
     let overtook = refused(second + u64::from(FULL), FULL, ErrorCode::OutOfOrder, second);
-    assert!(matches!(window.answer(3, &overtook, NOW), Verdict::Resend(_)));
+    assert!(matches!(window.answer(3, &overtook, NOW), NextAction::Resend(_)));
     assert_eq!(window.batch(NOW).ok().map(|batch| batch.first), Some(second + u64::from(FULL)));
 }
 
@@ -190,7 +190,7 @@ fn an_overtaken_opening_is_sent_again() {
     let mut window = window(2 * BATCH_MESSAGES_MAX);
     send_all(&mut window, 1..=2);
     let overtook = refused(u64::from(FULL) + 1, FULL, ErrorCode::UnknownProducer, 0);
-    assert!(matches!(window.answer(2, &overtook, NOW), Verdict::Resend(_)));
+    assert!(matches!(window.answer(2, &overtook, NOW), NextAction::Resend(_)));
     assert_eq!(window.batch(NOW).ok().map(|batch| batch.first), Some(1));
 }
 
@@ -199,10 +199,10 @@ fn an_overtaken_opening_is_sent_again() {
 fn a_loss_of_what_was_answered_is_said() {
     let mut window = window(2 * BATCH_MESSAGES_MAX);
     send_all(&mut window, 1..=1);
-    assert_eq!(window.answer(1, &stored(1, FULL), NOW), Verdict::Go);
+    assert_eq!(window.answer(1, &stored(1, FULL), NOW), NextAction::Continue);
     send_all(&mut window, 2..=2);
     let lost = refused(u64::from(FULL) + 1, FULL, ErrorCode::OutOfOrder, 7);
-    assert!(matches!(window.answer(2, &lost, NOW), Verdict::Fatal(_)));
+    assert!(matches!(window.answer(2, &lost, NOW), NextAction::Fatal(_)));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Protects against the repetition of a request that a replier no longer remembers by its id.
+//! Keeps a replier from running a repeated request whose id it no longer remembers.
 //!
 //! The second half of a request id is a big-endian counter of its requester. So one number for each requester covers
 //! all forgotten requests, at any rate of requests.
@@ -8,19 +8,21 @@ use std::mem::take;
 
 use unibus_proto::id::{RequestId, RequesterId};
 
-/// Requesters in one generation. Two generations take a few MiB.
+/// Maximum number of requesters in each of the two generations that are kept. Both together take a few MiB.
 const REQUESTERS_KEPT: usize = 65_536;
-/// A larger number is the random half of an id. A counter needs three years for it at 10,000 requests a second.
+/// Highest value that is treated as a counter. A larger one comes from a random id: counting that far takes three years
+/// at 10,000 requests a second.
 const COUNTER_MAX: u64 = 1 << 40;
 
-/// The highest forgotten counter of each recent requester.
+/// Summarizes the requests that a replier no longer remembers by id, as the highest such counter of each recent
+/// requester.
 #[derive(Default)]
-pub(crate) struct Forgotten {
+pub(crate) struct ForgottenRequests {
     current: BTreeMap<RequesterId, u64>,
     previous: BTreeMap<RequesterId, u64>,
 }
 
-impl Forgotten {
+impl ForgottenRequests {
     pub fn insert(&mut self, id: RequestId) {
         if counter(id) > COUNTER_MAX || self.may_contain(id) {
             return;
@@ -53,7 +55,7 @@ mod tests {
 
     #[test]
     fn covers_only_the_earlier_requests_of_a_requester_that_counts() {
-        let mut forgotten = Forgotten::default();
+        let mut forgotten = ForgottenRequests::default();
         for old in [id(1, 7), id(1, 5), id(2, u64::MAX)] {
             forgotten.insert(old);
         }
@@ -63,7 +65,7 @@ mod tests {
 
     #[test]
     fn keeps_only_the_latest_requesters() {
-        let mut forgotten = Forgotten::default();
+        let mut forgotten = ForgottenRequests::default();
         for requester in 0..2 * REQUESTERS_KEPT {
             forgotten.insert(id(requester, 1));
         }

@@ -1,5 +1,5 @@
-//! Concurrent requests. All requests to a room share one *line*: a publisher, and a subscription whose task hands each
-//! answer to the request that waits for it. The protocol is described in [`super::protocol`].
+//! The requester's side. All requests to a room share one `RequestChannel`: a publisher, and a subscription whose task
+//! hands each answer to the request that waits for it. The protocol is described in [`super::protocol`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -16,72 +16,76 @@ use unibus_proto::request::{ASK, REQUEST, Selector};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::Room;
 
-use super::protocol::{Exchange, Heard, Invitations, carry_out, heard, unless_repeatable};
+use super::protocol::{
+    Invitations, ProtocolMessage, RequestTransport, ignore_transient, parse_protocol_message, perform_request,
+};
 use crate::bus::{Unibus, filter_of, room_id, subject};
 use crate::e2e::{Opener, Refusal};
 use crate::transport::link::Watch;
 use crate::transport::platform::{Platform, random, timeout};
 use crate::{Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription, in_same_trace};
 
-/// Time without a request after which a line is closed. In a stored room, an open line receives all messages.
-const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Interval at which a line checks whether it is still needed, and whether its room has got a consumer.
+/// Time without a request after which a channel is closed. In a stored room, an open channel receives all messages.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval at which a channel checks whether it is still needed, and whether its room has gained a consumer.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Devices with unreadable requests that a listener remembers.
-const UNREADABLE_MAX: usize = 1_024;
+/// Maximum number of devices with unreadable requests that a listener remembers.
+const UNREADABLE_DEVICES_MAX: usize = 1_024;
 
-type Opening<P> = BoxFuture<'static, Result<Arc<Line<P>>, Error>>;
+type OpeningChannel<P> = BoxFuture<'static, Result<Arc<RequestChannel<P>>, Error>>;
 
-/// The lines of a bus and its clones. A line is owned by its task and its requests, so it ends with the runtime at the
-/// latest.
-pub(crate) struct Lines<P: Platform> {
-    open: Mutex<BTreeMap<RoomId, Weak<Line<P>>>>,
-    /// The lines that are being opened. Each has a task, so that it outlasts the requests that wait for it.
-    opening: Mutex<BTreeMap<Subject, WeakShared<Opening<P>>>>,
+/// The request channels of a bus and its clones, by room. Only a channel's task and its requests own it, so it ends
+/// with the runtime at the latest.
+pub(crate) struct RequestChannels<P: Platform> {
+    open: Mutex<BTreeMap<RoomId, Weak<RequestChannel<P>>>>,
+    /// The channels that are being opened. Each opens in a task of its own, so that it outlasts the requests that wait
+    /// for it.
+    opening: Mutex<BTreeMap<Subject, WeakShared<OpeningChannel<P>>>>,
 }
 
-/// Both directions of a room, for any number of requests.
-struct Line<P: Platform> {
+/// The publisher and the subscription that all requests to one room share.
+struct RequestChannel<P: Platform> {
     client: Client<P>,
     id: RoomId,
     subject: Subject,
     publisher: RoomPublisher<P>,
     requester: RequesterId,
     invitations: Arc<Invitations>,
-    state: Mutex<LineState>,
+    state: Mutex<ChannelState>,
 }
 
 #[derive(Default)]
-struct LineState {
+struct ChannelState {
     /// The counter in the latest request id.
     counter: u64,
-    waiting: BTreeMap<RequestId, mpsc::UnboundedSender<Heard>>,
-    /// The progress of the subscription's current stream.
+    waiting: BTreeMap<RequestId, mpsc::UnboundedSender<ProtocolMessage>>,
+    /// Observes the download progress of the subscription's current stream.
     watch: Option<Watch>,
     last_used: Duration,
-    /// The line serves its waiting requests, but no new ones.
+    /// True if the channel still serves its waiting requests, but accepts no new ones.
     is_retired: bool,
-    /// The reason why the line's task has ended.
+    /// The reason why the channel's task has ended.
     ended: Option<Error>,
 }
 
-/// One request on a line.
-struct Call<P: Platform> {
-    line: Arc<Line<P>>,
-    /// The current id of the request, and the messages for that id.
-    attempt: Option<(RequestId, mpsc::UnboundedReceiver<Heard>)>,
+/// One running request on a shared channel.
+struct RunningRequest<P: Platform> {
+    channel: Arc<RequestChannel<P>>,
+    /// The request's current id, and the receiver of the messages for that id.
+    attempt: Option<(RequestId, mpsc::UnboundedReceiver<ProtocolMessage>)>,
 }
 
-/// Receives the messages of a room that belong to requests.
+/// Receives and decrypts those messages of a room that belong to the request protocol.
 pub(super) struct Listener<P: Platform> {
     room: RoomId,
     subscription: Subscription<P>,
     opener: Opener<P>,
-    /// Told about requests that cannot be read.
+    /// The callback that is told about requests that cannot be decrypted or verified.
     pub on_unreadable: Option<Observer>,
-    /// A requester's invitations, which end when the roster changes.
+    /// The invitations of a requester, which the listener clears when the room's members change.
     invitations: Option<Arc<Invitations>>,
-    /// The devices whose last request could not be read. A requester repeats itself, and is reported only once.
+    /// The devices whose last request could not be read. Requesters repeat their messages, but each device is reported
+    /// only once.
     unreadable: BTreeSet<DeviceId>,
 }
 
@@ -110,8 +114,8 @@ impl<P: Platform> Unibus<P> {
         self.request_in_parts(room, question, patience, |_| {}).await
     }
 
-    /// Like [`request`](Self::request), and passes the answer to `show` while it grows, if the replier sends it in
-    /// parts. All parts together are the answer. A replier that fails may have shown some parts already.
+    /// Like [`request`](Self::request), but passes each new part of the answer to `show` as it arrives, if the replier
+    /// sends parts. The parts add up to the whole answer. A replier that fails may already have sent some parts.
     ///
     /// Cancel safe for other requests. A replier may still carry out the cancelled request.
     ///
@@ -147,30 +151,37 @@ impl<P: Platform> Unibus<P> {
         question.check()?;
         core.vitals.requests.add(1);
 
-        let mut reused = self.lines().find(&subject, |room| check(room).is_ok());
+        let mut reused = self.request_channels().find(&subject, |room| check(room).is_ok());
         loop {
             let is_reused = reused.is_some();
-            let line = match reused.take() {
-                Some(line) => line,
-                None => self.await_line(&subject, ends, patience).await?,
+            let channel = match reused.take() {
+                Some(channel) => channel,
+                None => self.await_channel(&subject, ends, patience).await?,
             };
-            check(line.publisher.room())?;
-            let mut call = Call { line, attempt: None };
-            let reply = Box::pin(carry_out(&mut call, question.clone(), ends, patience, &mut show)).await;
+            check(channel.publisher.room())?;
+            let mut call = RunningRequest { channel, attempt: None };
+            let reply = Box::pin(perform_request(&mut call, question.clone(), ends, patience, &mut show)).await;
 
-            // The room may have been replaced since the line was opened.
+            // The room may have been replaced since the channel was opened.
             let may_repeat = is_reused && reply.as_ref().is_err_and(|error| error.outcome == Outcome::None);
-            if !(may_repeat && call.line.state.lock().is_retired && core.platform.now() < ends) {
+            if !(may_repeat && call.channel.state.lock().is_retired && core.platform.now() < ends) {
                 return reply;
             }
         }
     }
 
-    /// Waits until `ends` for a new line. `patience` is the timeout of the whole request.
-    async fn await_line(&self, subject: &Subject, ends: Duration, patience: Duration) -> Result<Arc<Line<P>>, Error> {
+    /// Waits until the deadline `ends` for a new channel to a room. `patience` is the timeout of the whole request, for
+    /// error messages.
+    async fn await_channel(
+        &self,
+        subject: &Subject,
+        ends: Duration,
+        patience: Duration,
+    ) -> Result<Arc<RequestChannel<P>>, Error> {
         let core = &self.client.core;
         let retries = core.vitals.retries.get();
-        let opened = timeout(&core.platform, ends.saturating_sub(core.platform.now()), self.open_line(subject)).await;
+        let opened =
+            timeout(&core.platform, ends.saturating_sub(core.platform.now()), self.open_channel(subject)).await;
 
         let unsent = |code, why: &str| {
             Error::new(
@@ -193,82 +204,87 @@ impl<P: Platform> Unibus<P> {
         }
     }
 
-    /// Begins to open a line, unless an earlier request has done so.
-    fn open_line(&self, subject: &Subject) -> Shared<Opening<P>> {
-        let lines = self.lines();
-        let mut opening = lines.opening.lock();
+    /// Starts to open a channel to a room, unless an earlier request has done so. Returns the shared future of the
+    /// result.
+    fn open_channel(&self, subject: &Subject) -> Shared<OpeningChannel<P>> {
+        let request_channels = self.request_channels();
+        let mut opening = request_channels.opening.lock();
         opening.retain(|_, lookup| lookup.upgrade().is_some_and(|lookup| lookup.peek().is_none()));
         if let Some(running) = opening.get(subject).and_then(WeakShared::upgrade) {
             return running;
         }
-        let opened = in_same_trace(Line::open(self.clone(), subject.clone())).boxed().shared();
+        let opened = in_same_trace(RequestChannel::open(self.clone(), subject.clone())).boxed().shared();
         opening.extend(opened.downgrade().map(|lookup| (subject.clone(), lookup)));
         self.client.core.platform.spawn(opened.clone().map(drop).boxed());
         opened
     }
 
-    /// The lines of this bus and its clones.
-    pub(crate) fn lines(&self) -> Arc<Lines<P>> {
-        self.features.get()
+    /// Returns the request channels of this bus and its clones.
+    pub(crate) fn request_channels(&self) -> Arc<RequestChannels<P>> {
+        self.feature_state.get()
     }
 }
 
-impl<P: Platform> Default for Lines<P> {
+impl<P: Platform> Default for RequestChannels<P> {
     fn default() -> Self {
         Self { open: Mutex::default(), opening: Mutex::default() }
     }
 }
 
-impl<P: Platform> Lines<P> {
-    /// Returns an open line to a wanted room that had this subject when the line was opened.
-    fn find(&self, subject: &Subject, is_wanted: impl Fn(&Room) -> bool) -> Option<Arc<Line<P>>> {
+impl<P: Platform> RequestChannels<P> {
+    /// Returns an open channel whose room had this subject when the channel was opened, and is accepted by `is_wanted`.
+    fn find(&self, subject: &Subject, is_wanted: impl Fn(&Room) -> bool) -> Option<Arc<RequestChannel<P>>> {
         let open = self.open.lock();
-        let mut lines = open.values().filter_map(Weak::upgrade);
-        lines.find(|line| line.subject == *subject && !line.state.lock().is_retired && is_wanted(line.publisher.room()))
+        let mut request_channels = open.values().filter_map(Weak::upgrade);
+        request_channels.find(|channel| {
+            channel.subject == *subject && !channel.state.lock().is_retired && is_wanted(channel.publisher.room())
+        })
     }
 
-    fn insert(&self, line: &Arc<Line<P>>) {
+    fn insert(&self, channel: &Arc<RequestChannel<P>>) {
         let mut open = self.open.lock();
-        open.retain(|_, line| line.strong_count() > 0);
-        open.insert(line.id, Arc::downgrade(line));
+        open.retain(|_, channel| channel.strong_count() > 0);
+        open.insert(channel.id, Arc::downgrade(channel));
     }
 
-    /// Makes the next requests search. A subscription may report a change of members only after they have begun.
+    /// Drops all invitations, so that the next requests search for a replier. A subscription might report a change of
+    /// members only after those requests have begun.
     pub(crate) fn drop_invitations(&self) {
-        self.open.lock().values().filter_map(Weak::upgrade).for_each(|line| line.invitations.clear());
+        self.open.lock().values().filter_map(Weak::upgrade).for_each(|channel| channel.invitations.clear());
     }
 
-    /// Lets every line end once its waiting requests are answered.
+    /// Makes every channel end once its waiting requests are answered.
     pub(crate) fn retire_all(&self) {
-        for line in self.open.lock().values().filter_map(Weak::upgrade) {
-            line.state.lock().is_retired = true;
+        for channel in self.open.lock().values().filter_map(Weak::upgrade) {
+            channel.state.lock().is_retired = true;
         }
     }
 }
 
-impl<P: Platform> Line<P> {
+impl<P: Platform> RequestChannel<P> {
     async fn open(bus: Unibus<P>, subject: Subject) -> Result<Arc<Self>, Error> {
         let publisher = bus.publisher(subject.as_str()).await?;
         let id = room_id(publisher.room())?;
-        // A request that means an earlier room of the subject has passed over this line.
+        // The channel may exist already: a request whose check wants an earlier room of this subject has skipped it.
         let is_same = |room: &Room| room.room_id == publisher.room().room_id && room.policy == publisher.room().policy;
-        if let Some(line) = bus.lines().find(&subject, is_same) {
-            return Ok(line);
+        if let Some(channel) = bus.request_channels().find(&subject, is_same) {
+            return Ok(channel);
         }
 
         let client = bus.client.clone();
         let last_used = client.core.platform.now();
-        let state = LineState { last_used, ..LineState::default() };
+        let state = ChannelState { last_used, ..ChannelState::default() };
         let requester = RequesterId(random(&client.core.platform));
         let invitations = Arc::default();
-        let line = Arc::new(Self { client, id, subject, publisher, requester, invitations, state: Mutex::new(state) });
-        line.check_no_jobs().await?;
+        let channel =
+            Arc::new(Self { client, id, subject, publisher, requester, invitations, state: Mutex::new(state) });
+        channel.check_no_jobs().await?;
 
-        let mut listener = Listener::open(&bus, &line.subject, id, Selector::Requester(requester)).await?;
-        listener.invitations = Some(line.invitations.clone());
-        bus.lines().insert(&line);
-        bus.client.core.platform.spawn(line.clone().run(listener).boxed());
-        Ok(line)
+        let mut listener = Listener::open(&bus, &channel.subject, id, Selector::Requester(requester)).await?;
+        listener.invitations = Some(channel.invitations.clone());
+        bus.request_channels().insert(&channel);
+        bus.client.core.platform.spawn(channel.clone().run(listener).boxed());
+        Ok(channel)
     }
 
     fn is_stored(&self) -> bool {
@@ -312,12 +328,12 @@ impl<P: Platform> Line<P> {
             platform.sleep(UPKEEP_INTERVAL).await;
             {
                 let mut state = self.state.lock();
-                if state.waiting.is_empty() && (state.is_retired || platform.now() > state.last_used + IDLE_MAX) {
+                if state.waiting.is_empty() && (state.is_retired || platform.now() > state.last_used + IDLE_TIMEOUT) {
                     state.is_retired = true;
                     return;
                 }
             }
-            // The next request opens a new line, and so gets the refusal.
+            // The next request opens a new channel, and so gets the refusal.
             if self.check_no_jobs().await.is_err_and(|error| !error.is_transient()) {
                 self.state.lock().is_retired = true;
             }
@@ -325,32 +341,32 @@ impl<P: Platform> Line<P> {
     }
 }
 
-impl<P: Platform> Drop for Call<P> {
+impl<P: Platform> Drop for RunningRequest<P> {
     fn drop(&mut self) {
-        let mut state = self.line.state.lock();
+        let mut state = self.channel.state.lock();
         if let Some((id, _)) = &self.attempt {
             state.waiting.remove(id);
         }
-        state.last_used = self.line.client.core.platform.now();
+        state.last_used = self.channel.client.core.platform.now();
     }
 }
 
-impl<P: Platform> Exchange for Call<P> {
+impl<P: Platform> RequestTransport for RunningRequest<P> {
     type Platform = P;
 
     fn platform(&self) -> &P {
-        &self.line.client.core.platform
+        &self.channel.client.core.platform
     }
 
     fn invitations(&self) -> &Invitations {
-        &self.line.invitations
+        &self.channel.invitations
     }
 
     fn begin(&mut self) -> RequestId {
         let (sender, inbox) = mpsc::unbounded_channel();
-        let mut state = self.line.state.lock();
+        let mut state = self.channel.state.lock();
         state.counter += 1;
-        let id = self.line.requester.request(state.counter.to_be_bytes());
+        let id = self.channel.requester.request(state.counter.to_be_bytes());
         if let Some((previous, _)) = self.attempt.replace((id, inbox)) {
             state.waiting.remove(&previous);
         }
@@ -360,23 +376,23 @@ impl<P: Platform> Exchange for Call<P> {
         id
     }
 
-    async fn say(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
-        let sent = self.line.publisher.send_uncounted(message.header(kind, id.to_string())).await;
+    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
+        let sent = self.channel.publisher.send_uncounted(message.header(kind, id.to_string())).await;
         let has_failed = sent.is_err();
-        let said = unless_repeatable(sent);
+        let said = ignore_transient(sent);
         // Only the publisher of an ephemeral room outlives a lost answer.
-        if said.is_err() || has_failed && self.line.is_stored() {
-            self.line.state.lock().is_retired = true;
+        if said.is_err() || has_failed && self.channel.is_stored() {
+            self.channel.state.lock().is_retired = true;
         }
         said
     }
 
-    async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error> {
-        let platform = &self.line.client.core.platform;
+    async fn receive_message(&mut self, until: Duration) -> Result<Option<ProtocolMessage>, Error> {
+        let platform = &self.channel.client.core.platform;
         let (_, inbox) = self.attempt.as_mut().expect("a request begins before it listens");
         match timeout(platform, until.saturating_sub(platform.now()), inbox.recv()).await {
             Some(None) => {
-                let ended = self.line.state.lock().ended.clone();
+                let ended = self.channel.state.lock().ended.clone();
                 Err(ended.unwrap_or_else(subscription_ended))
             }
             heard => Ok(heard.flatten()),
@@ -384,11 +400,11 @@ impl<P: Platform> Exchange for Call<P> {
     }
 
     fn is_downloading(&self) -> bool {
-        self.line.state.lock().watch.as_ref().is_some_and(Watch::is_downloading)
+        self.channel.state.lock().watch.as_ref().is_some_and(Watch::is_downloading)
     }
 
-    fn no_space(&self) -> Option<Error> {
-        self.line.publisher.publisher.no_space()
+    fn no_space_error(&self) -> Option<Error> {
+        self.channel.publisher.publisher.no_space_error()
     }
 }
 
@@ -402,7 +418,7 @@ impl<P: Platform> Listener<P> {
     }
 
     /// Returns the next readable message that belongs to a request. Not cancel safe.
-    pub async fn next(&mut self) -> Result<Heard, Error> {
+    pub async fn next(&mut self) -> Result<ProtocolMessage, Error> {
         loop {
             let item = match self.subscription.next().await.ok_or_else(subscription_ended)? {
                 Err(error) if error.is_cut_of_kept_room() => continue,
@@ -415,7 +431,7 @@ impl<P: Platform> Listener<P> {
             match self.opener.open(item).await {
                 Ok((Item::Message(message), None)) if message.room_id == self.room => {
                     self.unreadable.remove(&message.device);
-                    if let Some(heard) = heard(message) {
+                    if let Some(heard) = parse_protocol_message(message) {
                         return Ok(heard);
                     }
                 }
@@ -430,7 +446,7 @@ impl<P: Platform> Listener<P> {
     /// Reports a request that cannot be read, and fails if this program can never read any.
     async fn note_unreadable(&mut self, message: Received, refusal: Refusal) -> Result<(), Error> {
         let is_request = [ASK, REQUEST].into_iter().any(|kind| message.header(kind).is_some());
-        if self.unreadable.len() == UNREADABLE_MAX {
+        if self.unreadable.len() == UNREADABLE_DEVICES_MAX {
             self.unreadable.clear();
         }
         if !is_request || !self.unreadable.insert(message.device) {

@@ -7,9 +7,9 @@
 //! 2. `unibus-offer`, from a free replier. The first one wins.
 //! 3. `unibus-request`: the question, for the producer that `unibus-to` names (16 hex digits); the other repliers
 //!    are free again. Repeated at growing intervals until the reply arrives, as ephemeral messages may be lost.
-//! 4. `unibus-reply`: the answer, from the same device and producer. The header `unibus-failed` marks a reason why
-//!    there is none. Before it may come `unibus-part`, the beginning of the answer while the work goes on, for the
-//!    asker to look at: the byte at which a part begins is in `unibus-offset`.
+//! 4. `unibus-reply`: the answer, from the same device and producer. With the header `unibus-failed`, the body is the
+//!    reason why there is no answer. While the work goes on, `unibus-part` messages may show the requester the answer
+//!   so far. `unibus-offset` gives the byte at which each part begins.
 //!
 //! A reply with `unibus-invite` lets the requester skip steps 1 and 2 once, with `unibus-direct` on its next question.
 //! If the replier refuses a question with `unibus-busy`, the requester searches again under a new id. All ids of a
@@ -34,47 +34,53 @@ use unibus_proto::reason::phrase::ROOM_HAS_CONSUMERS;
 use unibus_proto::request::{ASK, BUSY, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, TO, is_marked, kind};
 use unibus_proto::subject::Subject;
 
-use super::forgotten::Forgotten;
+use super::forgotten::ForgottenRequests;
 use crate::headers::FAILED;
 use crate::transport::platform::{Platform, timeout};
 use crate::{Ack, Client, Error, ErrorCode, Message, Received};
 
-/// First and longest pause before a message is repeated; each pause is twice the one before. The time that an
-/// answer needs to travel is added.
-const ASK_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
-const REQUEST_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// Time for which an offer is valid: a requester that has not taken it by then has taken another one, or is gone.
-pub(crate) const OFFER_STANDS: Duration = Duration::from_millis(200);
+/// The first and the longest pause before an ask is repeated. Each pause is twice the previous one, and the expected
+/// travel time of an answer is added.
+const ASK_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
+/// The first and the longest pause before a question is repeated. The pauses grow as for `ASK_BACKOFF`.
+const QUESTION_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Time for which an offer is valid. A requester that has not taken it by then has taken another one, or is gone.
+pub(crate) const OFFER_LIFETIME: Duration = Duration::from_millis(200);
 /// Time for which an invitation is valid. It counts from the question, so a delayed reply cannot extend it.
-pub(crate) const INVITATION_STANDS: Duration = Duration::from_secs(1);
-/// Invitations that a requester keeps. Each of its concurrent requests leaves one.
+pub(crate) const INVITATION_LIFETIME: Duration = Duration::from_secs(1);
+/// Maximum number of invitations that a requester keeps. Each of its concurrent requests leaves one.
 const INVITATIONS_MAX: usize = 256;
-/// Shortest timeout of a direct question. A refusal must arrive in time, or a busy replier causes `OUTCOME_UNKNOWN`.
+/// Shortest request timeout with which a question is sent directly. A refusal must arrive in time, or a busy replier
+/// would cause `OUTCOME_UNKNOWN`.
 const DIRECT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// Time for a message and its answer to travel, in latencies of a publish: up, between nodes and down, both ways.
-const TRAVEL_LATENCIES: u32 = 4;
-/// Maximum of that time: 300 ms on each of those paths. A slower publish was large, or met a failover.
+/// Travel time of a message and its answer, as a multiple of the latency of one publish. Each of the two goes up to a
+/// node, between nodes, and down to a client.
+const TRAVEL_TIME_FACTOR: u32 = 4;
+/// Upper limit of the estimated travel time, which allows 300 ms for each hop. A slower publish was large, or met a
+/// failover.
 const TRAVEL_TIME_MAX: Duration = Duration::from_secs(2);
-/// Requesters that are remembered. Forgotten ones ask again.
-pub(crate) const ASKED_MAX: usize = 256;
-/// Answers kept for repetition, and requests known to be done. Older requests are [`Forgotten`].
+/// Maximum number of waiting requests that a replier remembers. A requester that was forgotten asks again.
+pub(crate) const WAITING_REQUESTS_MAX: usize = 256;
+/// Number of recent answers that a replier keeps in full, in order to repeat them.
 const ANSWERS_KEPT: usize = 32;
-pub(crate) const DONE_KEPT: usize = 65_536;
+/// Number of requests that a replier remembers as answered or refused. Older requests are [`ForgottenRequests`].
+pub(crate) const FINISHED_REQUESTS_KEPT: usize = 65_536;
 
-/// A message of the protocol, with its kind and the id of its request.
-pub(crate) type Heard = (&'static str, RequestId, Received);
+/// A received message of the request protocol: its kind, the id of its request, and the message itself.
+pub(crate) type ProtocolMessage = (&'static str, RequestId, Received);
 
 /// The answer to a request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reply {
     /// The answer, with its sender.
     pub message: Received,
-    /// The replier could not do the work; the body gives the reason.
+    /// True if the replier could not do the work. The body then gives the reason.
     pub failed: bool,
 }
 
 impl Reply {
-    /// Returns the answer, or an error if the service has failed, so that a reason is never taken for an answer.
+    /// Returns the answer, or an error if the service has failed, so that the reason for a failure is never mistaken
+    /// for an answer.
     pub fn into_answer(self) -> Result<Received, ServiceError> {
         if !self.failed {
             return Ok(self.message);
@@ -102,21 +108,22 @@ impl fmt::Display for ServiceError {
 
 impl std::error::Error for ServiceError {}
 
-/// The answers that a replier has given.
+/// The answers that a replier has given, kept so that a repeated request gets the same answer and does not run again.
 #[derive(Default)]
 pub(crate) struct Answers {
     by_request: BTreeMap<RequestId, Message>,
-    /// Oldest first.
+    /// The ids of the answered requests, oldest first.
     order: VecDeque<RequestId>,
     /// Number of answers that are kept in addition to [`ANSWERS_KEPT`].
-    extra: usize,
-    pub forgotten: Forgotten,
+    extra_answers_kept: usize,
+    pub forgotten: ForgottenRequests,
 }
 
 impl Answers {
-    /// Creates the memory of a replier with parallel handlers, whose answers may all be lost at once.
+    /// Creates the store for a replier with `parallel` handlers. It keeps that many additional answers, because all of
+    /// theirs may be lost at once.
     pub fn for_handlers(parallel: usize) -> Self {
-        Self { extra: parallel.min(DONE_KEPT), ..Self::default() }
+        Self { extra_answers_kept: parallel.min(FINISHED_REQUESTS_KEPT), ..Self::default() }
     }
 
     pub fn get(&self, to: RequestId) -> Option<&Message> {
@@ -128,10 +135,10 @@ impl Answers {
             return;
         }
         self.order.push_back(to);
-        if let Some(old) = self.order.len().checked_sub(ANSWERS_KEPT + self.extra + 1) {
-            self.by_request.insert(self.order[old], failed("it was answered, but the answer is no longer kept"));
+        if let Some(old) = self.order.len().checked_sub(ANSWERS_KEPT + self.extra_answers_kept + 1) {
+            self.by_request.insert(self.order[old], failure_reply("it was answered, but the answer is no longer kept"));
         }
-        if self.order.len() > DONE_KEPT
+        if self.order.len() > FINISHED_REQUESTS_KEPT
             && let Some(oldest) = self.order.pop_front()
         {
             self.by_request.remove(&oldest);
@@ -140,30 +147,30 @@ impl Answers {
     }
 }
 
-/// The expected time until the answer to a message arrives, by the latency of publishing it.
+/// Estimates the time until the answer to a message arrives, from the latency of publishing that message.
 pub(crate) fn travel_time(latency: Duration) -> Duration {
-    TRAVEL_TIME_MAX.min(TRAVEL_LATENCIES * latency)
+    TRAVEL_TIME_MAX.min(TRAVEL_TIME_FACTOR * latency)
 }
 
-pub(crate) fn failed(why: impl Into<String>) -> Message {
+pub(crate) fn failure_reply(why: impl Into<String>) -> Message {
     Message::new(why.into()).header(FAILED, "true")
 }
 
-/// Recognises a message of the protocol.
-pub(crate) fn heard(message: Received) -> Option<Heard> {
+/// Returns a message with its kind and request id if it belongs to the request protocol, and otherwise `None`.
+pub(crate) fn parse_protocol_message(message: Received) -> Option<ProtocolMessage> {
     let (kind, id) = kind(&message.headers)?;
     Some((kind, id, message))
 }
 
-/// Ignores the failure to publish a message that the protocol repeats, or asks for again.
-pub(crate) fn unless_repeatable(sent: Result<Ack, Error>) -> Result<(), Error> {
+/// Ignores a publish error that is transient or has an unknown outcome, because the protocol repeats lost messages.
+pub(crate) fn ignore_transient(sent: Result<Ack, Error>) -> Result<(), Error> {
     match sent {
         Err(error) if error.is_transient() || error.outcome == Outcome::Unknown => Ok(()),
         answer => answer.map(drop),
     }
 }
 
-/// A replier that has made an offer or an invitation.
+/// The replier to which a question is sent, because it has made an offer or an invitation.
 struct Addressee {
     user: Arc<str>,
     device: DeviceId,
@@ -171,7 +178,7 @@ struct Addressee {
     has_invited: bool,
 }
 
-/// The unused invitations of a requester, each with its end. The latest is last.
+/// The unused invitations of a requester, oldest first, each with the time at which it expires.
 #[derive(Default)]
 pub(crate) struct Invitations(Mutex<VecDeque<(Addressee, Duration)>>);
 
@@ -203,8 +210,9 @@ impl Invitations {
     }
 }
 
-/// A requester's access to its room, which it may have to itself or share with other requests.
-pub(crate) trait Exchange {
+/// The way in which a request sends and receives its messages. The room's publisher and subscription may be exclusive,
+/// or shared with other requests.
+pub(crate) trait RequestTransport {
     type Platform: Platform;
 
     fn platform(&self) -> &Self::Platform;
@@ -212,23 +220,24 @@ pub(crate) trait Exchange {
     /// Returns a new request id, and listens for it in place of the previous one.
     fn begin(&mut self) -> RequestId;
     /// Publishes a message of a request.
-    async fn say(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error>;
+    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error>;
     /// Returns the next message of the protocol, or `None` if none arrives by `until`.
-    async fn hear(&mut self, until: Duration) -> Result<Option<Heard>, Error>;
-    /// Returns whether a message has arrived in part.
+    async fn receive_message(&mut self, until: Duration) -> Result<Option<ProtocolMessage>, Error>;
+    /// Returns whether a message is still being downloaded.
     fn is_downloading(&self) -> bool;
-    /// The refusal of a full room or disk, if that holds the requester's messages back.
-    fn no_space(&self) -> Option<Error>;
+    /// Returns the nodes' refusal if a full room or disk is holding the requester's messages back.
+    fn no_space_error(&self) -> Option<Error>;
 }
 
-/// Repeats a message until a wanted answer to the same request arrives. `None` if none does by `ends`.
-async fn ask(
-    exchange: &mut impl Exchange,
+/// Sends a message at growing intervals until `wants` accepts an answer to the same request, and returns that answer.
+/// Returns `None` if none arrives by the deadline `ends`.
+async fn send_until_answered(
+    exchange: &mut impl RequestTransport,
     (kind, id, message): (&'static str, RequestId, Message),
     (mut pause, pause_max): (Duration, Duration),
     ends: Duration,
     mut wants: impl FnMut(&str, &Received) -> bool,
-) -> Result<Option<Heard>, Error> {
+) -> Result<Option<ProtocolMessage>, Error> {
     let platform = exchange.platform().clone();
     let mut is_due = true;
     let mut may_have_run = false;
@@ -236,7 +245,7 @@ async fn ask(
     while platform.now() < ends {
         let begun = platform.now();
         if is_due {
-            let said = exchange.say(kind, id, message.clone());
+            let said = exchange.send_message(kind, id, message.clone());
             let said = timeout(&platform, ends.saturating_sub(begun), said).await;
             said.transpose().map_err(|error| failure(error, may_have_run))?;
             may_have_run = kind == REQUEST;
@@ -244,7 +253,9 @@ async fn ask(
         let latency = platform.now() - begun;
         // The receiver of a large message needs about as long for it as the sender did.
         let again = ends.min(platform.now() + pause + travel_time(latency).max(latency));
-        while let Some((kind, of, heard)) = exchange.hear(again).await.map_err(|error| failure(error, may_have_run))? {
+        while let Some((kind, of, heard)) =
+            exchange.receive_message(again).await.map_err(|error| failure(error, may_have_run))?
+        {
             if of == id && wants(kind, &heard) {
                 return Ok(Some((kind, id, heard)));
             }
@@ -256,9 +267,10 @@ async fn ask(
     Ok(None)
 }
 
-/// Gets a question answered by one replier before `ends`. `patience` is the timeout of the whole request.
-pub(crate) async fn carry_out(
-    exchange: &mut impl Exchange,
+/// Performs a whole request: finds a replier, sends the question, and waits for the answer until the deadline `ends`.
+/// `patience` is the request's timeout, and `show` gets the parts of the answer.
+pub(crate) async fn perform_request(
+    exchange: &mut impl RequestTransport,
     question: Message,
     ends: Duration,
     patience: Duration,
@@ -274,7 +286,7 @@ pub(crate) async fn carry_out(
             None => find_replier(exchange, id, ends, patience).await?,
         };
         let is_direct = replier.has_invited;
-        match put_question(exchange, (id, replier), question.clone(), ends, patience, &mut show).await {
+        match send_question(exchange, (id, replier), question.clone(), ends, patience, &mut show).await {
             Ok(Some(reply)) => return Ok(reply),
             Ok(None) => {}
             // The question may fit the limits without the header of a direct one.
@@ -286,12 +298,14 @@ pub(crate) async fn carry_out(
 
 /// Asks for a free replier until `ends`, and returns the first that offers.
 async fn find_replier(
-    exchange: &mut impl Exchange,
+    exchange: &mut impl RequestTransport,
     id: RequestId,
     ends: Duration,
     patience: Duration,
 ) -> Result<Addressee, Error> {
-    let offer = ask(exchange, (ASK, id, Message::default()), ASK_AGAIN, ends, |kind, _| kind == OFFER).await?;
+    let offer =
+        send_until_answered(exchange, (ASK, id, Message::default()), ASK_BACKOFF, ends, |kind, _| kind == OFFER)
+            .await?;
     // No question can follow an offer that comes at the last moment.
     let offer = offer.filter(|_| exchange.platform().now() < ends);
     let replier = offer.map(|(_, _, Received { user, device, producer, .. })| Addressee {
@@ -301,7 +315,7 @@ async fn find_replier(
         has_invited: false,
     });
     replier.ok_or_else(|| {
-        if let Some(refusal) = exchange.no_space() {
+        if let Some(refusal) = exchange.no_space_error() {
             return refusal;
         }
         let message = format!(
@@ -314,8 +328,8 @@ async fn find_replier(
 }
 
 /// Sends the question to a replier, and waits for its answer until `ends`. Returns `None` if the replier refuses.
-async fn put_question(
-    exchange: &mut impl Exchange,
+async fn send_question(
+    exchange: &mut impl RequestTransport,
     (id, replier): (RequestId, Addressee),
     question: Message,
     ends: Duration,
@@ -337,10 +351,10 @@ async fn put_question(
         }
         is_theirs && (kind == REPLY || kind == BUSY)
     };
-    let answer = ask(exchange, request, REQUEST_AGAIN, ends, is_answer).await?;
+    let answer = send_until_answered(exchange, request, QUESTION_BACKOFF, ends, is_answer).await?;
     let (kind, _, message) = answer.ok_or_else(|| {
         let user = &replier.user;
-        let cause = exchange.no_space().map(|refusal| format!(": {}", refusal.message)).unwrap_or_default();
+        let cause = exchange.no_space_error().map(|refusal| format!(": {}", refusal.message)).unwrap_or_default();
         if has_invited {
             return Error::lost(format_args!(
                 "the request went directly to the last replier, of user {user}, which did not reply within \
@@ -356,7 +370,7 @@ async fn put_question(
         return Ok(None);
     }
     if is_marked(&message.headers, INVITE, id) {
-        exchange.invitations().add(replier, asked_at + INVITATION_STANDS);
+        exchange.invitations().add(replier, asked_at + INVITATION_LIFETIME);
     }
 
     let failed = message.header(FAILED).is_some();
@@ -367,9 +381,9 @@ async fn put_question(
 }
 
 impl<P: Platform> Client<P> {
-    /// Refuses a stored room that has consumers.
+    /// Fails if a stored room has consumers, because their workers would get requests as jobs.
     pub(crate) async fn check_no_consumers(&self, room: &Subject) -> Result<(), Error> {
-        let (mine, others) = self.all_consumers(room).await?;
+        let (mine, others) = self.count_consumers(room).await?;
         if mine + others == 0 {
             return Ok(());
         }
@@ -392,11 +406,11 @@ mod tests {
     #[test]
     fn what_was_worked_on_stays_known_when_its_answer_is_not_kept() {
         let (mut answers, id) = (Answers::default(), |number: usize| RequestId((number as u128).to_be_bytes()));
-        for number in 0..DONE_KEPT + 10 {
-            answers.keep(id(number), failed("the replier gave up on the request"));
+        for number in 0..FINISHED_REQUESTS_KEPT + 10 {
+            answers.keep(id(number), failure_reply("the replier gave up on the request"));
             answers.keep(id(number), Message::new("answer"));
         }
-        assert_eq!((answers.order.len(), answers.by_request.len()), (DONE_KEPT, DONE_KEPT));
+        assert_eq!((answers.order.len(), answers.by_request.len()), (FINISHED_REQUESTS_KEPT, FINISHED_REQUESTS_KEPT));
         let whole = answers.by_request.values().filter(|answer| answer.body == "answer").count();
         assert_eq!((whole, answers.by_request.contains_key(&id(9))), (ANSWERS_KEPT, false));
         assert!(answers.by_request[&id(10)].headers.iter().any(|header| header.name == FAILED));

@@ -11,9 +11,9 @@ use unibus_proto::id::{RequestId, RoomId};
 use unibus_proto::request::{INVITE, OFFSET, PART, REPLY, Selector, addressee};
 use unibus_proto::subject::Subject;
 
-use super::dispatcher::{Desk, DeskGuard};
+use super::dispatcher::{Dispatcher, DispatcherGuard};
 use super::line::Listener;
-use super::protocol::{failed, unless_repeatable};
+use super::protocol::{failure_reply, ignore_transient};
 use crate::bus::{Unibus, catch_panics, room_id, subject};
 use crate::transport::platform::Platform;
 use crate::transport::trace;
@@ -31,7 +31,7 @@ use crate::{Ack, Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatfo
 #[must_use = "it answers requests only while it runs"]
 pub struct Service<P: Platform = TokioPlatform> {
     listener: Listener<P>,
-    speaker: Arc<Speaker<P>>,
+    sender: Arc<ServiceSender<P>>,
     settings: Settings,
 }
 
@@ -47,16 +47,16 @@ pub struct Request<P: Platform = TokioPlatform> {
     /// The question, with its sender.
     pub message: Received,
     id: RequestId,
-    speaker: Arc<Speaker<P>>,
+    sender: Arc<ServiceSender<P>>,
 }
 
 /// Publishes the messages of a service.
-pub(super) struct Speaker<P: Platform> {
+pub(super) struct ServiceSender<P: Platform> {
     pub bus: Unibus<P>,
     subject: Subject,
     room: RoomId,
     pub is_stored: bool,
-    /// `None` after a failure, until the next message opens another publisher.
+    /// The current publisher; `None` after a failure, until the next message opens another one.
     publisher: Mutex<Option<Arc<RoomPublisher<P>>>>,
 }
 
@@ -82,8 +82,8 @@ impl<P: Platform> Unibus<P> {
         let selector = Selector::Replier(publisher.resume_point().producer());
         let listener = Listener::open(self, &subject, room, selector).await?;
         let publisher = Mutex::new(Some(Arc::new(publisher)));
-        let speaker = Arc::new(Speaker { bus: self.clone(), subject, room, is_stored, publisher });
-        Ok(Service { listener, speaker, settings: Settings { parallel: 1, requests_max: u64::MAX, is_direct: true } })
+        let sender = Arc::new(ServiceSender { bus: self.clone(), subject, room, is_stored, publisher });
+        Ok(Service { listener, sender, settings: Settings { parallel: 1, requests_max: u64::MAX, is_direct: true } })
     }
 }
 
@@ -104,12 +104,12 @@ impl<P: Platform> Service<P> {
         self
     }
 
-    /// Sets whether a requester may send its next request straight to this service, within one second of the last one.
-    /// Direct requests take half the messages. They are the default in an ephemeral room, unless the service has a
-    /// [limit](Self::limit).
+    /// Sets whether a requester may send its next request directly to this service, within one second of the last one.
+    /// Direct requests need half as many messages. They are the default in an ephemeral room, unless the service has a
+    /// [limit](Self::limit). With `false`, every request first searches for a free replier.
+    ///
     /// If the process ends within that second, without [stopping](Self::run_until) the service or
-    /// [closing](Unibus::close) the bus, the request ends with `OUTCOME_UNKNOWN`. With `false`, every request
-    /// first searches for a free replier.
+    /// [closing](Unibus::close) the bus, a direct request ends with `OUTCOME_UNKNOWN`.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
@@ -185,25 +185,25 @@ impl<P: Platform> Service<P> {
         E: Display,
     {
         let mut stop = pin!(stop);
-        let speaker = self.speaker;
-        let mut guard = DeskGuard::new(Desk::new(self.listener, speaker.clone(), self.settings));
-        let desk = guard.desk();
+        let sender = self.sender;
+        let mut guard = DispatcherGuard::new(Dispatcher::new(self.listener, sender.clone(), self.settings));
+        let dispatcher = guard.dispatcher();
         loop {
-            let is_stopping = desk.is_stopping();
+            let is_stopping = dispatcher.is_stopping();
             let next = tokio::select! {
                 biased;
                 () = &mut stop, if !is_stopping => {
-                    desk.stop();
+                    dispatcher.stop();
                     continue;
                 }
-                next = desk.next() => next,
+                next = dispatcher.next() => next,
             };
-            let Some((id, message)) = next else { return desk.result() };
+            let Some((id, message)) = next else { return dispatcher.result() };
 
-            let answer = |result: Result<A, E>| result.map_or_else(|why| failed(why.to_string()), A::into);
+            let answer = |result: Result<A, E>| result.map_or_else(|why| failure_reply(why.to_string()), A::into);
             let traceparent = message.traceparent().map(Arc::from);
-            let request = Request { message, id, speaker: speaker.clone() };
-            desk.start(id, trace::continued(traceparent, catch_panics(|| handler(request).map(answer))));
+            let request = Request { message, id, sender: sender.clone() };
+            dispatcher.start(id, trace::continued(traceparent, catch_panics(|| handler(request).map(answer))));
         }
     }
 }
@@ -221,17 +221,17 @@ impl<P: Platform> Request<P> {
     /// # }
     /// ```
     pub async fn show(&self, offset: usize, part: impl Into<Message>) -> Result<(), Error> {
-        self.speaker.say(PART, self.id, part.into().without_routing().header(OFFSET, offset.to_string())).await
+        self.sender.send_message(PART, self.id, part.into().without_routing().header(OFFSET, offset.to_string())).await
     }
 }
 
-impl<P: Platform> Speaker<P> {
+impl<P: Platform> ServiceSender<P> {
     pub fn platform(&self) -> &P {
         &self.bus.client.core.platform
     }
 
-    /// Returns whether a request names the current producer. A requester accepts an answer only from the producer
-    /// that made the offer, so a request to a producer that has failed cannot be answered.
+    /// Returns whether a request is addressed to this service's current producer. A requester accepts an answer only
+    /// from the producer that made the offer, so a request to a producer that has failed cannot be answered.
     pub fn is_addressed(&self, request: &Received) -> bool {
         let producer = self.publisher.lock().as_ref().map(|publisher| publisher.resume_point().producer());
         producer.is_some() && addressee(&request.headers) == producer
@@ -263,25 +263,26 @@ impl<P: Platform> Speaker<P> {
         sent
     }
 
-    pub async fn say(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
+    pub async fn send_message(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
         let message = message.header(kind, id.to_string());
         message.check()?;
-        unless_repeatable(self.send(message).await)
+        ignore_transient(self.send(message).await)
     }
 
-    /// Sends an answer, or a refusal if the answer exceeds a limit on messages. Returns the message to repeat.
+    /// Sends an answer, or a failure if the answer exceeds a limit on messages. Returns what was sent, for the case
+    /// that the request is repeated.
     pub async fn reply(&self, id: RequestId, answer: Message, invites: bool) -> Result<Message, Error> {
         if invites {
-            match self.say(REPLY, id, answer.clone().header(INVITE, id.to_string())).await {
+            match self.send_message(REPLY, id, answer.clone().header(INVITE, id.to_string())).await {
                 // The answer may fit the limits without the invitation.
                 Err(error) if error.code == ErrorCode::Invalid => {}
                 said => return said.map(|()| answer),
             }
         }
-        match self.say(REPLY, id, answer.clone()).await {
+        match self.send_message(REPLY, id, answer.clone()).await {
             Err(error) if error.code == ErrorCode::Invalid => {
-                let refusal = failed(format!("the answer cannot be sent: {}", error.message));
-                self.say(REPLY, id, refusal.clone()).await.map(|()| refusal)
+                let refusal = failure_reply(format!("the answer cannot be sent: {}", error.message));
+                self.send_message(REPLY, id, refusal.clone()).await.map(|()| refusal)
             }
             said => said.map(|()| answer),
         }

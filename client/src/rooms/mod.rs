@@ -1,4 +1,5 @@
-//! Finding, creating and removing rooms, and changing their members.
+//! Finding, creating and removing rooms, and changing their members. `succession.rs` hands a user's rooms over to a
+//! successor.
 
 pub(crate) mod succession;
 
@@ -57,7 +58,7 @@ impl<P: Platform> Unibus<P> {
         self.client.room(subject(room)?).await
     }
 
-    /// Looks up a room by its id, which never stands for a later room with the same subject.
+    /// Looks up a room by its id. Unlike a subject, an id never refers to a room that was created again.
     ///
     /// Cancel safe.
     ///
@@ -73,8 +74,8 @@ impl<P: Platform> Unibus<P> {
         self.client.room(room).await
     }
 
-    /// Lists up to `page_size` of the rooms that the caller may read, ordered by subject, and returns the token of the
-    /// next page. An empty token requests the first page, and is returned with the last page.
+    /// Lists up to `page_size` of the rooms that the caller may read, ordered by subject, and returns them with the
+    /// token of the next page. Pass an empty token for the first page. The last page returns an empty token.
     ///
     /// Cancel safe.
     ///
@@ -96,7 +97,8 @@ impl<P: Platform> Unibus<P> {
 
     /// Returns the room with this subject, and creates it first if it does not exist. The error is `ALREADY_EXISTS` if
     /// the existing room has a different policy, or if the caller may not read it. It is `FORBIDDEN` if the trust file
-    /// would refuse the new room, or if a service or agent with a root finds a room whose creator is not entitled.
+    /// would refuse the new room, or if a service or agent with a root of trust finds a room whose creator is not
+    /// entitled.
     ///
     /// Cancel safe: a cancelled call may have created the room, and the next call finds it.
     ///
@@ -113,8 +115,8 @@ impl<P: Platform> Unibus<P> {
         Box::pin(self.ensure_room_with(room, RoomSettings::new(policy))).await
     }
 
-    /// Like [`ensure_room`](Self::ensure_room), with further settings. An existing room must have those that are set, and
-    /// counts as private unless the spare admin is a member.
+    /// Like [`ensure_room`](Self::ensure_room), with further settings. An existing room must match every setting that
+    /// is given. It counts as private unless the spare admin is a member.
     ///
     /// Cancel safe: the next call completes a cancelled one.
     ///
@@ -147,18 +149,18 @@ impl<P: Platform> Unibus<P> {
         };
 
         self.keys.check_creator(&subject, room_id(&found)?, found.policy.unwrap_or_default()).await?;
-        let existing = comparable(found.policy.unwrap_or_default());
-        let wanted = comparable(policy);
+        let existing = normalize_policy(found.policy.unwrap_or_default());
+        let wanted = normalize_policy(policy);
         if existing != wanted {
             let message = format!(
                 "ensure room {room}: the room exists with a different policy: found {}, expected {}; change the \
                  room's policy, or use another subject",
-                in_words(existing),
-                in_words(wanted)
+                describe_policy(existing),
+                describe_policy(wanted)
             );
             return Err(Error::new(ErrorCode::AlreadyExists, message));
         }
-        check_choices(room, &found, &settings)?;
+        check_settings(room, &found, &settings)?;
 
         if settings.private {
             Box::pin(self.check_private(room)).await?;
@@ -259,7 +261,7 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub async fn add_member(&self, room: &str, user: &str, role: RoomRole) -> Result<AddedMember, Error> {
         let subject = subject(room)?;
-        let user = handle(user)?;
+        let user = parse_user(user)?;
         let sealer = self.keys();
         let added = match sealer.fingerprint_of(&user).await? {
             Some(fingerprint) => self.client.add_known_member(&subject, &user, role, fingerprint).await?,
@@ -269,8 +271,8 @@ impl<P: Platform> Unibus<P> {
         Ok(AddedMember { sequence: Sequence(added.sequence), history })
     }
 
-    /// Like [`add_member`](Self::add_member), but a user who already is a member with this role is no error, and is
-    /// given the history too. The error is `ALREADY_EXISTS` if the member has another role or another user key.
+    /// Like [`add_member`](Self::add_member), but succeeds if the user is already a member with this role, and then
+    /// still shares the history. The error is `ALREADY_EXISTS` if the member has another role or another user key.
     ///
     /// Cancel safe: repeating a cancelled call completes it.
     ///
@@ -288,7 +290,7 @@ impl<P: Platform> Unibus<P> {
             added => return added,
         };
 
-        let fingerprint = sha256(&self.client.device_list(&handle(user)?).await?.user_key);
+        let fingerprint = sha256(&self.client.device_list(&parse_user(user)?).await?.user_key);
         let is_wanted = |member: &RoomMember| {
             member.user == user && member.role() == role && member.key_fingerprint == fingerprint[..]
         };
@@ -311,7 +313,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn share_history(&self, room: &str, user: &str) -> Result<Option<GivenHistory>, Error> {
-        self.keys().share_history(&subject(room)?, &handle(user)?).await
+        self.keys().share_history(&subject(room)?, &parse_user(user)?).await
     }
 
     /// Removes a member, and returns the sequence from which that user can neither read nor publish.
@@ -325,18 +327,18 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn remove_member(&self, room: &str, user: &str) -> Result<Sequence, Error> {
-        self.lines().drop_invitations();
-        let removed = self.client.remove_member(subject(room)?, &handle(user)?).await?;
+        self.request_channels().drop_invitations();
+        let removed = self.client.remove_member(subject(room)?, &parse_user(user)?).await?;
         Ok(Sequence(removed.sequence))
     }
 }
 
-fn handle(text: &str) -> Result<Handle, Error> {
+fn parse_user(text: &str) -> Result<Handle, Error> {
     text.parse().map_err(|why| invalid(&format!("user {text:?}"), why))
 }
 
-/// Refuses a room that differs in one of the choices beside its policy.
-fn check_choices(room: &str, found: &Room, settings: &RoomSettings) -> Result<(), Error> {
+/// Fails if an existing room differs from `settings` in `until_acked`, `keyrings` or `guests`.
+fn check_settings(room: &str, found: &Room, settings: &RoomSettings) -> Result<(), Error> {
     let choices = [
         ("until_acked", found.until_acked, settings.until_acked),
         ("keyrings", found.keyrings, settings.keyrings),
@@ -351,13 +353,13 @@ fn check_choices(room: &str, found: &Room, settings: &RoomSettings) -> Result<()
     Err(Error::new(ErrorCode::AlreadyExists, message))
 }
 
-/// Returns a policy in which a retention without limits is the same as none.
-fn comparable(policy: RoomPolicy) -> RoomPolicy {
+/// Normalizes a policy for comparison: a retention without limits becomes `None`.
+fn normalize_policy(policy: RoomPolicy) -> RoomPolicy {
     RoomPolicy { retention: policy.retention.filter(|limits| *limits != RoomRetention::default()), ..policy }
 }
 
 /// Describes a policy, as in `(encrypted, stored)`.
-fn in_words(policy: RoomPolicy) -> String {
+fn describe_policy(policy: RoomPolicy) -> String {
     let mut words = vec![
         if policy.encrypt { "encrypted" } else { "plaintext" }.to_owned(),
         if policy.persist { "stored" } else { "ephemeral" }.to_owned(),

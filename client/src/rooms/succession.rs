@@ -14,11 +14,12 @@ impl<P: Platform> Unibus<P> {
     /// Makes `to` the successor of `from` in these rooms, of which the caller must be an admin. `from` stays a member.
     ///
     /// The successor gets the role and the consumers of `from`, and can read all messages from the time in which `from`
-    /// was a member, even if the room does not share its history. The caller [signs the
-    /// schedules](crate::state::RoomState::sign_again). Rooms for an agent's answers allow no third member, and are skipped.
+    /// was a member, even if the room does not share its history. The caller signs the schedules of `from` again, as
+    /// [`RoomState::resume`](crate::state::RoomState::resume) does. Rooms for an agent's answers allow no third member,
+    /// and are skipped.
     ///
-    /// The successor's workers set aside the jobs from other times, so [look for
-    /// those](crate::e2e::Sealer::has_outside_jobs) first.
+    /// The successor's workers set aside the jobs from other times that they cannot decrypt, such as jobs that `from`
+    /// has inherited in an earlier handover. Check for such jobs first.
     ///
     /// Cancel safe: repeating a cancelled or failed call completes it.
     pub async fn hand_over(&self, from: &Handle, to: &Handle, rooms: &[Subject]) -> Result<Handover, Error> {
@@ -43,7 +44,7 @@ impl<P: Platform> Unibus<P> {
             );
             return Err(invalid(&format!("hand over the rooms of {from}"), why));
         }
-        let current = self.active_key(to).await?;
+        let current = self.active_fingerprint(to).await?;
         let key = Box::pin(self.keys().fingerprint_of(to)).await?.unwrap_or(current);
         let mut dependencies = self.client.dependencies(from).await?;
         dependencies.sort_by(|one, other| one.subject.cmp(&other.subject));
@@ -100,14 +101,14 @@ impl<P: Platform> Unibus<P> {
         Box::pin(self.sign_schedules(room, |schedule: &Entry| schedule.user == from.as_str(), done)).await
     }
 
-    /// Gives a user whose key was replaced the earlier role and keyrings, in every room of which the caller is an admin.
-    /// The `fingerprint` of the new key must come from that user, and not from a node. The user then calls
+    /// Restores the role and the keyrings of a user whose key was replaced, in every room of which the caller is an
+    /// admin. The `fingerprint` of the new key must come from that user, and not from a node. The user then calls
     /// [`resume_schedules`](Self::resume_schedules).
     ///
     /// Cancel safe: a cancelled or failed call may leave the user outside one room, and repeating it completes it.
     #[doc(hidden)]
     pub async fn readmit(&self, user: &Handle, fingerprint: [u8; 32]) -> Result<Handover, Error> {
-        if self.active_key(user).await? != fingerprint {
+        if self.active_fingerprint(user).await? != fingerprint {
             let why = format!(
                 "the cluster has another key for {user}; use the public key file that was given to `user rekey`"
             );
@@ -118,7 +119,7 @@ impl<P: Platform> Unibus<P> {
             if room.own_role() == RoomRole::Admin {
                 let room = subject(&room.subject)?;
                 let result = Box::pin(self.readmit_to(&room, user, fingerprint, &mut done)).await;
-                done.note(&room, unless_removed(result))?;
+                done.note(&room, ignore_removed_room(result))?;
             }
         }
         Ok(done)
@@ -144,7 +145,7 @@ impl<P: Platform> Unibus<P> {
             if found.suspended > 0 {
                 let room = subject(&found.subject)?;
                 let result = Box::pin(self.sign_schedules(&room, is_chosen, &mut done)).await;
-                done.note(&room, unless_removed(result))?;
+                done.note(&room, ignore_removed_room(result))?;
             }
         }
         Ok(done)
@@ -169,8 +170,8 @@ impl<P: Platform> Unibus<P> {
         state.sign_all_again(schedules, done).await
     }
 
-    /// The fingerprint that the nodes report for a user who is not revoked.
-    async fn active_key(&self, user: &Handle) -> Result<[u8; 32], Error> {
+    /// Returns the fingerprint of a user's key as the nodes report it. Fails if the user is revoked.
+    async fn active_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
         let found = self.client.user(user).await?;
         if found.status() == UserStatus::Revoked {
             let message = format!("{user} has no access to the cluster; first run: unibusctl user reinstate {user}");
@@ -181,7 +182,7 @@ impl<P: Platform> Unibus<P> {
 }
 
 /// Ignores the failure for a room that was removed after it was listed.
-fn unless_removed(result: Result<(), Error>) -> Result<(), Error> {
+fn ignore_removed_room(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => Ok(()),
         result => result,

@@ -29,7 +29,7 @@ impl ConsumerSetup {
         Self { key: header.into(), ..self }
     }
 
-    /// Changes the settings that are not 0.
+    /// Sets the consumer's settings. Fields that are 0 keep their current or default values.
     pub fn settings(self, settings: ConsumerSettings) -> Self {
         Self { settings, ..self }
     }
@@ -44,13 +44,13 @@ impl ConsumerSetup {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backlog {
-    /// Jobs that no worker has had yet.
+    /// Number of jobs that no worker has had yet.
     pub undelivered: u64,
-    /// Jobs that workers hold.
+    /// Number of jobs that workers currently hold.
     pub running: u64,
-    /// Jobs that wait for another delivery.
+    /// Number of jobs that wait to be delivered again.
     pub waiting: u64,
-    /// Dead letters.
+    /// Number of dead letters.
     pub dead: u64,
 }
 
@@ -59,8 +59,9 @@ pub(super) fn filter(rooms: &str) -> Result<SubjectFilter, Error> {
 }
 
 impl<P: Platform> Unibus<P> {
-    /// Creates the consumer of a room or a filter unless it exists. An existing one keeps its position, and the settings
-    /// that are not given. [Another user's](Self::with_consumers_of) consumer is left alone, and takes no settings.
+    /// Creates the consumer of a room or a filter unless it exists. An existing consumer keeps its position, and the
+    /// settings that are not given. For [another user's](Self::with_consumers_of) consumer, the call changes nothing,
+    /// and fails if settings are given.
     ///
     /// Cancel safe: a cancelled call may have taken effect, and can be repeated.
     ///

@@ -14,7 +14,7 @@ use crate::bus::{invalid, subject};
 use crate::e2e::{Opener, Refusal};
 use crate::{Client, Consumer, Error, Platform, Received, TokioPlatform, Unibus};
 
-/// The dead letters of one consumer.
+/// A handle for listing, reading, retrying and discarding the dead letters of one consumer in one room.
 pub struct DeadLetters<P: Platform = TokioPlatform> {
     client: Client<P>,
     subject: Subject,
@@ -33,12 +33,15 @@ pub struct DeadLetter {
 }
 
 impl<P: Platform> Unibus<P> {
-    /// Returns a bus with the same connections and keys, whose calls about consumers name those of another user. See
-    /// [`Client::with_consumers_of`] for the rights that this needs.
+    /// Returns a bus with the same connections and keys, whose consumer calls refer to the consumers of `user`.
+    ///
+    /// Admins of a room may do everything with those consumers except create them. Users with whom a consumer is
+    /// [shared](Client::share_consumer) may work with it and with its dead letters. Nodes below feature level 9 refuse
+    /// such calls as `INVALID`.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus, bob: unibus_proto::id::Handle) -> Result<(), unibus_client::Error> {
-    /// let of_bob = bus.with_consumers_of(bob).dead_letters("ops.jobs", "w")?.list().await?;
+    /// let of_bob = bus.with_consumers_of(bob).dead_letters_of("ops.jobs", "w").await?;
     /// # Ok(()) }
     /// ```
     pub fn with_consumers_of(&self, user: Handle) -> Self {
@@ -79,8 +82,8 @@ impl<P: Platform> Unibus<P> {
         affected.map(|consumer| self.dead_letters(&consumer.subject, name)).collect()
     }
 
-    /// Delivers dead letters again, and returns their number: all of a room or a filter, or those among the `sequences`
-    /// of one room. Sequences that the consumer does not list as dead are skipped.
+    /// Delivers dead letters again, and returns how many. Without `sequences`, it retries all dead letters of a room or
+    /// a filter. With them, `rooms` must be a single room, and sequences that are not dead letters are skipped.
     ///
     /// Cancel safe: each letter is either delivered again or still dead.
     ///
@@ -98,7 +101,7 @@ impl<P: Platform> Unibus<P> {
         Ok(count)
     }
 
-    /// Like [`retry_dead`](Self::retry_dead), but gives the dead letters up.
+    /// Like [`retry_dead`](Self::retry_dead), but discards the dead letters instead of delivering them again.
     ///
     /// Cancel safe: each letter is either dropped or still dead.
     ///

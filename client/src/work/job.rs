@@ -21,7 +21,7 @@ pub struct Job {
     pub message: Received,
     /// Number of deliveries, including this one.
     pub deliveries: u32,
-    /// The position of the message, with which a handler [checks](crate::Unibus::check_kept) that no restore has lost it.
+    /// The position of the message, which identifies it even after a restore of the cluster.
     pub position: Position,
 }
 
@@ -32,14 +32,14 @@ pub struct Job {
 /// in [`FailedJob::detail`].
 #[derive(Debug)]
 pub struct JobError {
-    pub(super) action: Action,
+    pub(super) action: FailureAction,
     pub(super) reason: String,
     pub(super) detail: Option<String>,
 }
 
-/// The treatment of a job whose handler has failed.
+/// What the worker does with a job whose handler has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum FailureAction {
     Retry,
     RetryIn(Duration),
     DeadLetter,
@@ -53,7 +53,7 @@ impl JobError {
     /// let error = unibus_client::JobError::retry("the database is down");
     /// ```
     pub fn retry(reason: impl Into<String>) -> Self {
-        Self { action: Action::Retry, reason: reason.into(), detail: None }
+        Self { action: FailureAction::Retry, reason: reason.into(), detail: None }
     }
 
     /// Like [`retry`](Self::retry), after `delay` instead of the consumer's delay. A delay of more than 7 days is
@@ -63,7 +63,7 @@ impl JobError {
     /// let error = unibus_client::JobError::retry_in(std::time::Duration::from_secs(90), "the API answered 429");
     /// ```
     pub fn retry_in(delay: Duration, reason: impl Into<String>) -> Self {
-        Self { action: Action::RetryIn(delay.min(Duration::from_millis(DELAY_MS_MAX))), ..Self::retry(reason) }
+        Self { action: FailureAction::RetryIn(delay.min(Duration::from_millis(DELAY_MS_MAX))), ..Self::retry(reason) }
     }
 
     /// Makes the job a dead letter at once. Nodes can read `reason`.
@@ -72,7 +72,7 @@ impl JobError {
     /// let error = unibus_client::JobError::dead_letter("the body is not JSON");
     /// ```
     pub fn dead_letter(reason: impl Into<String>) -> Self {
-        Self { action: Action::DeadLetter, reason: reason.into(), detail: None }
+        Self { action: FailureAction::DeadLetter, reason: reason.into(), detail: None }
     }
 
     /// Shuts the worker down, for a fault of the worker and not of the job. Other workers get the job at once, and
@@ -82,7 +82,7 @@ impl JobError {
     /// let error = unibus_client::JobError::shutdown();
     /// ```
     pub fn shutdown() -> Self {
-        Self { action: Action::Shutdown, reason: "the worker shuts down".into(), detail: None }
+        Self { action: FailureAction::Shutdown, reason: "the worker shuts down".into(), detail: None }
     }
 }
 
@@ -138,7 +138,7 @@ pub enum WorkerEvent {
         /// The reason why it cannot be decrypted.
         refusal: Refusal,
     },
-    /// There are jobs that no handler gets.
+    /// A warning about jobs that no handler gets.
     Notice(Notice),
 }
 
@@ -148,7 +148,7 @@ pub enum WorkerEvent {
 pub struct FailedJob {
     /// The room of the job.
     pub room_id: RoomId,
-    /// The subject of that room.
+    /// The subject of the job's room.
     pub subject: Arc<str>,
     /// The sequence of the job's message.
     pub sequence: Sequence,
@@ -160,7 +160,8 @@ pub struct FailedJob {
     pub reason: String,
     /// The text of the handler's error, which the nodes do not get.
     pub detail: Option<String>,
-    /// The job has become a dead letter. A consumer that has the maximum number of dead letters retries it instead.
+    /// True if the job has become a dead letter. A consumer that already has the maximum number of dead letters retries
+    /// the job instead.
     pub is_dead: bool,
     /// The delay before the retry, if the handler has asked for one and the job is not dead.
     pub delay: Option<Duration>,
@@ -170,10 +171,10 @@ pub struct FailedJob {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WorkerEnd {
-    /// It has had the number of deliveries that [`count`](super::Worker::count) sets.
+    /// The worker has reached the number of deliveries that [`count`](super::Worker::count) sets.
     Counted,
     /// No job was ready, and [`until_empty`](super::Worker::until_empty) is set.
     Empty,
-    /// The signal of [`shutdown_on`](super::Worker::shutdown_on) or a handler has shut it down.
+    /// The signal of [`shutdown_on`](super::Worker::shutdown_on) or a handler has shut the worker down.
     Shutdown,
 }

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use unibus_proto::position::Sequence;
 
 use super::lease::{self, Lease};
-use super::source::{Delivery, FETCH_WAIT, Source};
+use super::source::{Delivery, FETCH_WAIT, JobSource};
 use super::{Job, JobError, JobOutcome, Notice};
 use crate::bus::invalid;
 use crate::e2e::Refusal;
@@ -20,11 +20,11 @@ use crate::{Error, ErrorCode, Platform, Received, TokioPlatform, in_same_trace};
 /// Maximum number of deferred messages that wait for [`Jobs::take_deferred`].
 const DEFERRED_MAX: usize = 100;
 
-/// The jobs of a consumer, from [`Worker::jobs`](super::Worker::jobs). Clones share the keys, and may fetch at the
-/// same time.
+/// A handle from [`Worker::jobs`](super::Worker::jobs), with which a program pulls the jobs of a consumer. Clones share
+/// the keys, and may fetch at the same time.
 #[derive(Clone)]
 pub struct Jobs<P: Platform = TokioPlatform> {
-    source: Arc<Source<P>>,
+    source: Arc<JobSource<P>>,
     deferred: Arc<Mutex<VecDeque<(Received, Refusal)>>>,
 }
 
@@ -38,7 +38,7 @@ pub struct LeasedJob<P: Platform = TokioPlatform> {
 }
 
 impl<P: Platform> Jobs<P> {
-    pub(super) fn new(source: Arc<Source<P>>) -> Self {
+    pub(super) fn new(source: Arc<JobSource<P>>) -> Self {
         Self { source, deferred: Arc::default() }
     }
 
@@ -79,7 +79,7 @@ impl<P: Platform> Jobs<P> {
         self.fetch_until(count_max, wait, retries::end_of_wait(self.source.platform(), wait)).await
     }
 
-    /// Like [`fetch`](Self::fetch), with the time at which its retries end.
+    /// Like [`fetch`](Self::fetch), but retries failed calls until the time `retries_end`.
     async fn fetch_until(
         &self,
         count_max: u32,
@@ -92,7 +92,7 @@ impl<P: Platform> Jobs<P> {
         let jobs = self.clone();
         let untaken = fetched.clone();
         self.source.platform().spawn(Box::pin(in_same_trace(async move {
-            let result = retries::until(retries_end, jobs.fetch_for(&caller, count_max, wait)).await;
+            let result = retries::until(retries_end, jobs.fetch_while_awaited(&caller, count_max, wait)).await;
             let result = result.map(|found| *untaken.lock() = found);
             drop(caller.send(result).await);
             caller.closed().await;
@@ -104,9 +104,9 @@ impl<P: Platform> Jobs<P> {
         Ok(std::mem::take(&mut *fetched.lock()))
     }
 
-    /// Like [`fetch`](Self::fetch) and [`detach`](LeasedJob::detach), for a program that may not get the answer. A repeat
-    /// with the same `key`, also by another process, returns the same jobs while they are unsettled, and costs no
-    /// delivery. The error is `INVALID` for a worker with a wildcard filter.
+    /// Fetches jobs and [detaches](LeasedJob::detach) them, on behalf of a program that may not get the answer. A
+    /// repeated call with the same `key`, even from another process, returns the same jobs while they are unsettled,
+    /// and does not count as a delivery. The error is `INVALID` for a worker with a wildcard filter.
     ///
     /// Cancel safe: jobs that were taken wait for a repeat, until the consumer's ack wait is over.
     ///
@@ -150,7 +150,7 @@ impl<P: Platform> Jobs<P> {
     }
 
     /// Fetches until messages are delivered, `wait` has passed, or the caller is gone.
-    async fn fetch_for(
+    async fn fetch_while_awaited(
         &self,
         caller: &mpsc::Sender<Result<(), Error>>,
         count_max: u32,
@@ -181,7 +181,8 @@ impl<P: Platform> Jobs<P> {
         Ok(Vec::new())
     }
 
-    /// Returns the job of a delivery, or notes that its message was deferred.
+    /// Converts a delivery into a leased job. A deferred message is recorded for `take_deferred` instead, and yields
+    /// `None`.
     fn lease(&self, delivery: Delivery<P>) -> Option<LeasedJob<P>> {
         match delivery {
             Delivery::Job(job, lease) => Some(LeasedJob { job, lease }),

@@ -10,38 +10,39 @@ use tokio::sync::oneshot;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
-use super::job::Action;
-use super::source::Source;
+use super::job::FailureAction;
+use super::source::JobSource;
 use super::{FailedJob, JobError, JobOutcome};
 use crate::transport::platform::timeout;
 use crate::{Consumer, Error, Fetched, Platform, in_same_trace};
 
 /// The messages of one fetch, whose leases are extended with one call.
-struct Batch<P: Platform> {
-    source: Arc<Source<P>>,
+struct LeaseBatch<P: Platform> {
+    source: Arc<JobSource<P>>,
     room_id: RoomId,
     subject: Arc<str>,
-    /// It names the room by id, so that no result reaches a later room with the same subject.
+    /// The consumer that settles the messages. It names the room by id, so that no settlement reaches a later room with
+    /// the same subject.
     consumer: Consumer<P>,
     renewal_interval: Duration,
     /// The messages that are still held, each with the time until which its lease is extended.
     deadlines: Mutex<BTreeMap<Sequence, Duration>>,
-    /// Locked while an extension is on its way.
+    /// Locked while a renewal of the leases is in flight.
     renewing: tokio::sync::Mutex<()>,
-    /// Dropping it ends the background task.
+    /// Dropping this sender ends the task that renews the leases.
     _alive: oneshot::Sender<()>,
 }
 
-/// The hold of a worker on one message. Dropping it ends the extensions, and reports nothing.
+/// A worker's lease on one message. Dropping it ends the renewals without settling the message.
 pub(super) struct Lease<P: Platform> {
-    batch: Arc<Batch<P>>,
+    batch: Arc<LeaseBatch<P>>,
     pub(super) sequence: Sequence,
     pub(super) deliveries: u32,
 }
 
 /// Begins to extend the leases of the messages that `consumer` has just fetched, and returns them in the same order.
 pub(super) fn begin<P: Platform>(
-    source: &Arc<Source<P>>,
+    source: &Arc<JobSource<P>>,
     consumer: &Consumer<P>,
     fetched: &[Fetched],
 ) -> Vec<Lease<P>> {
@@ -51,7 +52,7 @@ pub(super) fn begin<P: Platform>(
     let platform = source.platform();
     let deadline = platform.now().saturating_add(source.job_timeout);
     let (alive, dropped) = oneshot::channel();
-    let batch = Arc::new(Batch {
+    let batch = Arc::new(LeaseBatch {
         source: source.clone(),
         room_id: first.room_id,
         subject: first.subject.clone(),
@@ -74,7 +75,7 @@ pub(super) fn begin<P: Platform>(
 /// Extends the leases of a batch at each interval, until the batch is dropped.
 async fn renew<P: Platform>(
     platform: P,
-    batch: Weak<Batch<P>>,
+    batch: Weak<LeaseBatch<P>>,
     interval: Duration,
     mut dropped: oneshot::Receiver<()>,
 ) {
@@ -90,7 +91,7 @@ async fn renew<P: Platform>(
 }
 
 impl<P: Platform> Lease<P> {
-    /// The cluster's history in which the message was fetched.
+    /// Returns the cluster's history in which the message was fetched. Each restore begins a new history.
     pub(super) fn history(&self) -> u64 {
         self.batch.consumer.history_of(self.sequence).unwrap_or_default()
     }
@@ -103,15 +104,15 @@ impl<P: Platform> Lease<P> {
         self.batch.renewal_interval
     }
 
-    /// Counts the job timeout from now on.
+    /// Restarts the job timeout, so that it counts from now.
     pub(super) fn restart(&self) {
         let source = &self.batch.source;
         self.batch.deadlines.lock().insert(self.sequence, source.platform().now().saturating_add(source.job_timeout));
     }
 
-    /// Ends the extensions and waits for one that is on its way. An extension that arrived after the job's result
-    /// would replace the delay of the next delivery by the ack wait.
-    async fn end(self) -> Arc<Batch<P>> {
+    /// Ends the renewals, and waits for one that is in flight. A renewal that arrived after the job's result would
+    /// replace the retry delay with the ack wait.
+    async fn end(self) -> Arc<LeaseBatch<P>> {
         let batch = self.batch.clone();
         drop(self);
         drop(batch.renewing.lock().await);
@@ -123,12 +124,12 @@ impl<P: Platform> Lease<P> {
         let JobError { action, reason, detail } = error;
         let Self { sequence, deliveries, .. } = self;
         let room_id = self.room_id();
-        let is_final = action == Action::DeadLetter;
-        let (deliveries_max, is_dead) = self.batch.source.judge(room_id, deliveries, is_final).await?;
+        let is_final = action == FailureAction::DeadLetter;
+        let (deliveries_max, is_dead) = self.batch.source.decide_dead_letter(room_id, deliveries, is_final).await?;
 
         let batch = self.end().await;
         let delay = match action {
-            Action::RetryIn(delay) if !is_dead => Some(delay),
+            FailureAction::RetryIn(delay) if !is_dead => Some(delay),
             _ => None,
         };
         match delay {
@@ -140,7 +141,7 @@ impl<P: Platform> Lease<P> {
         Ok(FailedJob { room_id, subject, sequence, deliveries, deliveries_max, reason, detail, is_dead, delay })
     }
 
-    /// Makes a dead letter of a message that no handler has seen.
+    /// Turns a message that no handler has seen into a dead letter.
     pub(super) async fn give_up(self, reason: &str) -> Result<(), Error> {
         let sequence = self.sequence;
         let batch = self.end().await;
@@ -154,8 +155,8 @@ impl<P: Platform> Drop for Lease<P> {
     }
 }
 
-/// Groups leases by their consumers, and orders each group by sequence. A consumer has a room, a user and a name.
-/// Leases from before a restore of the cluster form groups of their own.
+/// Groups leases by consumer, which is identified by its room, user and name, and orders each group by sequence. Leases
+/// from before a restore of the cluster form groups of their own.
 pub(super) fn by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<Vec<Lease<P>>> {
     leases.sort_by_key(|lease| lease.sequence);
     let mut consumers = BTreeMap::<_, Vec<Lease<P>>>::new();
@@ -167,8 +168,9 @@ pub(super) fn by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<Vec<Lea
     consumers.into_values().collect()
 }
 
-/// Ends leases of one consumer. Returns one of their batches and their sequences, unless there are none.
-async fn end_all<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<Batch<P>>, Vec<Sequence>)> {
+/// Ends the renewals of leases of one consumer. Returns one of their batches and all their sequences, or `None` if
+/// `leases` is empty.
+async fn end_all<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<LeaseBatch<P>>, Vec<Sequence>)> {
     let sequences: Vec<_> = leases.iter().map(|lease| lease.sequence).collect();
     let mut last = None;
     for lease in leases {
@@ -177,7 +179,8 @@ async fn end_all<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<Batch<P>>, V
     Some((last?, sequences))
 }
 
-/// Returns messages whose keys are missing. The result is the times that their consumer has set aside.
+/// Gives back messages whose keys are missing, to be delivered again after `delay`. Returns the ranges of sequences
+/// that the consumer has set aside instead.
 pub(super) async fn defer_unreadable<P: Platform>(
     leases: Vec<Lease<P>>,
     delay: Duration,
@@ -186,15 +189,15 @@ pub(super) async fn defer_unreadable<P: Platform>(
     batch.source.retrying(|| batch.consumer.defer_unreadable(sequences.clone(), delay)).await
 }
 
-/// Reports the same outcome for leases of one consumer.
+/// Ends leases of one consumer, and reports the same outcome for all their messages.
 pub(super) async fn settle<P: Platform>(leases: Vec<Lease<P>>, outcome: JobOutcome) -> Result<(), Error> {
     let Some((batch, sequences)) = end_all(leases).await else { return Ok(()) };
     batch.source.retrying(|| report(&batch.source, &batch.consumer, sequences.clone(), outcome)).await
 }
 
-/// Reports the same outcome for messages of a consumer.
+/// Reports the same outcome for messages of a consumer, and updates the client's job counters.
 pub(super) async fn report<P: Platform>(
-    source: &Source<P>,
+    source: &JobSource<P>,
     consumer: &Consumer<P>,
     sequences: Vec<Sequence>,
     outcome: JobOutcome,

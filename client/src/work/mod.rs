@@ -2,9 +2,12 @@
 //! while the worker is busy with it.
 //!
 //! [`Worker`] holds the settings. `run.rs` calls a handler for each job, and `jobs.rs` lets a program pull jobs
-//! instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and `lease.rs` keeps and settles
-//! them. `unreadable.rs` returns those that cannot be decrypted, `order.rs` decides when a job has its turn, and
-//! `dead.rs` reads dead letters.
+//! instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and `lease.rs` renews and settles
+//! them. `unreadable.rs` gives back those that cannot be decrypted, and `order.rs` decides when a job has its turn.
+//! `job.rs` and `notice.rs` have the types that a program sees.
+//!
+//! `consumers.rs` creates consumers, and `dead.rs` reads dead letters. Below all this, `consumer/` has the calls for
+//! one room, and `rooms_consumer/` fetches from the rooms of a filter.
 
 pub(crate) mod consumer;
 mod consumers;
@@ -31,11 +34,11 @@ pub use self::dead::{DeadLetter, DeadLetters};
 pub use self::job::{FailedJob, Job, JobError, JobOutcome, WorkerEnd, WorkerEvent};
 pub use self::jobs::{Jobs, LeasedJob};
 pub use self::notice::Notice;
-use self::source::Source;
+use self::source::JobSource;
 use crate::bus::{Unibus, invalid};
 use crate::{Error, Platform, RoomKey, Start, TokioPlatform};
 
-/// Default time for which a worker keeps a job: far more than usual jobs take, and a hung one is retried the same day.
+/// Default job timeout. It is far longer than usual jobs take, yet a hung job is retried on the same day.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 fn consumer_name(text: &str) -> Result<ConsumerName, Error> {
@@ -135,8 +138,9 @@ impl<P: Platform> Worker<P> {
         Self { parallel: handlers.max(1), ..self }
     }
 
-    /// Fetches up to this many jobs more than handlers are free, and acknowledges jobs in batches, which speeds up
-    /// short jobs. The default is 0. A worker that falls behind returns the waiting jobs and fetches fewer.
+    /// Sets how many jobs are fetched in addition to those for the free handlers. Jobs are then also acknowledged in
+    /// batches, which speeds up short jobs. The default is 0. A worker that falls behind gives the waiting jobs back
+    /// and fetches fewer.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
@@ -147,11 +151,11 @@ impl<P: Platform> Worker<P> {
         Self { prefetch: jobs, ..self }
     }
 
-    /// Has [`run`](Self::run) handle one job at a time, in the order of its room. A job begins only when no other
+    /// Makes [`run`](Self::run) handle one job at a time, in the order of its room. A job begins only when no other
     /// worker holds an earlier one, so after a crash the next worker waits for the consumer's ack wait.
     ///
-    /// Later jobs pass one that waits for a retry or for its key. A handler that must not be passed retries by itself,
-    /// or returns [`JobError::shutdown`].
+    /// Later jobs overtake one that waits for a retry or for its key. To prevent that, a handler retries by itself, or
+    /// returns [`JobError::shutdown`].
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
@@ -185,8 +189,8 @@ impl<P: Platform> Worker<P> {
         Self { count: deliveries, ..self }
     }
 
-    /// Ends [`run`](Self::run) when no job is ready for delivery. Jobs that wait for a retry may remain, but none that
-    /// waits only for the consumer's rate.
+    /// Ends [`run`](Self::run) when no job is ready for delivery. Jobs that wait for a retry may remain. The worker
+    /// does wait for jobs that only the consumer's rate limit holds back.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
@@ -199,7 +203,8 @@ impl<P: Platform> Worker<P> {
 
     /// Like [`until_empty`](Self::until_empty), but waits for retries until each failed job is done or a dead letter.
     /// Jobs that other workers hold may remain. The key of a job that cannot be decrypted may never come, so
-    /// [`run`](Self::run) then ends with an error that has a [refusal](Error::refusal), or with that of a parked room.
+    /// [`run`](Self::run) then ends with an error that has a [refusal](Error::refusal), or with the error of a
+    /// [parked](Notice::Parked) room.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
@@ -235,8 +240,8 @@ impl<P: Platform> Worker<P> {
         Self { shutdown: signal.boxed(), ..self }
     }
 
-    /// Has [`run`](Self::run) call `observer` with the outcome of each delivery, once the cluster has recorded it. The
-    /// worker waits for the observer.
+    /// Makes [`run`](Self::run) call `observer` with the outcome of each delivery, once the cluster has recorded it.
+    /// The worker waits for the observer.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
@@ -285,8 +290,8 @@ impl<P: Platform> Worker<P> {
         run::run(self, handler).await
     }
 
-    /// Returns the jobs for the program to pull and settle itself. Of the settings, only
-    /// [`job_timeout`](Self::job_timeout) and [`in_room`](Self::in_room) apply. Nothing is sent yet.
+    /// Returns a handle with which the program pulls and settles jobs itself. Settings for `run` do not apply, except
+    /// for [`job_timeout`](Self::job_timeout). Nothing is sent yet.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
@@ -295,6 +300,6 @@ impl<P: Platform> Worker<P> {
     /// # Ok(()) }
     /// ```
     pub fn jobs(self) -> Result<Jobs<P>, Error> {
-        Ok(Jobs::new(Source::new(&self)?))
+        Ok(Jobs::new(JobSource::new(&self)?))
     }
 }

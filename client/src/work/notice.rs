@@ -7,16 +7,17 @@ use std::sync::Arc;
 use crate::e2e::Refusal;
 use crate::{Error, ErrorCode, Received};
 
-/// A warning about jobs that no handler gets. The worker goes on. Its text includes the remedy.
+/// A warning about jobs that no handler gets. The worker keeps running. The displayed text includes the remedy.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Notice {
-    /// The consumer has passed the messages from outside its user's membership without acknowledging them.
+    /// The consumer has skipped, without acknowledging them, the messages that were encrypted while its user was not a
+    /// member.
     #[non_exhaustive]
     SetAside {
-        /// The room.
+        /// The subject of the room.
         subject: Arc<str>,
-        /// The time for which the user was no member.
+        /// The range of sequences during which the user was not a member.
         sequences: Range<u64>,
     },
     /// A message has failed verification, and has become a dead letter.
@@ -24,21 +25,21 @@ pub enum Notice {
     Unverified {
         /// The message, with an empty body.
         message: Received,
-        /// The check that it has failed.
+        /// The check that the message has failed.
         refusal: Refusal,
     },
     /// This device refuses a whole room. Its jobs stay with the consumer, and the worker tries again after 30 seconds.
     #[non_exhaustive]
     Parked {
-        /// The room.
+        /// The subject of the room.
         subject: Arc<str>,
-        /// The reason.
+        /// The reason why this device refuses the room.
         error: Error,
     },
     /// In the last 24 hours, retention has deleted jobs that were not finished.
     #[non_exhaustive]
     Missed {
-        /// The room.
+        /// The subject of the room.
         subject: Arc<str>,
         /// Number of jobs that the consumer has missed since it was created.
         total: u64,

@@ -1,8 +1,8 @@
-//! The turn of jobs in a worker that keeps a room's order.
+//! Decides when a job may begin in a worker that keeps the order of a room.
 //!
 //! A consumer hands out later messages while earlier ones are with another worker, or with one that has died. Its
-//! `acked_to` names the first unfinished message, so a job may begin once `acked_to` has reached it. A job that directly
-//! follows one that has had its turn needs no such question.
+//! `acked_to` names the first unfinished message, so a job may begin once `acked_to` has reached it. A job that
+//! directly follows one that has had its turn may begin without asking the consumer.
 
 use std::time::Duration;
 
@@ -12,26 +12,28 @@ use unibus_proto::v1::Consumer;
 
 use crate::Received;
 
-/// First pause while another worker holds earlier jobs. It is short because that worker may be pausing too.
+/// Length of the first pause while another worker holds earlier jobs. It is short because that worker may be pausing
+/// too.
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
-/// The pause doubles up to this time, because each new attempt costs two log entries.
+/// Maximum length of the pause. The pause doubles each time, because each attempt costs two log entries.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The knowledge of one worker about whose turn it is.
+/// What a worker with `in_order` knows about which job may begin next.
 #[derive(Default)]
-pub(super) struct Order {
+pub(super) struct JobOrder {
     /// The message that may begin without asking the consumer.
     next: Option<(RoomId, Sequence)>,
-    /// The message that the last check found behind messages that nobody held, and the first of those.
-    behind_waiting: Option<(RoomId, Sequence, u64)>,
+    /// Set if the last check found a job behind unfinished messages that no worker held: the job's room and sequence,
+    /// and the sequence of the first such message.
+    last_blocked: Option<(RoomId, Sequence, u64)>,
     /// The last pause, or zero if a job has had its turn since.
     pause: Duration,
 }
 
-/// The treatment of the first queued job.
+/// When the first queued job of a worker with `in_order` may begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
-    /// The job begins.
+    /// The job begins now.
     Now,
     /// Earlier messages may be ready, so the worker releases its jobs and fetches again.
     AfterFetch,
@@ -39,7 +41,7 @@ pub(super) enum Turn {
     AfterOthers(Duration),
 }
 
-impl Order {
+impl JobOrder {
     /// Returns whether `message` is known to be next. If so, the turn passes to its successor.
     pub(super) fn take_turn(&mut self, message: &Received) -> bool {
         let is_next = self.next == Some((message.room_id, message.sequence));
@@ -49,9 +51,10 @@ impl Order {
         is_next
     }
 
-    /// Decides about the first of the `held` jobs of this worker, from the state of the consumer.
-    pub(super) fn judge(&mut self, room: RoomId, first: Sequence, held: usize, consumer: &Consumer) -> Turn {
-        let last_check = self.behind_waiting.take();
+    /// Decides from the consumer's state whether the job `first` may begin. `held` is the number of jobs that this
+    /// worker holds.
+    pub(super) fn decide_turn(&mut self, room: RoomId, first: Sequence, held: usize, consumer: &Consumer) -> Turn {
+        let last_check = self.last_blocked.take();
         if consumer.acked_to < first.0 {
             if consumer.unacked.saturating_sub(consumer.waiting) as usize != held {
                 self.pause = (self.pause * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
@@ -61,7 +64,7 @@ impl Order {
             // the earlier messages wait for a key or a retry, which may never come.
             let this_check = Some((room, first, consumer.acked_to));
             if last_check != this_check {
-                self.behind_waiting = this_check;
+                self.last_blocked = this_check;
                 return Turn::AfterFetch;
             }
         }
@@ -83,19 +86,19 @@ mod tests {
 
     #[test]
     fn a_job_waits_for_earlier_ones_that_another_worker_holds() {
-        let mut order = Order::default();
+        let mut order = JobOrder::default();
         for pause in [10, 20, 40].map(Duration::from_millis) {
-            assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 12, 0)), Turn::AfterOthers(pause));
+            assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 12, 0)), Turn::AfterOthers(pause));
         }
-        assert_eq!(order.judge(ROOM, Sequence(1), 4, &consumer(1, 12, 0)), Turn::Now);
+        assert_eq!(order.decide_turn(ROOM, Sequence(1), 4, &consumer(1, 12, 0)), Turn::Now);
     }
 
     #[test]
     fn a_job_passes_a_waiting_one_only_after_another_fetch() {
-        let mut order = Order::default();
-        assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
-        assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 0)), Turn::AfterOthers(PAUSE_FIRST));
-        assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
-        assert_eq!(order.judge(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::Now);
+        let mut order = JobOrder::default();
+        assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
+        assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 0)), Turn::AfterOthers(PAUSE_FIRST));
+        assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
+        assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::Now);
     }
 }

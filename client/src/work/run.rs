@@ -1,8 +1,8 @@
 //! The loop that calls a handler for each job.
 //!
 //! A job goes from the queue to a handler, and from there to a call that settles it. The next fetch begins when the
-//! queue is empty and fewer jobs are unsettled than handlers may run. The order of keys needs nothing here: the
-//! consumer delivers the next job of a key only after the one before is settled, so no two are ever in one worker.
+//! queue is empty and fewer jobs are unsettled than handlers may run. Ordering keys need no code here: the consumer
+//! delivers the next job of a key only after the previous one is settled, so a worker never has two.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use tokio::task::unconstrained;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::v1::Consumer;
 
-use super::job::Action;
+use super::job::FailureAction;
 use super::lease::{self, Lease};
-use super::order::{Order, Turn};
-use super::source::{Delivery, FETCH_WAIT, Sealed, Source};
+use super::order::{JobOrder, Turn};
+use super::source::{Delivery, FETCH_WAIT, JobSource, LeasedMessages};
 use super::{Job, JobError, JobOutcome, Notice, Worker, WorkerEnd, WorkerEvent};
 use crate::bus::catch_panics;
 use crate::e2e::Refusal;
@@ -26,64 +26,68 @@ use crate::transport::platform::timeout;
 use crate::transport::trace;
 use crate::{Error, Platform, Received, in_same_trace};
 
-/// Longest time for which a finished job waits for others to share its acknowledgement: a few commits.
+/// Maximum time for which a finished job waits, so that it can be acknowledged together with others. It is a few
+/// commits long.
 const ACK_DELAY: Duration = Duration::from_millis(50);
-/// Longest time for which prefetched jobs wait for a handler, while other workers may be idle.
+/// Maximum time for which prefetched jobs wait for a handler. They are then released, because other workers may be
+/// idle.
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// A worker that finishes a batch within this time prefetches twice as many jobs, and otherwise half as many.
-const FAST_BATCH: Duration = Duration::from_millis(200);
+/// A worker that finishes a batch within this time doubles its prefetch. A slower one halves it.
+const FAST_BATCH_TIME: Duration = Duration::from_millis(200);
 
-/// The end of something that the loop has begun.
-enum Step<P: Platform> {
+/// The result of a background operation that the worker's loop has started.
+enum Completion<P: Platform> {
     Opened(Result<Vec<Delivery<P>>, Error>),
     Handled(Lease<P>, Result<(), JobError>),
-    /// The number of jobs that a call was about, and its result.
+    /// A call that settles jobs has ended: the number of those jobs, and the events to report or the error.
     Settled(usize, Result<Vec<WorkerEvent>, Error>),
     /// The messages of a cancelled fetch have gone back to the consumer.
     Recovered,
-    /// The consumers of the room of the first queued job.
+    /// The consumers of the first queued job's room were listed, in order to check whether that job has its turn.
     Checked(Result<Vec<Consumer>, Error>),
     /// The pause of an ordered worker is over.
     Paused,
 }
 
-struct Run<P: Platform> {
+struct WorkerLoop<P: Platform> {
     settings: Worker<P>,
-    source: Arc<Source<P>>,
+    source: Arc<JobSource<P>>,
     /// The fetch that waits for messages. Shutdown cancels it and releases its messages, but lets all `steps` finish.
-    fetch: Option<BoxFuture<'static, Result<Sealed<P>, Error>>>,
-    steps: FuturesUnordered<BoxFuture<'static, Step<P>>>,
+    fetch: Option<BoxFuture<'static, Result<LeasedMessages<P>, Error>>>,
+    steps: FuturesUnordered<BoxFuture<'static, Completion<P>>>,
     is_opening: bool,
-    order: Order,
-    /// An ordered worker asks the consumer whether a job has its turn, or pauses because it has not.
+    order: JobOrder,
+    /// True while a worker with `in_order` asks the consumer whether a job has its turn, or pauses because it has not.
     awaits_turn: bool,
-    /// Deliveries that wait for a free handler, and the time at which their jobs are released.
+    /// Deliveries that wait for a free handler. Their jobs are released at `release_at`.
     queue: VecDeque<Delivery<P>>,
     release_at: Option<Duration>,
-    /// Number of handlers that run.
+    /// Number of running handlers.
     running: usize,
-    /// Jobs that wait for their acknowledgement, and the time at which it is sent.
-    done: Vec<Lease<P>>,
+    /// Finished jobs that wait to be acknowledged, which happens at `ack_at` at the latest.
+    awaiting_ack: Vec<Lease<P>>,
     ack_at: Option<Duration>,
     /// Number of jobs that are queued, running, done, or being settled.
     unsettled: usize,
     /// Number of deliveries that are left until the worker ends.
-    remaining: u64,
-    /// Number of jobs that the next fetch prefetches, and the time at which the last batch arrived.
+    deliveries_left: u64,
+    /// Number of additional jobs that the next fetch asks for. It adapts to the time that has passed since
+    /// `fetched_at`.
     prefetch: usize,
     fetched_at: Option<Duration>,
-    /// Number of messages in a row that were no jobs. A fetch asks for at least as many, to get past them in a few rounds.
-    unreadable: usize,
-    /// Number of jobs that the worker keeps from its current fetch.
-    wanted: usize,
-    /// The last fetch began while no job was unsettled. Only then does an empty answer mean that no job is ready,
-    /// because settling a job can make the next one of its key ready.
+    /// Number of unreadable messages in a row. A fetch asks for at least as many, in order to get past them in a few
+    /// rounds.
+    unreadable_in_a_row: usize,
+    /// Number of jobs that the worker keeps from its current fetch. Any further ones are released.
+    jobs_wanted: usize,
+    /// True if the last fetch began while no job was unsettled. Only then does an empty answer mean that no job is
+    /// ready, because settling a job can make the next one of its key ready.
     was_idle: bool,
-    /// With `until_empty`: the last fetch found nothing, and no job was settled since.
+    /// True if `until_empty` is set, the last fetch found nothing, and no job was settled since.
     found_nothing: bool,
-    /// The last message that was deferred, until it becomes a job.
+    /// The last message that could not be decrypted, with the reason. It is cleared when that message becomes a job.
     deferred: Option<(Received, Refusal)>,
-    /// The last room that was parked, with the reason, until it yields a job.
+    /// The subject of the last room that was parked, with the reason. It is cleared when that room yields a job.
     parked: Option<(Arc<str>, Error)>,
     is_draining: bool,
     /// The first error, which is returned after draining.
@@ -98,7 +102,7 @@ pub(super) async fn run<P: Platform, F>(
 where
     F: Future<Output = Result<(), JobError>> + Send + 'static,
 {
-    let mut run = Run::new(settings)?;
+    let mut run = WorkerLoop::new(settings)?;
     loop {
         // No handler starts after the signal, even if a busy loop has used up its share of the scheduler.
         if !run.is_draining && unconstrained(&mut run.settings.shutdown).now_or_never().is_some() {
@@ -120,31 +124,31 @@ where
     }
 }
 
-impl<P: Platform> Run<P> {
+impl<P: Platform> WorkerLoop<P> {
     fn new(mut settings: Worker<P>) -> Result<Self, Error> {
         if settings.in_order {
             settings.parallel = 1;
         }
-        let source = Source::new(&settings)?;
+        let source = JobSource::new(&settings)?;
         source.wait_out_outages(settings.waits_out_outages);
         Ok(Self {
             source,
             fetch: None,
             steps: FuturesUnordered::new(),
             is_opening: false,
-            order: Order::default(),
+            order: JobOrder::default(),
             awaits_turn: false,
             queue: VecDeque::new(),
             release_at: None,
             running: 0,
-            done: Vec::new(),
+            awaiting_ack: Vec::new(),
             ack_at: None,
             unsettled: 0,
-            remaining: settings.count,
+            deliveries_left: settings.count,
             prefetch: settings.prefetch,
             fetched_at: None,
-            unreadable: 0,
-            wanted: 0,
+            unreadable_in_a_row: 0,
+            jobs_wanted: 0,
             was_idle: false,
             found_nothing: false,
             deferred: None,
@@ -168,7 +172,7 @@ impl<P: Platform> Run<P> {
     }
 
     fn end(self) -> Result<WorkerEnd, Error> {
-        let end = match self.remaining {
+        let end = match self.deliveries_left {
             0 => WorkerEnd::Counted,
             _ if self.is_empty() => WorkerEnd::Empty,
             _ => WorkerEnd::Shutdown,
@@ -185,7 +189,8 @@ impl<P: Platform> Run<P> {
         }
     }
 
-    /// Waits for the next thing that happens, and records it.
+    /// Waits until a fetch, a background operation or a timer completes or the shutdown signal arrives, and handles
+    /// that.
     async fn wait(&mut self) {
         let wake_at = self.release_at.into_iter().chain(self.ack_at).min();
         let timer = wake_at.map(|time| self.source.platform().sleep(time.saturating_sub(self.now())));
@@ -193,12 +198,12 @@ impl<P: Platform> Run<P> {
             biased;
             Some(fetched) = OptionFuture::from(self.fetch.as_mut()) => self.on_fetched(fetched),
             Some(step) = self.steps.next() => match step {
-                Step::Opened(deliveries) => self.on_opened(deliveries),
-                Step::Handled(lease, result) => self.on_handled(lease, result),
-                Step::Settled(count, events) => self.on_settled(count, events),
-                Step::Recovered => {}
-                Step::Checked(consumers) => self.on_checked(consumers),
-                Step::Paused => self.awaits_turn = false,
+                Completion::Opened(deliveries) => self.on_opened(deliveries),
+                Completion::Handled(lease, result) => self.on_handled(lease, result),
+                Completion::Settled(count, events) => self.on_settled(count, events),
+                Completion::Recovered => {}
+                Completion::Checked(consumers) => self.on_checked(consumers),
+                Completion::Paused => self.awaits_turn = false,
             },
             () = &mut self.settings.shutdown, if !self.is_draining => self.drain(),
             Some(()) = OptionFuture::from(timer) => {}
@@ -211,7 +216,7 @@ impl<P: Platform> Run<P> {
         self.source.wait_out_outages(false);
         if self.fetch.take().is_some() {
             let released = self.source.clone().release_cancelled();
-            self.steps.push(released.map(|()| Step::Recovered).boxed());
+            self.steps.push(released.map(|()| Completion::Recovered).boxed());
         }
     }
 
@@ -223,20 +228,20 @@ impl<P: Platform> Run<P> {
     fn fetch_if_free(&mut self) {
         let free = self.settings.parallel.saturating_sub(self.unsettled);
         let is_busy = free == 0 || self.fetch.is_some() || self.is_opening || !self.queue.is_empty();
-        let is_over = self.is_draining || self.remaining == 0 || self.is_empty();
+        let is_over = self.is_draining || self.deliveries_left == 0 || self.is_empty();
         if is_busy || is_over || self.awaits_turn || (self.found_nothing && self.unsettled > 0) {
             return;
         }
 
         if let Some(fetched_at) = self.fetched_at.take() {
-            self.prefetch = match self.now() - fetched_at < FAST_BATCH {
+            self.prefetch = match self.now() - fetched_at < FAST_BATCH_TIME {
                 true => self.settings.prefetch.min(self.prefetch.saturating_mul(2) | 1),
                 false => self.prefetch / 2,
             };
         }
-        self.wanted = free.saturating_add(self.prefetch);
-        let batch_size = self.wanted.max(self.unreadable).min(BATCH_MESSAGES_MAX);
-        let batch_size = self.remaining.min(batch_size as u64) as u32;
+        self.jobs_wanted = free.saturating_add(self.prefetch);
+        let batch_size = self.jobs_wanted.max(self.unreadable_in_a_row).min(BATCH_MESSAGES_MAX);
+        let batch_size = self.deliveries_left.min(batch_size as u64) as u32;
         let wait = if self.settings.until_empty { Duration::ZERO } else { FETCH_WAIT };
         self.was_idle = self.unsettled == 0;
         self.found_nothing = false;
@@ -252,16 +257,16 @@ impl<P: Platform> Run<P> {
         });
     }
 
-    fn on_fetched(&mut self, fetched: Result<Sealed<P>, Error>) {
+    fn on_fetched(&mut self, fetched: Result<LeasedMessages<P>, Error>) {
         self.fetch = None;
         match fetched {
             Err(error) => self.fail(error),
             Ok(sealed) if sealed.is_empty() => self.found_nothing = self.settings.until_empty,
             Ok(sealed) => {
                 self.fetched_at = Some(self.now());
-                self.unreadable += sealed.len();
+                self.unreadable_in_a_row += sealed.len();
                 self.is_opening = true;
-                self.steps.push(self.source.clone().open(sealed).map(Step::Opened).boxed());
+                self.steps.push(self.source.clone().open(sealed).map(Completion::Opened).boxed());
             }
         }
     }
@@ -272,7 +277,7 @@ impl<P: Platform> Run<P> {
             Ok(deliveries) => deliveries,
             Err(error) => return self.fail(error),
         };
-        self.remaining = self.remaining.saturating_sub(deliveries.len() as u64);
+        self.deliveries_left = self.deliveries_left.saturating_sub(deliveries.len() as u64);
         let now = self.now();
         let mut surplus = Vec::new();
         for delivery in deliveries {
@@ -280,13 +285,13 @@ impl<P: Platform> Run<P> {
                 self.queue.push_back(delivery);
                 continue;
             };
-            self.unreadable = 0;
+            self.unreadable_in_a_row = 0;
             self.unsettled += 1;
-            if self.wanted == 0 {
+            if self.jobs_wanted == 0 {
                 surplus.push(lease);
                 continue;
             }
-            self.wanted -= 1;
+            self.jobs_wanted -= 1;
             self.release_at = Some(now + lease.renewal_interval().min(QUEUE_WAIT_MAX));
             self.queue.push_back(Delivery::Job(job, lease));
         }
@@ -331,7 +336,8 @@ impl<P: Platform> Run<P> {
         self.queue.iter().filter(|delivery| matches!(delivery, Delivery::Job(..))).count()
     }
 
-    /// Asks for the state of the consumer if the first queued job has not begun, although all before it are settled.
+    /// In a worker with `in_order`, asks for the consumer's state if the first queued job has not begun although all
+    /// earlier ones are settled.
     fn check_turn_if_needed(&mut self) {
         let Some(Delivery::Job(_, lease)) = self.queue.front() else { return };
         if !self.settings.in_order || self.awaits_turn || self.unsettled > self.queued_jobs() {
@@ -342,7 +348,7 @@ impl<P: Platform> Run<P> {
         self.awaits_turn = true;
         self.steps.push(Box::pin(async move {
             let consumers = source.retrying(|| source.client.consumers(room)).await;
-            Step::Checked(consumers)
+            Completion::Checked(consumers)
         }));
     }
 
@@ -350,13 +356,13 @@ impl<P: Platform> Run<P> {
         self.awaits_turn = false;
         let consumers = match consumers {
             Ok(consumers) => consumers,
-            Err(error) if self.source.outlives(&error) => Vec::new(),
+            Err(error) if self.source.can_continue_after(&error) => Vec::new(),
             Err(error) => return self.fail(error),
         };
         let held = self.queued_jobs();
         let Some(Delivery::Job(_, lease)) = self.queue.front() else { return };
         let turn = match consumers.iter().find(|consumer| consumer.name == self.source.name.as_str()) {
-            Some(consumer) => self.order.judge(lease.room_id(), lease.sequence, held, consumer),
+            Some(consumer) => self.order.decide_turn(lease.room_id(), lease.sequence, held, consumer),
             // The release reports that the consumer is gone.
             None => Turn::AfterFetch,
         };
@@ -369,7 +375,7 @@ impl<P: Platform> Run<P> {
         }
         if let Turn::AfterOthers(pause) = turn {
             self.awaits_turn = true;
-            self.steps.push(self.source.platform().sleep(pause).map(|()| Step::Paused).boxed());
+            self.steps.push(self.source.platform().sleep(pause).map(|()| Completion::Paused).boxed());
         }
     }
 
@@ -391,7 +397,7 @@ impl<P: Platform> Run<P> {
         let limit = self.settings.job_timeout;
         self.steps.push(Box::pin(async move {
             let result = timeout(&platform, limit, work).await;
-            Step::Handled(lease, result.unwrap_or_else(|| Err(JobError::retry("the handler timed out"))))
+            Completion::Handled(lease, result.unwrap_or_else(|| Err(JobError::retry("the handler timed out"))))
         }));
     }
 
@@ -399,10 +405,10 @@ impl<P: Platform> Run<P> {
         self.running -= 1;
         match result {
             Ok(()) => {
-                self.done.push(lease);
+                self.awaiting_ack.push(lease);
                 self.ack_at = self.ack_at.or(Some(self.now() + ACK_DELAY));
             }
-            Err(error) if error.action == Action::Shutdown => {
+            Err(error) if error.action == FailureAction::Shutdown => {
                 // One call releases this job and the queued ones, so that no other worker gets those first.
                 let mut leases = self.take_queued_jobs();
                 leases.push(lease);
@@ -411,7 +417,7 @@ impl<P: Platform> Run<P> {
             }
             Err(error) => self.steps.push(Box::pin(async move {
                 let failed = lease.fail(error).await;
-                Step::Settled(1, failed.map(|failed| vec![WorkerEvent::Failed(failed)]))
+                Completion::Settled(1, failed.map(|failed| vec![WorkerEvent::Failed(failed)]))
             })),
         }
     }
@@ -422,7 +428,7 @@ impl<P: Platform> Run<P> {
             return;
         }
         self.ack_at = None;
-        for leases in lease::by_consumer(std::mem::take(&mut self.done)) {
+        for leases in lease::by_consumer(std::mem::take(&mut self.awaiting_ack)) {
             let event =
                 |lease: &Lease<P>| WorkerEvent::Acknowledged { room_id: lease.room_id(), sequence: lease.sequence };
             let events = leases.iter().map(event).collect();
@@ -450,7 +456,7 @@ impl<P: Platform> Run<P> {
     }
 
     fn release(&mut self, leases: Vec<Lease<P>>) {
-        self.remaining = self.remaining.saturating_add(leases.len() as u64);
+        self.deliveries_left = self.deliveries_left.saturating_add(leases.len() as u64);
         for leases in lease::by_consumer(leases) {
             self.settle(leases, JobOutcome::Release, Vec::new());
         }
@@ -460,7 +466,7 @@ impl<P: Platform> Run<P> {
     fn settle(&mut self, leases: Vec<Lease<P>>, outcome: JobOutcome, events: Vec<WorkerEvent>) {
         let count = leases.len();
         let settled = lease::settle(leases, outcome);
-        self.steps.push(Box::pin(async move { Step::Settled(count, settled.await.map(|()| events)) }));
+        self.steps.push(Box::pin(async move { Completion::Settled(count, settled.await.map(|()| events)) }));
     }
 
     fn on_settled(&mut self, count: usize, events: Result<Vec<WorkerEvent>, Error>) {
@@ -468,7 +474,7 @@ impl<P: Platform> Run<P> {
         self.found_nothing = false;
         match events {
             Ok(events) => events.into_iter().for_each(&mut self.settings.on_event),
-            Err(error) if self.source.outlives(&error) => {}
+            Err(error) if self.source.can_continue_after(&error) => {}
             Err(error) => self.fail(error),
         }
     }

@@ -22,29 +22,30 @@ use crate::e2e::{Opener, Refusal};
 use crate::transport::platform::timeout;
 use crate::{Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Position, Received, RoomKey, RoomsConsumer};
 
-/// Longest wait of one fetch. A wait in the rooms of a filter can outlive its caller by this time.
+/// Maximum wait of one fetch. A wait in the rooms of a filter can outlive its caller by this time.
 pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
 /// Pause before a call that the cluster could not answer is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Longest wait of a fetch for jobs that the consumer's rate holds back. Another worker may take the last of them.
+/// Maximum wait of one fetch for jobs that the consumer's rate limit holds back. It is short because another worker may
+/// take the last of them.
 const THROTTLED_WAIT: Duration = Duration::from_secs(1);
-/// Shortest time between two notices about the missed jobs of a room, which may lose some each second.
+/// Minimum interval between two notices about the missed jobs of a room, which may lose some every second.
 const MISSED_INTERVAL: Duration = Duration::from_secs(60);
-/// Notices that wait for the program: one for each message of a fetch, and as many again.
+/// Maximum number of notices that wait for the program: twice the number of messages in a full fetch.
 const NOTICES_MAX: usize = 512;
-/// Longest time for which a worker that shuts down looks for the messages of its cancelled fetch: several round trips of a
-/// distant client, and a short delay of the shutdown during an outage.
+/// Timeout for recovering the messages of a cancelled fetch at shutdown. It allows several round trips of a distant
+/// client, and delays the shutdown only briefly during an outage.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Decrypted jobs that a worker remembers: more than a consumer lets it hold.
-const READABLE_MAX: usize = 4_096;
+/// Maximum number of decrypted jobs whose sequences a worker remembers. It exceeds what a consumer lets a worker hold.
+const READABLE_SEQUENCES_MAX: usize = 4_096;
 
-/// State that the fetches and leases of one worker share.
-pub(super) struct Source<P: Platform> {
+/// Fetches and decrypts the jobs of one worker, and holds the state that its fetches and leases share.
+pub(super) struct JobSource<P: Platform> {
     pub(super) client: Client<P>,
     pub(super) filter: SubjectFilter,
     pub(super) name: ConsumerName,
     pub(super) job_timeout: Duration,
-    /// The room of a worker that has only one.
+    /// The worker's room; `None` if a wildcard filter selects its rooms.
     room: Option<RoomKey>,
     consumers: Consumers<P>,
     open_fetch: Arc<OpenFetch<P>>,
@@ -54,7 +55,7 @@ pub(super) struct Source<P: Platform> {
     waits_out_outages: AtomicBool,
     /// The last known delivery limit of the consumer in each room.
     deliveries_max: parking_lot::Mutex<BTreeMap<RoomId, u32>>,
-    /// The newest jobs that were decrypted for a worker of one room.
+    /// The sequences of the newest jobs that were decrypted. They are checked only in a worker for one room.
     readable: parking_lot::Mutex<BTreeSet<Sequence>>,
     notices: parking_lot::Mutex<VecDeque<Notice>>,
     /// The rooms that this device refuses, each with the time at which it is tried again.
@@ -69,17 +70,17 @@ enum Consumers<P: Platform> {
 }
 
 /// The messages of one fetch, all of one room and not decrypted yet.
-pub(super) type Sealed<P> = Vec<(Fetched, Lease<P>)>;
+pub(super) type LeasedMessages<P> = Vec<(Fetched, Lease<P>)>;
 
 /// A fetched message after decryption.
 pub(super) enum Delivery<P: Platform> {
-    /// It is a job of this worker.
+    /// The message is readable, and is now a job of this worker.
     Job(Job, Lease<P>),
-    /// It cannot be decrypted and has gone back to the consumer. Its body is empty.
+    /// The message cannot be decrypted, and has gone back to the consumer. Its body is empty.
     Deferred(Received, Refusal),
 }
 
-/// A message as a program may see it: decrypted, or with an empty body and the reason.
+/// A message after decryption. If that has failed, the body is empty and the refusal gives the reason.
 type Opened = (Received, Option<Refusal>);
 
 pub(super) async fn open_message<P: Platform>(opener: &mut Opener<P>, message: Received) -> Result<Opened, Error> {
@@ -90,7 +91,7 @@ pub(super) async fn open_message<P: Platform>(opener: &mut Opener<P>, message: R
     }
 }
 
-impl<P: Platform> Source<P> {
+impl<P: Platform> JobSource<P> {
     pub(super) fn new(worker: &Worker<P>) -> Result<Arc<Self>, Error> {
         let client = worker.bus.client.clone();
         let name = consumer_name(&worker.name)?;
@@ -135,7 +136,7 @@ impl<P: Platform> Source<P> {
 
     /// Returns whether the worker continues after this error of a consumer. If one room of a filter is gone, the other
     /// rooms still have work.
-    pub(super) fn outlives(&self, error: &Error) -> bool {
+    pub(super) fn can_continue_after(&self, error: &Error) -> bool {
         is_gone(error) && self.only_consumer().is_none()
     }
 
@@ -176,12 +177,12 @@ impl<P: Platform> Source<P> {
         }
     }
 
-    /// Sets whether calls are repeated without a time limit. It also applies to calls that have begun.
+    /// Sets whether calls are retried without a time limit during an outage. This also applies to running calls.
     pub(super) fn wait_out_outages(&self, waits: bool) {
         self.waits_out_outages.store(waits, Ordering::Relaxed);
     }
 
-    /// Pauses if the call that failed with `error` is to be repeated, and returns the error otherwise.
+    /// Sleeps before a retry if `error` is transient and the worker waits out outages. Otherwise it returns the error.
     async fn pause_or_fail(&self, error: Error) -> Result<(), Error> {
         if !error.is_transient() || !self.waits_out_outages.load(Ordering::Relaxed) {
             return Err(error);
@@ -206,7 +207,7 @@ impl<P: Platform> Source<P> {
 
     /// Fetches up to `count_max` messages, or none once `wait` has passed. Their leases are extended from here on,
     /// because looking for a key can take longer than the consumer's ack wait.
-    pub(super) async fn fetch(self: Arc<Self>, count_max: u32, wait: Duration) -> Result<Sealed<P>, Error> {
+    pub(super) async fn fetch(self: Arc<Self>, count_max: u32, wait: Duration) -> Result<LeasedMessages<P>, Error> {
         let begun = self.platform().now();
         self.expect_keys().await?;
         let wait = wait.saturating_sub(self.platform().now() - begun);
@@ -227,8 +228,8 @@ impl<P: Platform> Source<P> {
         self.expects_keys.get_or_try_init(expect).await.copied()
     }
 
-    /// Takes over the answer that `consumer` has just fetched.
-    pub(super) fn lease(self: &Arc<Self>, consumer: &Consumer<P>, fetched: Vec<Fetched>) -> Sealed<P> {
+    /// Starts the leases of the messages that `consumer` has just fetched, and reports any jobs that it has missed.
+    pub(super) fn lease(self: &Arc<Self>, consumer: &Consumer<P>, fetched: Vec<Fetched>) -> LeasedMessages<P> {
         if consumer.missed() > 0 {
             let subject = fetched.first().map_or(self.filter.as_str(), |first| &first.message.subject);
             self.report_missed(subject.into(), consumer.missed());
@@ -237,8 +238,12 @@ impl<P: Platform> Source<P> {
         fetched.into_iter().zip(leases).collect()
     }
 
-    /// Like [`fetch`](Self::fetch), but waits on while jobs are held back only by the consumer's rate.
-    pub(super) async fn fetch_ready(self: Arc<Self>, count_max: u32, mut wait: Duration) -> Result<Sealed<P>, Error> {
+    /// Like [`fetch`](Self::fetch), but keeps waiting while jobs are held back only by the consumer's rate limit.
+    pub(super) async fn fetch_ready(
+        self: Arc<Self>,
+        count_max: u32,
+        mut wait: Duration,
+    ) -> Result<LeasedMessages<P>, Error> {
         loop {
             let sealed = self.clone().fetch(count_max, wait).await?;
             let is_throttled = |consumer: &v1::Consumer| {
@@ -251,13 +256,13 @@ impl<P: Platform> Source<P> {
         }
     }
 
-    /// Fetches the messages that are ready, or else waits for those that are delivered again later. The result is empty
-    /// only if there are neither. With `unreadable`, the call fails with that error instead of waiting.
+    /// Fetches the messages that are ready, or else waits for those that will be redelivered. The result is empty only
+    /// if there are neither. If `unreadable` is given, the call fails with that error instead of waiting.
     pub(super) async fn fetch_remaining(
         self: Arc<Self>,
         count_max: u32,
         unreadable: Option<Error>,
-    ) -> Result<Sealed<P>, Error> {
+    ) -> Result<LeasedMessages<P>, Error> {
         let mut wait = Duration::ZERO;
         loop {
             let sealed = self.clone().fetch_ready(count_max, wait).await?;
@@ -271,7 +276,7 @@ impl<P: Platform> Source<P> {
         }
     }
 
-    /// Returns whether the consumer is `wanted` in any room of the worker.
+    /// Returns whether the consumer's state satisfies the predicate `wanted` in any room of the worker.
     async fn any_consumer(&self, wanted: &(dyn Fn(&v1::Consumer) -> bool + Sync)) -> Result<bool, Error> {
         let is_wanted = |consumer: &v1::Consumer| consumer.name == self.name.as_str() && wanted(consumer);
         if let Some(room) = &self.room {
@@ -317,7 +322,7 @@ impl<P: Platform> Source<P> {
     /// so that a broken key store uses up no deliveries. The result is empty if one room of a filter is gone.
     ///
     /// Not cancel safe, unless the source is dropped as well.
-    pub(super) async fn open(self: Arc<Self>, sealed: Sealed<P>) -> Result<Vec<Delivery<P>>, Error> {
+    pub(super) async fn open(self: Arc<Self>, sealed: LeasedMessages<P>) -> Result<Vec<Delivery<P>>, Error> {
         let (fetched, leases): (Vec<_>, Vec<_>) = sealed.into_iter().unzip();
         let (opened, room_refusal) = match self.decrypt(fetched).await {
             Ok(opened) => opened,
@@ -325,7 +330,8 @@ impl<P: Platform> Source<P> {
                 let released = lease::settle(leases, JobOutcome::Release).await;
                 // `FORBIDDEN` from decryption may be about keys, so only the consumer's answer shows a lost membership.
                 let is_removed = matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed);
-                let continues = is_removed && self.outlives(&error) || released.is_err_and(|why| self.outlives(&why));
+                let continues = is_removed && self.can_continue_after(&error)
+                    || released.is_err_and(|why| self.can_continue_after(&why));
                 return if continues { Ok(Vec::new()) } else { Err(error) };
             }
         };
@@ -361,11 +367,12 @@ impl<P: Platform> Source<P> {
         });
         let readable: Vec<_> = readable.collect();
         drop(lease::settle(readable, JobOutcome::Release).await);
-        if self.outlives(&error) { Ok(Vec::new()) } else { Err(error) }
+        if self.can_continue_after(&error) { Ok(Vec::new()) } else { Err(error) }
     }
 
-    /// Decrypts messages and saves that they were seen. Saving before a program gets them means that no
-    /// acknowledgement can come first. Also returns the reason if this device refuses their whole room.
+    /// Decrypts messages, and records in the key store that they were seen. That happens before the program gets them,
+    /// so that no acknowledgement can precede the record. Also returns the reason if this device refuses their whole
+    /// room.
     async fn decrypt(&self, fetched: Vec<Fetched>) -> Result<(Vec<Opened>, Option<Error>), Error> {
         let items: Vec<_> = fetched.iter().map(|fetched| Item::Message(fetched.message.clone())).collect();
         let mut opener = self.opener.lock().await;
@@ -389,13 +396,14 @@ impl<P: Platform> Source<P> {
 
         let mut readable = self.readable.lock();
         readable.extend(opened.iter().filter(|(_, refusal)| refusal.is_none()).map(|(message, _)| message.sequence));
-        while readable.len() > READABLE_MAX {
+        while readable.len() > READABLE_SEQUENCES_MAX {
             readable.pop_first();
         }
         Ok((opened, room_refusal))
     }
 
-    /// Refuses messages that this device cannot decrypt: nobody can have worked on them through this worker.
+    /// Fails if this device cannot decrypt one of these messages, because nobody can then have worked on it through
+    /// this worker.
     pub(super) async fn check_readable(&self, sequences: &[Sequence]) -> Result<(), Error> {
         let unknown: Vec<_> = sequences.iter().filter(|sequence| !self.readable.lock().contains(sequence)).collect();
         let Some(subject) = self.filter.as_subject().filter(|_| !unknown.is_empty()) else { return Ok(()) };
@@ -418,7 +426,12 @@ impl<P: Platform> Source<P> {
 
     /// Returns the consumer's delivery limit, and whether a job that has failed becomes a dead letter. `is_final`
     /// means that the handler wants no retry.
-    pub(super) async fn judge(&self, room: RoomId, deliveries: u32, is_final: bool) -> Result<(u32, bool), Error> {
+    pub(super) async fn decide_dead_letter(
+        &self,
+        room: RoomId,
+        deliveries: u32,
+        is_final: bool,
+    ) -> Result<(u32, bool), Error> {
         let known = self.deliveries_max.lock().get(&room).copied();
         if let Some(deliveries_max) = known.filter(|&known| deliveries < known && !is_final) {
             return Ok((deliveries_max, false));

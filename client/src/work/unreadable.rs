@@ -13,17 +13,18 @@ use futures::future::try_join_all;
 use unibus_proto::position::Sequence;
 
 use super::lease::{self, Lease};
-use super::source::Source;
+use super::source::JobSource;
 use super::{JobOutcome, Notice};
 use crate::e2e::{Outlook, Refusal};
 use crate::{Error, Platform, Received};
 
 /// Delay before a deferred message is delivered again, and before a parked room is tried again.
-const DELAY: Duration = Duration::from_secs(30);
+const DEFER_DELAY: Duration = Duration::from_secs(30);
 
-/// Returns the unreadable messages of one fetch to their consumer. The result names those that wait for their keys.
+/// Gives the unreadable messages of one fetch back to their consumer, by the rules above. Returns the sequences of
+/// those that wait for their keys.
 pub(super) async fn settle<P: Platform>(
-    source: &Source<P>,
+    source: &JobSource<P>,
     unreadable: Vec<(Received, Refusal, Lease<P>)>,
     room_refusal: Option<Error>,
 ) -> Result<BTreeSet<Sequence>, Error> {
@@ -35,8 +36,8 @@ pub(super) async fn settle<P: Platform>(
         let lacking = unreadable.iter().filter(|(_, refusal, _)| refusal.outlook() != Outlook::Never);
         let deferred = lacking.map(|(message, ..)| message.sequence).collect();
         let leases = unreadable.into_iter().map(|(.., lease)| lease).collect();
-        lease::settle(leases, JobOutcome::Defer(DELAY)).await?;
-        if source.park(subject.clone(), room, DELAY) {
+        lease::settle(leases, JobOutcome::Defer(DEFER_DELAY)).await?;
+        if source.park(subject.clone(), room, DEFER_DELAY) {
             source.notify(Notice::Parked { subject, error });
         }
         return Ok(deferred);
@@ -58,7 +59,7 @@ pub(super) async fn settle<P: Platform>(
         }
     }
     try_join_all(dead_letters).await?;
-    for sequences in lease::defer_unreadable(without_key, DELAY).await? {
+    for sequences in lease::defer_unreadable(without_key, DEFER_DELAY).await? {
         deferred.retain(|sequence| !sequences.contains(&sequence.0));
         source.notify(Notice::SetAside { subject: subject.clone(), sequences });
     }

@@ -1,5 +1,5 @@
-//! The calls of a fetch. Its retries share an id, by which the nodes repeat a lost answer, and keep the messages of a
-//! slow answer from expiring.
+//! Sends one fetch. Its retries share an id, by which the nodes repeat a lost answer. While a slow answer downloads,
+//! renewals keep the leases of its messages from expiring.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,20 +19,23 @@ use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// Download time that an answer is sized for: long against a round trip, short against the default ack wait.
+/// Target download time of one answer. It is long compared with a round trip, and short compared with the default ack
+/// wait.
 const DOWNLOAD_TIME: Duration = Duration::from_secs(2);
-/// Size of an answer on a long path of unknown rate: that time at 1 Mbit/s.
-const FIRST_BYTES: u32 = 256 << 10;
-/// Renewals per ack wait: one may be late without harm.
+/// Answer size in bytes on a high-latency connection whose rate is unknown: `DOWNLOAD_TIME` at 1 Mbit/s. It is also the
+/// smallest size that is requested.
+const INITIAL_ANSWER_BYTES: u32 = 256 << 10;
+/// Number of lease renewals per ack wait. With three, one may be late without harm.
 const RENEWALS_PER_ACK_WAIT: u64 = 3;
 
 impl<P: Platform> Consumer<P> {
-    /// Interval at which held messages are renewed, by the ack wait that the last answer stated.
+    /// Returns the interval at which leases are renewed, based on the ack wait that the last answer reported.
     pub(crate) fn renewal_interval(&self) -> Duration {
         Duration::from_millis(self.ack_wait_ms.load(Ordering::Relaxed) / RENEWALS_PER_ACK_WAIT)
     }
 
-    /// Fetches until a node answers. A slow answer asks to be confirmed too, which restarts its ack wait.
+    /// Sends one fetch, and retries it until a node answers. After a slow download it sets `confirm` in the answer,
+    /// because confirming the messages restarts their ack wait.
     pub(super) async fn fetch_once(&self, request: v1::FetchRequest) -> Result<v1::FetchResponse, Error> {
         let renewal = v1::AckRequest {
             room: request.room.clone(),
@@ -79,11 +82,11 @@ impl<P: Platform> Consumer<P> {
     }
 }
 
-/// The size of the answer to ask for; 0 leaves it to the node.
+/// Returns the maximum answer size in bytes to request over this connection; 0 leaves the choice to the node.
 fn bytes_max(link: &Link) -> u32 {
     match link.download_rate() {
-        Some(rate) => FIRST_BYTES.max((rate * DOWNLOAD_TIME.as_secs_f64()) as u32),
-        None if link.round_trip() >= LONG_ROUND_TRIP => FIRST_BYTES,
+        Some(rate) => INITIAL_ANSWER_BYTES.max((rate * DOWNLOAD_TIME.as_secs_f64()) as u32),
+        None if link.round_trip() >= LONG_ROUND_TRIP => INITIAL_ANSWER_BYTES,
         None => 0,
     }
 }

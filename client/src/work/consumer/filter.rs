@@ -1,4 +1,5 @@
-//! Consumers over filters. The cluster gives each matching room a consumer of the same name, also later rooms.
+//! Consumers over filters. The cluster gives each matching room a consumer of the same name, including rooms that are
+//! created later.
 
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ pub struct ConsumerUpdate {
 }
 
 impl ConsumerUpdate {
-    /// Changes the settings that are not 0.
+    /// Changes the consumer's settings. Fields that are 0 keep their current values.
     pub fn settings(mut self, settings: v1::ConsumerSettings) -> Self {
         self.change.settings = Some(settings);
         self
@@ -40,20 +41,20 @@ impl ConsumerUpdate {
         self
     }
 
-    /// Stops the deliveries, or lets them go on.
+    /// Pauses or resumes the deliveries.
     pub fn paused(mut self, paused: bool) -> Self {
         self.change.paused = Some(paused);
         self
     }
 
-    /// Lets these users work with the consumer too, in place of those who could before.
+    /// Shares the consumer with these users, who replace those it was shared with before.
     pub fn share_with(mut self, users: &[Handle]) -> Self {
         self.change.sharing = Some(v1::Sharing { users: users.iter().map(Handle::to_string).collect() });
         self
     }
 
-    /// Sets whether a work queue outside the filter gets the consumer too when the user becomes a member or an admin
-    /// there. It begins at that membership. Clusters below feature level 13 ignore this.
+    /// Sets whether a work queue outside the filter also gets the consumer when the user becomes a member or an admin
+    /// there. The consumer then begins at the start of that membership. Clusters below feature level 13 ignore this.
     pub fn joins_queues(mut self, joins: bool) -> Self {
         self.change.joins_queues = Some(joins);
         self
@@ -64,7 +65,7 @@ impl ConsumerUpdate {
         Self { key_header: header.into(), ..self }
     }
 
-    /// Makes a new consumer read the rooms that exist already from their first message, and not after their newest.
+    /// Sets whether a new consumer reads existing rooms from their first message, instead of after their newest one.
     pub fn earliest(self, from_earliest: bool) -> Self {
         Self { from_earliest, ..self }
     }
@@ -97,8 +98,9 @@ impl<P: Platform> Client<P> {
         self.change_filter(Kind::Change, filter, name, update).await
     }
 
-    /// Removes the consumers of a name from the rooms of a filter, and those over this or narrower filters. A room that
-    /// another filter of that name still selects keeps its consumer. None is no error.
+    /// Removes the consumers of this name from the rooms of a filter, together with the consumers over this filter or
+    /// narrower ones. A room keeps its consumer if another filter of that name still selects it. It is no error if
+    /// there is nothing to remove.
     #[doc(hidden)]
     pub async fn remove_filter_consumer(&self, filter: &SubjectFilter, name: &ConsumerName) -> Result<(), Error> {
         self.change_filter(Kind::Remove, filter, name, ConsumerUpdate::default()).await
@@ -113,8 +115,8 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Turns consumers of single rooms into one over a filter, unless there is one. Returns false if the cluster is below
-    /// feature level 9.
+    /// Combines the same-named consumers of single rooms into a consumer over `filter`, unless that exists. Returns
+    /// false if the cluster is below feature level 9.
     pub(crate) async fn adopt_filter(&self, filter: &SubjectFilter, name: &ConsumerName) -> Result<bool, Error> {
         if self.consumers_of.is_some() {
             return Ok(true);
@@ -125,7 +127,8 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Waits for rooms in which a fetch probably finds a message, other than the `parked` ones.
+    /// Waits up to `wait` for rooms in which a fetch would probably find a message, and returns them. The `parked`
+    /// rooms are left out.
     pub(crate) async fn find_work(
         &self,
         filter: &SubjectFilter,

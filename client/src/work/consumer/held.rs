@@ -1,22 +1,24 @@
-//! The histories in which a consumer's messages were fetched. After a restore of the cluster their sequences may name
-//! other messages, so each result names the history, and nodes ignore those of an earlier one. Does no I/O.
+//! Remembers in which history of the cluster a consumer's messages were fetched. After a restore, their sequences may
+//! name other messages. Each settlement therefore names its history, and nodes ignore those of an earlier one. Does no
+//! I/O.
 
 use std::ops::RangeInclusive;
 
-/// The sequences that a handle has fetched in the last two histories that it has met.
+/// The ranges of sequences that a consumer handle has fetched, for the current history of the cluster and the previous
+/// one. Each restore begins a new history.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Held {
+pub(super) struct FetchedRanges {
     current: Option<(u64, RangeInclusive<u64>)>,
     earlier: Option<(u64, RangeInclusive<u64>)>,
 }
 
-impl Held {
-    /// All sequences belong to this history.
+impl FetchedRanges {
+    /// Creates a record in which every sequence counts as fetched in `history`.
     pub fn only_in(history: Option<u64>) -> Self {
         Self { current: history.map(|history| (history, 0..=u64::MAX)), earlier: None }
     }
 
-    /// Records a fetch, by its first and its last sequence.
+    /// Records that a range of sequences was fetched in `history`.
     pub fn note(&mut self, history: u64, fetched: RangeInclusive<u64>) {
         match &mut self.current {
             Some((known, range)) if *known == history => {
@@ -26,7 +28,7 @@ impl Held {
         }
     }
 
-    /// The history in which a sequence was fetched last; `None` if that was elsewhere.
+    /// Returns the history in which a sequence was last fetched; `None` if this handle does not remember fetching it.
     pub fn history_of(&self, sequence: u64) -> Option<u64> {
         let mut known = self.current.iter().chain(&self.earlier);
         known.find(|(_, range)| range.contains(&sequence)).map(|(history, _)| *history)
@@ -39,7 +41,7 @@ mod tests {
 
     #[test]
     fn a_sequence_keeps_its_history_until_it_is_fetched_again() {
-        let mut held = Held::default();
+        let mut held = FetchedRanges::default();
         held.note(0, 1..=5);
         held.note(0, 6..=9);
         held.note(100, 4..=6);

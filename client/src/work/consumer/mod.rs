@@ -1,5 +1,8 @@
 //! Consumers: a durable position in a room, shared by any number of a user's processes. Each message is delivered to
-//! one of them, and again, to any, until it is acknowledged.
+//! one of those processes, and is redelivered until it is acknowledged.
+//!
+//! This file manages consumers and settles their messages. `fetch.rs` sends a fetch, `open_fetch.rs` recovers a
+//! cancelled one, `held.rs` guards against restores, and `filter.rs` manages consumers over filters.
 
 mod fetch;
 mod filter;
@@ -24,7 +27,7 @@ use unibus_proto::v1::work_service_client::WorkServiceClient;
 use unibus_proto::v1::{Settlement, settlement::Outcome};
 
 pub use self::filter::ConsumerUpdate;
-use self::held::Held;
+use self::held::FetchedRanges;
 pub(crate) use self::open_fetch::OpenFetch;
 use crate::message::received::Received;
 use crate::read::subscription::{Start, messages};
@@ -51,21 +54,22 @@ pub struct Fetched {
     pub deliveries: u32,
 }
 
-/// A consumer of the caller's user. Clones, and other processes, share it.
+/// A handle for fetching and settling the messages of a consumer. Clones and other processes share the consumer.
 ///
-/// The result of a message that this handle fetched before a restore of the cluster changes nothing, because its sequence
-/// may name another message.
+/// Settling a message that this handle fetched before a restore of the cluster has no effect, because its sequence may
+/// now name another message.
 #[doc(hidden)]
 pub struct Consumer<P: Platform = TokioPlatform> {
     core: Arc<Core<P>>,
     room: RoomKey,
-    /// Its name in requests.
+    /// The consumer's name as requests carry it: `user/name` if it belongs to another user.
     name: Arc<str>,
-    /// The ack wait that the last answer stated, and the shortest possible one until then.
+    /// The ack wait in milliseconds that the last answer reported. Before the first answer, it is the shortest possible
+    /// one.
     ack_wait_ms: Arc<AtomicU64>,
-    /// The `missed` of the last answer.
+    /// The number of missed jobs that the last answer reported.
     missed: Arc<AtomicU64>,
-    held: Arc<Mutex<Held>>,
+    fetched_ranges: Arc<Mutex<FetchedRanges>>,
 }
 
 impl<P: Platform> Clone for Consumer<P> {
@@ -76,28 +80,28 @@ impl<P: Platform> Clone for Consumer<P> {
             name: self.name.clone(),
             ack_wait_ms: self.ack_wait_ms.clone(),
             missed: self.missed.clone(),
-            held: self.held.clone(),
+            fetched_ranges: self.fetched_ranges.clone(),
         }
     }
 }
 
 impl<P: Platform> Client<P> {
-    /// The same client, whose calls about consumers name those of another user. Admins of a room may do everything with
-    /// them except create them. Users with whom one is [shared](ConsumerUpdate::share_with) may work with it and with its
-    /// dead letters. Nodes below feature level 9 refuse such calls as `INVALID`.
+    /// Returns a client whose consumer calls refer to the consumers of `user`. Admins of a room may do everything with
+    /// those consumers except create them. Users with whom a consumer is [shared](ConsumerUpdate::share_with) may work
+    /// with it and with its dead letters. Nodes below feature level 9 refuse such calls as `INVALID`.
     #[doc(hidden)]
     pub fn with_consumers_of(&self, user: Handle) -> Self {
         Self { consumers_of: (user != self.identity().handle).then(|| user.into()), ..self.clone() }
     }
 
-    /// The same client, for a program that acts for callers with fewer rights. A work queue keeps the jobs that its
-    /// [`change_consumer`](Self::change_consumer) skips, even if the user may purge the room.
+    /// Returns a client for a program that acts for callers with fewer rights. A work queue keeps the jobs that this
+    /// client's [`change_consumer`](Self::change_consumer) skips, even if the user may purge the room.
     #[doc(hidden)]
     pub fn keeping_skipped_jobs(&self) -> Self {
         Self { keeps_skipped: true, ..self.clone() }
     }
 
-    /// The user whose consumers this client names, unless that is its own.
+    /// Returns the user to whose consumers this client refers; `None` if they are the caller's own.
     #[doc(hidden)]
     pub fn consumers_of(&self) -> Option<&Handle> {
         self.consumers_of.as_deref()
@@ -122,14 +126,14 @@ impl<P: Platform> Client<P> {
         let (settings, start) = (Some(settings), Some(start.wire()));
         let request = v1::PutConsumerRequest { room, name, settings, start, ..v1::PutConsumerRequest::default() };
         let answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
-        Ok((answer.consumer.ok_or_else(no_consumer)?, answer.created))
+        Ok((answer.consumer.ok_or_else(missing_consumer_error)?, answer.created))
     }
 
-    /// Creates a consumer that begins at `start`, or at the latest message. Of an existing one it changes the
-    /// settings that are not 0 and, if `moves` is set, the position. Messages before the new position that were
-    /// delivered and not acknowledged are kept.
+    /// Creates a consumer that begins at `start`, or else after the newest message. If the consumer exists, the call
+    /// changes the settings that are not 0 and, if `moves` is set, the position. Unacknowledged deliveries before the
+    /// new position are kept.
     ///
-    /// `VERSION_SKEW`: a node is too old to change a consumer in part; nothing was changed.
+    /// The error is `VERSION_SKEW` if a node is too old to change single settings. Nothing has changed then.
     #[doc(hidden)]
     pub async fn change_consumer(
         &self,
@@ -142,11 +146,12 @@ impl<P: Platform> Client<P> {
         self.change_ordered_consumer(room, name, "", named, start, moves).await
     }
 
-    /// Does the same for a consumer that keeps messages in order: those with the same value of the header `key` are
-    /// delivered one after another, each when the one before is acknowledged or dead. Messages without it are in no
-    /// order. Headers are clear, also in encrypted rooms. The key of an existing consumer never changes.
+    /// Like [`change_consumer`](Self::change_consumer), with an ordering key. Messages with the same value of the
+    /// header `key` are delivered one after another, each when the previous one is acknowledged or dead. Messages
+    /// without that header have no order. Headers are not encrypted, even in encrypted rooms. The key of an existing
+    /// consumer never changes.
     ///
-    /// `VERSION_SKEW`: a node is too old to keep an order; nothing was changed.
+    /// The error is `VERSION_SKEW` if a node is too old for ordering keys. Nothing has changed then.
     #[doc(hidden)]
     pub async fn change_ordered_consumer(
         &self,
@@ -176,11 +181,12 @@ impl<P: Platform> Client<P> {
             ..v1::PutConsumerRequest::default()
         };
         let mut answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
-        Ok((answer.consumer.take().ok_or_else(no_consumer)?, answer))
+        Ok((answer.consumer.take().ok_or_else(missing_consumer_error)?, answer))
     }
 
-    /// Moves a consumer as if it had just been created there: messages from `to` on are delivered again, and earlier
-    /// ones no longer have to be acknowledged. Dead ones stay. Returns the earlier position as well.
+    /// Moves a consumer to `to`, as if it had just been created there. Messages from `to` on are delivered again, and
+    /// earlier ones no longer have to be acknowledged. Dead letters stay. Returns the consumer and its previous
+    /// position.
     pub async fn reset_consumer(
         &self,
         room: impl Into<RoomKey>,
@@ -193,7 +199,8 @@ impl<P: Platform> Client<P> {
         Ok((consumer, answer.moved_from.unwrap_or_default()))
     }
 
-    /// Stops the deliveries of a consumer, or lets them go on. Workers keep what they have, and wait for more.
+    /// Pauses or resumes the deliveries of a consumer. During a pause, workers keep the jobs that they have and wait
+    /// for more.
     pub async fn pause_consumer(
         &self,
         room: impl Into<RoomKey>,
@@ -215,10 +222,10 @@ impl<P: Platform> Client<P> {
         let name = self.consumer_name(name);
         let request = v1::PutConsumerRequest { room, name, keeps_unset: true, must_exist: true, ..change };
         let mut answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
-        Ok((answer.consumer.take().ok_or_else(no_consumer)?, answer))
+        Ok((answer.consumer.take().ok_or_else(missing_consumer_error)?, answer))
     }
 
-    /// The dead messages of a consumer, with the reasons for which they failed.
+    /// Lists all dead letters of a consumer, with the reasons for which they failed.
     #[doc(hidden)]
     pub async fn dead_messages(
         &self,
@@ -238,8 +245,8 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// At most 1,024 of the [dead messages](Self::dead_messages), from a sequence on. The answer's `next_sequence` begins
-    /// the next page, and is 0 with the last one.
+    /// Lists up to 1,024 [dead letters](Self::dead_messages) from a sequence on. The answer's `next_sequence` is the
+    /// start of the next page, or 0 on the last page.
     #[doc(hidden)]
     pub async fn dead_messages_page(
         &self,
@@ -252,8 +259,9 @@ impl<P: Platform> Client<P> {
         self.core.list_dead(&self.core.target(Target::Any), request).await
     }
 
-    /// Gives up all messages of a consumer before a sequence, dead letters too, and leaves later ones as they are. Returns
-    /// its state afterwards. Safe to repeat. A work queue keeps the messages, unless the caller may purge it.
+    /// Makes a consumer skip all messages before a sequence, including dead letters, and returns its new state. Later
+    /// messages are not affected. A work queue keeps the skipped messages, unless the caller may purge it. The call is
+    /// safe to repeat.
     #[doc(hidden)]
     pub async fn skip_consumer(
         &self,
@@ -286,7 +294,7 @@ impl<P: Platform> Client<P> {
         Ok(state)
     }
 
-    /// The state of one message in a consumer, which says why it is not delivered.
+    /// Returns the state of one message in a consumer, which explains why the message is not being delivered.
     #[doc(hidden)]
     pub async fn explain_delivery(
         &self,
@@ -299,7 +307,8 @@ impl<P: Platform> Client<P> {
         self.core.explain_delivery(&self.core.target(Target::Any), request).await
     }
 
-    /// Lets other users work with an existing consumer, in place of those who could before. Needs feature level 9.
+    /// Shares an existing consumer with these users, who replace those it was shared with before. Needs feature level
+    /// 9.
     pub async fn share_consumer(
         &self,
         room: impl Into<RoomKey>,
@@ -314,7 +323,7 @@ impl<P: Platform> Client<P> {
 
     /// Limits the deliveries of an existing consumer, for all its workers together. A count of 0 removes the limit.
     ///
-    /// `VERSION_SKEW`: the cluster is below feature level 13, and nothing was changed.
+    /// The error is `VERSION_SKEW` if the cluster is below feature level 13. Nothing has changed then.
     pub async fn set_consumer_rate(
         &self,
         room: impl Into<RoomKey>,
@@ -345,18 +354,19 @@ impl<P: Platform> Client<P> {
         .await
     }
 
-    /// The caller's consumers of a room, by name.
+    /// Lists the caller's consumers of a room, ordered by name.
     pub async fn consumers(&self, room: impl Into<RoomKey>) -> Result<Vec<v1::Consumer>, Error> {
         let mut found = self.list_consumers(Some(room.into()), self.consumers_of.is_some()).await?.consumers;
         found.retain(|consumer| self.consumers_of().is_none_or(|user| consumer.user == user.as_str()));
         Ok(found)
     }
 
-    /// The consumers of a room by user and name, or of all rooms the 100 with the most to do. `of_all_users` adds
-    /// those of other users that the caller may see: admins of the cluster in every room that they may read, others in
-    /// the rooms that they administer.
+    /// Lists the consumers of a room, ordered by user and name. Without a room, it lists the 100 consumers that have
+    /// the most work in any room.
     ///
-    /// `INVALID` without a room: the node is too old. An older node also leaves out the consumers of others.
+    /// `of_all_users` adds the consumers of other users. Cluster admins see those in every room that they may read, and
+    /// other users in the rooms that they administer. An older node leaves them out, and refuses a call without a room
+    /// as `INVALID`.
     #[doc(hidden)]
     pub async fn list_consumers(
         &self,
@@ -368,8 +378,8 @@ impl<P: Platform> Client<P> {
         self.core.list_consumers(&self.core.target(Target::Any), request).await
     }
 
-    /// Like [`list_consumers`](Self::list_consumers), with `workers` and `owner_lacks_access` of each consumer. The node
-    /// asks the other nodes first.
+    /// Like [`list_consumers`](Self::list_consumers), but also fills in `workers` and `owner_lacks_access` of each
+    /// consumer. For that, the node first asks the other nodes.
     #[doc(hidden)]
     pub async fn list_consumers_with_workers(
         &self,
@@ -382,18 +392,18 @@ impl<P: Platform> Client<P> {
     }
 
     /// The number of consumers that the caller has in a room, and the number that other users have.
-    pub(crate) async fn all_consumers(&self, room: impl Into<RoomKey>) -> Result<(usize, usize), Error> {
+    pub(crate) async fn count_consumers(&self, room: impl Into<RoomKey>) -> Result<(usize, usize), Error> {
         let answer = self.list_consumers(Some(room.into()), false).await?;
         Ok((answer.consumers.len(), answer.others as usize))
     }
 
-    /// Removes a consumer; one that does not exist is no error.
+    /// Removes a consumer. It is no error if the consumer does not exist.
     pub async fn remove_consumer(&self, room: impl Into<RoomKey>, name: &ConsumerName) -> Result<(), Error> {
         let request = v1::RemoveConsumerRequest { room: Some(room.into().wire()), name: self.consumer_name(name) };
         self.core.remove_consumer(&self.core.target(Target::Any), request).await.map(drop)
     }
 
-    /// A consumer that was created before, to read with. Nothing is sent yet.
+    /// Returns a handle for fetching from an existing consumer. Nothing is sent yet.
     #[doc(hidden)]
     pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
         let ack_wait_ms = Arc::new(AtomicU64::new(ACK_WAIT_MS_MIN));
@@ -404,7 +414,7 @@ impl<P: Platform> Client<P> {
             name,
             ack_wait_ms,
             missed: Arc::default(),
-            held: Arc::default(),
+            fetched_ranges: Arc::default(),
         }
     }
 }
@@ -412,8 +422,8 @@ impl<P: Platform> Client<P> {
 impl<P: Platform> Consumer<P> {
     /// Waits for messages and returns up to `count_max` of them (at most 256), or none once `wait` has passed.
     ///
-    /// On a slow line it returns as many as download in about two seconds, and they do not expire meanwhile. An answer
-    /// that is lost never makes a message a dead letter.
+    /// On a slow connection, it returns as many messages as download in about two seconds, and their leases do not
+    /// expire meanwhile. A lost answer never makes a message a dead letter.
     pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
         let retries_end = retries::end_of_wait(&self.core.platform, wait);
         retries::until(retries_end, self.fetch_with_id(self.new_fetch_id(), count_max, wait)).await
@@ -427,7 +437,8 @@ impl<P: Platform> Consumer<P> {
         self.fetch_as(v1::FetchRequest { fetch_id, count_max, ..v1::FetchRequest::default() }, wait).await
     }
 
-    /// Fetches for another program, which repeats `key` if it does not get the messages.
+    /// Fetches on behalf of another program. If that program does not get the messages, a fetch with the same `key`
+    /// returns them again.
     pub(crate) async fn fetch_with_key(
         &self,
         key: &str,
@@ -463,7 +474,7 @@ impl<P: Platform> Consumer<P> {
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
             if let (Some(history), Some(first), Some(last)) = (answer.history, found.first(), found.last()) {
-                self.held.lock().note(history, first.sequence.0..=last.sequence.0);
+                self.fetched_ranges.lock().note(history, first.sequence.0..=last.sequence.0);
             }
             if answer.confirm {
                 // A confirmation without an answer may have counted, so the caller gets the messages in any case.
@@ -477,19 +488,20 @@ impl<P: Platform> Consumer<P> {
         }
     }
 
-    /// The number of jobs that the consumer has missed, if the last fetch said that retention has recently added to it.
+    /// Returns the total number of jobs that the consumer has missed, as the last fetch reported it. It is 0 unless
+    /// retention has deleted an unfinished job in the last 24 hours.
     pub(crate) fn missed(&self) -> u64 {
         self.missed.load(Ordering::Relaxed)
     }
 
-    /// The history of the cluster in which this handle has fetched a message.
+    /// Returns the cluster's history in which this handle fetched a sequence; `None` if that is unknown.
     pub(crate) fn history_of(&self, sequence: Sequence) -> Option<u64> {
-        self.held.lock().history_of(sequence.0)
+        self.fetched_ranges.lock().history_of(sequence.0)
     }
 
-    /// A handle for the results of messages that were fetched in this history.
+    /// Returns a handle that settles all messages as having been fetched in `history`.
     pub(crate) fn in_history(self, history: Option<u64>) -> Self {
-        Self { held: Arc::new(Held::only_in(history).into()), ..self }
+        Self { fetched_ranges: Arc::new(FetchedRanges::only_in(history).into()), ..self }
     }
 
     /// Acknowledges messages; they are settled on a majority of the nodes when this returns.
@@ -497,19 +509,19 @@ impl<P: Platform> Consumer<P> {
         self.settle(done, Outcome::Ack, Duration::ZERO).await
     }
 
-    /// Reports failed messages, to be delivered again after `delay`, or after the consumer's own pause if that is
-    /// zero.
+    /// Reports messages as failed. They are delivered again after `delay`, or after the consumer's retry delay if
+    /// `delay` is zero.
     pub async fn nak(&self, failed: impl IntoIterator<Item = Sequence>, delay: Duration) -> Result<(), Error> {
         self.settle(failed, Outcome::Nak, delay).await
     }
 
-    /// Marks messages as dead: they are not delivered again.
+    /// Turns messages into dead letters, which are not delivered again.
     pub async fn term(&self, failed: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
         self.settle(failed, Outcome::Term, Duration::ZERO).await
     }
 
-    /// Reports why a message failed, to be delivered again after the consumer's own pause or, if `is_last`, to be dead.
-    /// The nodes keep the reason of a dead message.
+    /// Reports a message as failed, with a reason. It is delivered again after the consumer's retry delay or, if
+    /// `is_last` is set, becomes a dead letter. The nodes keep the reason of a dead letter.
     pub async fn fail(&self, failed: Sequence, reason: &str, is_last: bool) -> Result<(), Error> {
         let outcome = if is_last { Outcome::Term } else { Outcome::Nak };
         let reasons = vec![v1::FailureReason { sequence: failed.0, reason: reason.into() }];
@@ -517,14 +529,15 @@ impl<P: Platform> Consumer<P> {
         self.settle_with(request, [failed], outcome, Duration::ZERO).await.map(drop)
     }
 
-    /// Like [`nak`](Self::nak), for a delay that a handler has asked for: zero means at once, and it may exceed an hour.
+    /// Like [`nak`](Self::nak), for a delay that a handler has asked for. Zero means at once, and the delay may exceed
+    /// an hour.
     pub(crate) async fn retry_in(&self, failed: Vec<Sequence>, delay: Duration) -> Result<(), Error> {
         let request = v1::AckRequest { long_delays: true, ..v1::AckRequest::default() };
         self.settle_with(request, failed, Outcome::Nak, delay.max(Duration::from_millis(1))).await.map(drop)
     }
 
-    /// Like [`defer`](Self::defer), for messages whose keys are missing. Returns the times from outside the membership
-    /// that the consumer has set aside instead.
+    /// Like [`defer`](Self::defer), for messages whose keys are missing. The consumer sets aside those that were
+    /// published while the user was not a member, and the call returns their ranges of sequences.
     pub(crate) async fn defer_unreadable(
         &self,
         held: Vec<Sequence>,
@@ -534,23 +547,25 @@ impl<P: Platform> Consumer<P> {
         self.settle_with(request, held, Outcome::Release, delay).await
     }
 
-    /// Extends the time for messages that take longer: they stay with the caller for the consumer's full time again.
+    /// Renews the leases of messages that are still being worked on, each for the consumer's full ack wait.
     pub async fn in_progress(&self, held: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
         self.settle(held, Outcome::InProgress, Duration::ZERO).await
     }
 
-    /// Returns messages that nobody has worked on: others may get them at once, and this delivery does not count.
+    /// Gives back messages that nobody has worked on. Other workers may get them at once, and this delivery does not
+    /// count.
     pub async fn release(&self, held: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
         self.settle(held, Outcome::Release, Duration::ZERO).await
     }
 
-    /// Returns messages that nobody can work on yet: they are delivered again after `delay`, and this delivery does
-    /// not count. It does count while a node has a feature level below 5.
+    /// Gives back messages that nobody can work on yet. They are delivered again after `delay`, and this delivery does
+    /// not count, unless a node has a feature level below 5.
     pub async fn defer(&self, held: impl IntoIterator<Item = Sequence>, delay: Duration) -> Result<(), Error> {
         self.settle(held, Outcome::Release, delay).await
     }
 
-    /// Ends the pause of those messages in a range that wait for another delivery. Needs feature level 9.
+    /// Ends the retry delay of the waiting messages in a range, so that they can be delivered at once. Needs feature
+    /// level 9.
     pub async fn hasten(&self, range: Range<Sequence>) -> Result<(), Error> {
         let count = u32::try_from(range.end.0.saturating_sub(range.start.0)).unwrap_or(u32::MAX);
         let due =
@@ -568,7 +583,8 @@ impl<P: Platform> Consumer<P> {
         self.settle_with(v1::AckRequest::default(), sequences, outcome, delay).await.map(drop)
     }
 
-    /// Sends settlements in requests that are otherwise like `request`. Returns the times that were set aside.
+    /// Settles messages with one outcome, using `request` as the template of each request. Returns the ranges of
+    /// sequences that the consumer has set aside.
     async fn settle_with(
         &self,
         request: v1::AckRequest,
@@ -585,7 +601,7 @@ impl<P: Platform> Consumer<P> {
         for (history, sequences) in by_history {
             // Each dead letter is a row, so one request for all of them would hold up the room's shard.
             for part in sequences.chunks(unibus_proto::limits::DEAD_MAX as usize) {
-                let settlements = runs(part.iter().copied(), outcome, delay_ms);
+                let settlements = to_settlements(part.iter().copied(), outcome, delay_ms);
                 for some in settlements.chunks(unibus_proto::limits::BATCH_MESSAGES_MAX) {
                     let answer =
                         self.report(v1::AckRequest { settlements: some.to_vec(), history, ..request.clone() }).await?;
@@ -602,12 +618,12 @@ impl<P: Platform> Consumer<P> {
     }
 }
 
-fn no_consumer() -> Error {
+fn missing_consumer_error() -> Error {
     Error::new(ErrorCode::VersionSkew, "put consumer: the node's response contains no consumer")
 }
 
-/// Combines consecutive sequences into one settlement each.
-fn runs(sequences: impl IntoIterator<Item = Sequence>, outcome: Outcome, delay_ms: u64) -> Vec<Settlement> {
+/// Builds the settlements for `sequences`, one for each run of consecutive sequences.
+fn to_settlements(sequences: impl IntoIterator<Item = Sequence>, outcome: Outcome, delay_ms: u64) -> Vec<Settlement> {
     let mut runs: Vec<Settlement> = Vec::new();
     for Sequence(sequence) in sequences {
         match runs.last_mut() {
@@ -627,7 +643,7 @@ mod tests {
 
     #[test]
     fn what_follows_each_other_is_one_settlement() {
-        let runs = runs([3, 4, 5, u64::MAX, 1].map(Sequence), Outcome::Ack, 0);
+        let runs = to_settlements([3, 4, 5, u64::MAX, 1].map(Sequence), Outcome::Ack, 0);
         let short: Vec<_> = runs.iter().map(|run| (run.first_sequence, run.count)).collect();
         assert_eq!(short, [(3, 3), (u64::MAX, 1), (1, 1)]);
     }

@@ -1,5 +1,5 @@
-//! Fetches that are cancelled before their answer arrives. The node may have handed out messages already, which nobody
-//! would get until their ack wait is over.
+//! Recovers the messages of a fetch that was cancelled before its answer arrived. The node may already have handed them
+//! out, and nobody else would get them until their ack wait is over.
 
 use std::time::Duration;
 
@@ -33,8 +33,8 @@ impl<P: Platform> OpenFetch<P> {
         fetched
     }
 
-    /// Repeats the last fetch if it was cancelled, and returns the messages that it holds. If it holds none, the repetition
-    /// may take one new message.
+    /// Repeats the last fetch if it was cancelled, and returns the messages that the node had handed out for it. If
+    /// there were none, the repetition may take one new message.
     pub(crate) async fn recover(&self) -> Result<Vec<Fetched>, Error> {
         let Some((consumer, fetch_id)) = self.0.lock().take() else { return Ok(Vec::new()) };
         consumer.fetch_with_id(fetch_id, 1, Duration::ZERO).await

@@ -1,5 +1,5 @@
-//! One consumer over all rooms that a filter selects: a consumer of the same name in each of them. Order and positions
-//! are those of each room. The nodes say which rooms have work.
+//! Fetches from all rooms that a filter selects, each of which has a consumer of the same name. Order and positions
+//! apply per room. The nodes report which rooms have work; in older clusters, `polling.rs` asks each room instead.
 
 mod polling;
 
@@ -16,51 +16,52 @@ use crate::transport::platform::Platform;
 use crate::transport::retries;
 use crate::{Client, Consumer, Error, ErrorCode, Fetched, TokioPlatform};
 
-/// Pause after the same rooms were said to have work twice, and had none: the node that says so lags.
-const MISSED_PAUSE: Duration = Duration::from_millis(10);
-/// Such rounds after which a fetch that does not wait gives up.
-const MISSES_MAX: u32 = 20;
+/// Pause after a node has reported work in the same rooms twice although they had none, which means that the node lags.
+const LAG_RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// Number of such false reports in a row after which a fetch gives up, once its wait is over.
+const FALSE_REPORTS_MAX: u32 = 20;
 
-/// Consumers of one name in the rooms that a filter selects.
+/// A handle for fetching from the same-named consumers of all rooms that a filter selects.
 #[doc(hidden)]
 pub struct RoomsConsumer<P: Platform = TokioPlatform> {
     client: Client<P>,
     filter: SubjectFilter,
     name: ConsumerName,
-    way: Way<P>,
+    discovery: WorkDiscovery<P>,
     pub(crate) open_fetch: Arc<OpenFetch<P>>,
 }
 
-enum Way<P: Platform> {
-    /// The cluster has not been asked yet.
+enum WorkDiscovery<P: Platform> {
+    /// It is not known yet whether the cluster supports consumers over filters.
     Unknown,
-    /// The nodes find the work. These rooms have not had their turn since the nodes named them.
-    Indexed(VecDeque<RoomId>),
+    /// The nodes report which rooms have work. The queue holds the reported rooms that were not fetched from yet.
+    ByNodes(VecDeque<RoomId>),
     Polling(Box<Polling<P>>),
 }
 
-type Found<P> = Option<(Consumer<P>, Vec<Fetched>)>;
+type FetchedBatch<P> = Option<(Consumer<P>, Vec<Fetched>)>;
 
 impl<P: Platform> Client<P> {
-    /// A consumer over a filter, to read with. Nothing is sent yet. If only single rooms have a consumer of this name, the
-    /// first fetch [extends it to the filter](Self::put_filter_consumer), with the settings of the oldest one.
+    /// Returns a handle for fetching from a consumer over a filter. Nothing is sent yet. If only single rooms have a
+    /// consumer of this name, the first fetch [extends it to the filter](Self::put_filter_consumer), with the settings
+    /// of the oldest one.
     #[doc(hidden)]
     pub fn consumer_of_rooms(&self, filter: &SubjectFilter, name: ConsumerName) -> RoomsConsumer<P> {
         RoomsConsumer {
             client: self.clone(),
             filter: filter.clone(),
             name,
-            way: Way::Unknown,
+            discovery: WorkDiscovery::Unknown,
             open_fetch: Arc::default(),
         }
     }
 }
 
 impl<P: Platform> RoomsConsumer<P> {
-    /// Waits for messages and returns up to `count_max` of them (at most 256), all of one room, with the consumer that
-    /// takes their results. Rooms with messages take turns. Returns `None` once `wait` has passed.
+    /// Waits for messages and returns up to `count_max` of them (at most 256), all of one room, with the consumer
+    /// through which to settle them. Rooms with messages take turns. Returns `None` once `wait` has passed.
     ///
-    /// Rooms that were removed, whose consumer was, or that the caller may not read any more, are left out.
+    /// A room is skipped if it or its consumer was removed, or if the caller may no longer read it.
     pub async fn fetch(
         &mut self,
         count_max: u32,
@@ -70,40 +71,42 @@ impl<P: Platform> RoomsConsumer<P> {
         retries::until(retries_end, self.fetch_except(&[], count_max, wait)).await
     }
 
-    /// Like [`fetch`](Self::fetch), but asks the nodes to leave out some rooms.
+    /// Like [`fetch`](Self::fetch), but asks the nodes to leave out the `parked` rooms.
     pub(crate) async fn fetch_except(
         &mut self,
         parked: &[RoomId],
         count_max: u32,
         wait: Duration,
-    ) -> Result<Found<P>, Error> {
-        let Self { client, filter, name, way, open_fetch } = self;
+    ) -> Result<FetchedBatch<P>, Error> {
+        let Self { client, filter, name, discovery, open_fetch } = self;
         let platform = &client.core.platform;
         let ends = platform.now() + wait;
         let mut misses = 0;
         let mut named = Vec::new();
         loop {
-            let rooms = match way {
-                Way::Indexed(rooms) => rooms,
-                Way::Polling(polling) => return polling.fetch(count_max, wait).await,
-                Way::Unknown => {
-                    *way = match client.adopt_filter(filter, name).await? {
-                        true => Way::Indexed(VecDeque::new()),
-                        false => Way::Polling(Box::new(Polling::new(client.clone(), filter.clone(), name.clone()))),
+            let rooms = match discovery {
+                WorkDiscovery::ByNodes(rooms) => rooms,
+                WorkDiscovery::Polling(polling) => return polling.fetch(count_max, wait).await,
+                WorkDiscovery::Unknown => {
+                    *discovery = match client.adopt_filter(filter, name).await? {
+                        true => WorkDiscovery::ByNodes(VecDeque::new()),
+                        false => {
+                            WorkDiscovery::Polling(Box::new(Polling::new(client.clone(), filter.clone(), name.clone())))
+                        }
                     };
                     continue;
                 }
             };
-            if let Some(found) = take(client, name, open_fetch, rooms, count_max).await? {
+            if let Some(found) = fetch_from_next_room(client, name, open_fetch, rooms, count_max).await? {
                 return Ok(Some(found));
             }
 
             let left = ends.saturating_sub(platform.now());
             if misses > 0 {
-                if left.is_zero() && misses >= MISSES_MAX {
+                if left.is_zero() && misses >= FALSE_REPORTS_MAX {
                     return Ok(None);
                 }
-                platform.sleep(MISSED_PAUSE).await;
+                platform.sleep(LAG_RETRY_PAUSE).await;
             }
             let before = std::mem::replace(&mut named, client.find_work(filter, name, parked, left).await?);
             rooms.extend(&named);
@@ -115,14 +118,14 @@ impl<P: Platform> RoomsConsumer<P> {
     }
 }
 
-/// Fetches from the next of the rooms that has messages.
-async fn take<P: Platform>(
+/// Takes rooms from the front of `rooms` until one has messages, and returns those.
+async fn fetch_from_next_room<P: Platform>(
     client: &Client<P>,
     name: &ConsumerName,
     open_fetch: &OpenFetch<P>,
     rooms: &mut VecDeque<RoomId>,
     count_max: u32,
-) -> Result<Found<P>, Error> {
+) -> Result<FetchedBatch<P>, Error> {
     let mut failed = None;
     while let Some(room) = rooms.pop_front() {
         let consumer = client.consumer(room, name.clone());
@@ -138,7 +141,7 @@ async fn take<P: Platform>(
     failed.map_or(Ok(None), Err)
 }
 
-/// Returns whether a room, or its consumer, does not exist any more for the caller.
+/// Returns whether `error` means that a room or its consumer no longer exists, or that the caller has lost access.
 pub(crate) fn is_gone(error: &Error) -> bool {
     use ErrorCode::{ConsumerNotFound, Forbidden, RoomClosed, RoomNotFound};
     matches!(error.code, RoomNotFound | RoomClosed | Forbidden | ConsumerNotFound)

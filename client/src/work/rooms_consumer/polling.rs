@@ -15,33 +15,33 @@ use super::is_gone;
 use crate::transport::platform::Platform;
 use crate::{Client, Consumer, Error, ErrorCode, Fetched, Start};
 
-/// Interval at which new rooms are looked for, and longest time for which rooms are waited for at once.
-const LOOK: Duration = Duration::from_secs(2);
-/// A room without messages is passed over for this time while others have some.
-const EMPTY: Duration = Duration::from_millis(200);
-/// Rooms that are waited for at once. Where there are more, they take turns.
-const WAITED_FOR_MAX: usize = 256;
+/// Interval at which the list of rooms is read again. It also limits each wait for messages.
+const ROOM_LIST_INTERVAL: Duration = Duration::from_secs(2);
+/// Time for which a room without messages is skipped while other rooms have some.
+const EMPTY_ROOM_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of rooms in which the worker waits for messages at once. If there are more, they take turns.
+const CONCURRENT_WAITS_MAX: usize = 256;
 
-/// Consumers of one name in the rooms that a filter selects. Rooms that are created later get theirs when somebody
-/// fetches.
+/// Polls the same-named consumers of the rooms that a filter selects. A room that is created later gets its consumer
+/// during a fetch.
 pub(super) struct Polling<P: Platform> {
     client: Client<P>,
     filter: SubjectFilter,
     name: ConsumerName,
     rooms: Vec<ServedRoom<P>>,
-    /// The room that is looked at first, so that all get their turn.
-    next: usize,
-    looked_at: Option<Duration>,
+    /// Index of the room that is polled first next time, so that all rooms get their turn.
+    next_room: usize,
+    rooms_listed_at: Option<Duration>,
     /// The oldest of the consumers, whose settings later rooms get.
     oldest: Option<v1::Consumer>,
-    /// Rooms whose consumer was removed meanwhile. A new one would deliver everything again.
-    left_out: BTreeSet<RoomId>,
+    /// Rooms whose consumer was removed meanwhile. It is not created again, because it would redeliver everything.
+    rooms_without_consumer: BTreeSet<RoomId>,
 }
 
 struct ServedRoom<P: Platform> {
     id: RoomId,
     consumer: Consumer<P>,
-    /// Time at which it had no message to deliver.
+    /// The time at which the room was last found to have no message to deliver.
     empty_at: Option<Duration>,
 }
 
@@ -52,10 +52,10 @@ impl<P: Platform> Polling<P> {
             filter,
             name,
             rooms: Vec::new(),
-            next: 0,
-            looked_at: None,
+            next_room: 0,
+            rooms_listed_at: None,
             oldest: None,
-            left_out: BTreeSet::new(),
+            rooms_without_consumer: BTreeSet::new(),
         }
     }
 
@@ -66,13 +66,13 @@ impl<P: Platform> Polling<P> {
     ) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
         let ends = self.now() + wait;
         loop {
-            self.look_for_rooms().await?;
-            let found = self.take(count_max, wait.is_zero()).await?;
+            self.refresh_rooms().await?;
+            let found = self.fetch_ready(count_max, wait.is_zero()).await?;
             let left = ends.saturating_sub(self.now());
             if found.is_some() || left.is_zero() {
                 return Ok(found);
             }
-            if let Some(found) = self.wait(left.min(LOOK)).await {
+            if let Some(found) = self.wait(left.min(ROOM_LIST_INTERVAL)).await {
                 return Ok(Some(found));
             }
         }
@@ -83,9 +83,9 @@ impl<P: Platform> Polling<P> {
     }
 
     /// Reads the list of rooms when it is due, and creates the consumers that are missing.
-    async fn look_for_rooms(&mut self) -> Result<(), Error> {
+    async fn refresh_rooms(&mut self) -> Result<(), Error> {
         let now = self.now();
-        if self.looked_at.is_some_and(|at| now < at + LOOK) {
+        if self.rooms_listed_at.is_some_and(|at| now < at + ROOM_LIST_INTERVAL) {
             return Ok(());
         }
         let rooms = self.client.list_rooms(Some(&self.filter)).await?;
@@ -103,14 +103,14 @@ impl<P: Platform> Polling<P> {
                 consumers => consumers?,
             };
             match consumers.into_iter().find(|consumer| consumer.name == self.name.as_str()) {
-                None if self.left_out.contains(&id) => {}
+                None if self.rooms_without_consumer.contains(&id) => {}
                 None => missing.push((id, room.created_ms)),
                 Some(found) => {
                     let is_older = |oldest: &v1::Consumer| found.created_ms < oldest.created_ms;
                     if self.oldest.as_ref().is_none_or(is_older) {
                         self.oldest = Some(found);
                     }
-                    self.serve(id);
+                    self.add_room(id);
                 }
             }
         }
@@ -129,42 +129,47 @@ impl<P: Platform> Polling<P> {
                 Err(error) if is_gone(&error) => {}
                 put => {
                     put?;
-                    self.serve(id);
+                    self.add_room(id);
                 }
             }
         }
-        self.looked_at = Some(now);
+        self.rooms_listed_at = Some(now);
         Ok(())
     }
 
-    fn serve(&mut self, id: RoomId) {
+    fn add_room(&mut self, id: RoomId) {
         let consumer = self.client.consumer(id, self.name.clone());
         self.rooms.push(ServedRoom { id, consumer, empty_at: None });
     }
 
-    /// Takes messages that can be delivered now, from the first room that has some.
-    async fn take(&mut self, count_max: u32, from_all: bool) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
+    /// Fetches without waiting from the first room that has messages. Rooms that were recently empty are skipped,
+    /// unless `from_all` is set.
+    async fn fetch_ready(
+        &mut self,
+        count_max: u32,
+        from_all: bool,
+    ) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
         let (now, mut failed) = (self.now(), None);
         let mut left = self.rooms.len();
         while left > 0 {
             left -= 1;
-            self.next = if self.next >= self.rooms.len() { 0 } else { self.next };
-            let room = &mut self.rooms[self.next];
-            if !from_all && room.empty_at.is_some_and(|at| now < at + EMPTY) {
-                self.next += 1;
+            self.next_room = if self.next_room >= self.rooms.len() { 0 } else { self.next_room };
+            let room = &mut self.rooms[self.next_room];
+            if !from_all && room.empty_at.is_some_and(|at| now < at + EMPTY_ROOM_PAUSE) {
+                self.next_room += 1;
                 continue;
             }
             match room.consumer.fetch(count_max, Duration::ZERO).await {
                 Ok(found) if found.is_empty() => room.empty_at = Some(now),
                 Ok(found) => {
                     room.empty_at = None;
-                    self.next += 1;
+                    self.next_room += 1;
                     return Ok(Some((room.consumer.clone(), found)));
                 }
                 Err(error) if is_gone(&error) => {
-                    let room = self.rooms.remove(self.next);
+                    let room = self.rooms.remove(self.next_room);
                     if error.code == ErrorCode::ConsumerNotFound {
-                        self.left_out.insert(room.id);
+                        self.rooms_without_consumer.insert(room.id);
                     }
                     continue;
                 }
@@ -172,20 +177,20 @@ impl<P: Platform> Polling<P> {
                 Err(error) if error.is_transient() => failed = Some(error),
                 Err(error) => return Err(error),
             }
-            self.next += 1;
+            self.next_room += 1;
         }
         failed.map_or(Ok(None), Err)
     }
 
-    /// Waits in all rooms at once, for the first message of any. Other rooms may deliver one at the same time: those are
-    /// returned for others, also when the future of this call is dropped.
+    /// Waits in many rooms at once, and returns the first message that any of them delivers. Messages that other rooms
+    /// deliver meanwhile are released for other workers, even if this future is dropped.
     async fn wait(&self, wait: Duration) -> Option<(Consumer<P>, Vec<Fetched>)> {
         if self.rooms.is_empty() {
             self.client.core.platform.sleep(wait).await;
         }
         let (sender, first) = oneshot::channel();
         let sender = Arc::new(Mutex::new(Some(sender)));
-        let in_turn = self.rooms.iter().cycle().skip(self.next).take(self.rooms.len().min(WAITED_FOR_MAX));
+        let in_turn = self.rooms.iter().cycle().skip(self.next_room).take(self.rooms.len().min(CONCURRENT_WAITS_MAX));
         for room in in_turn {
             let (consumer, sender) = (room.consumer.clone(), sender.clone());
             self.client.core.platform.spawn(Box::pin(async move {
