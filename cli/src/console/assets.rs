@@ -1,4 +1,4 @@
-//! The stylesheet, the scripts and the icon. They are part of the program, and no page loads anything else.
+//! Serves the stylesheet, the scripts and the icon. They are compiled into the program, and pages load nothing else.
 
 use axum::http::header;
 use axum::routing::get;

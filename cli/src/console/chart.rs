@@ -1,15 +1,16 @@
-//! Charts of figures over time, as SVG.
+//! Renders time series as SVG charts.
 
 use maud::{Markup, html};
 
 use super::history::Series;
 use crate::base::time::in_local_zone;
 
-/// Size of the drawing in its own units; the stylesheet stretches it.
+/// Width of a chart in SVG user units. The stylesheet stretches the chart to fit the page.
 const WIDTH: f64 = 600.0;
 const HEIGHT: f64 = 100.0;
 
-/// A figure with its current value and its history. `format` writes a value, or the lack of one.
+/// Renders a metric's current value and a chart of its history. `format` formats a value, which is `None` if it was not
+/// measured.
 pub fn chart(name: &str, help: &str, series: &Series, format: fn(Option<f64>) -> String) -> Markup {
     let times = series.points().map(|(at_ms, _)| at_ms);
     let first_ms = times.clone().min().unwrap_or_default();
@@ -55,7 +56,7 @@ pub fn chart(name: &str, help: &str, series: &Series, format: fn(Option<f64>) ->
     }
 }
 
-/// The smallest of 1, 2, 5, 10, 20 and so on that is at least the value.
+/// Rounds `value` up to the next number in the series 1, 2, 5, 10, 20, 50 and so on.
 fn round_up(value: f64) -> f64 {
     let magnitude = 10f64.powf(value.max(1.0).log10().floor());
     [1.0, 2.0, 5.0].map(|step| step * magnitude).into_iter().find(|top| *top >= value).unwrap_or(10.0 * magnitude)

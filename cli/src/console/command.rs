@@ -8,19 +8,19 @@ use crate::session::Global;
 /// A command of `unibusctl`.
 #[derive(Clone, Default)]
 pub struct Command {
-    /// The arguments, without the program's name and the options of every command.
+    /// The command's arguments, without the program name and the global options.
     pub words: Vec<String>,
-    /// The command reads standard input.
+    /// Whether the command reads standard input.
     pub has_input: bool,
 }
 
 impl Command {
-    /// A command without input.
+    /// Creates a command from its arguments. The command does not read standard input.
     pub fn new(words: &[&str]) -> Self {
         Self { words: words.iter().map(|&word| word.to_owned()).collect(), ..Self::default() }
     }
 
-    /// The command in shell syntax, for the profile of the console.
+    /// Formats the command in shell syntax, with `--profile` if the console was started with a profile.
     pub fn line(&self, global: &Global) -> String {
         let words: Vec<_> = self.words_with_profile(global).map(shell_word).collect();
         format!("unibusctl {}{}", words.join(" "), if self.has_input { " < FILE" } else { "" })
@@ -31,7 +31,7 @@ impl Command {
         profile.chain(self.words.iter().map(String::as_str))
     }
 
-    /// The command, for remedies that repeat it.
+    /// Converts the command to an [`Again`], with which an error's remedy tells the user how to repeat it.
     pub fn again(&self, global: &Global) -> Again {
         Again::of(std::iter::once("unibusctl").chain(self.words_with_profile(global)).map(Into::into))
     }

@@ -1,4 +1,5 @@
-//! Admits the user's own browser and nobody else. Loopback is shared with other users and with every open web page.
+//! Lets only the user's own browser access the console. Listening on loopback is not enough, because other local users
+//! and any open web page can connect to it.
 
 use std::sync::Arc;
 
@@ -15,11 +16,12 @@ use crate::base::exit::Result;
 use crate::base::output::Output;
 use crate::base::random::{fill, random_word};
 
-/// The beginning of the path of a link that signs a browser in.
-const OPEN: &str = "/open/";
+/// Path prefix of the single-use link that signs a browser in.
+const SIGN_IN_PREFIX: &str = "/open/";
 const COOKIE: &str = "unibus_console";
-/// Headers of every response. With `no-referrer`, browsers would send `Origin: null` with the console's own forms.
-const HEADERS: [(&str, &str); 6] = [
+/// Security headers that are added to every response. The referrer policy is not `no-referrer`, because browsers would
+/// then send `Origin: null` with the console's own forms.
+const SECURITY_HEADERS: [(&str, &str); 6] = [
     ("content-security-policy", "default-src 'self'; frame-ancestors 'none'; form-action 'self'; base-uri 'self'"),
     ("cache-control", "no-store"),
     ("x-content-type-options", "nosniff"),
@@ -28,14 +30,15 @@ const HEADERS: [(&str, &str); 6] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
-/// The secrets of one run of the console.
+/// Authenticates browsers, with secrets that are generated each time the console starts.
 pub struct Guard {
     port: u16,
-    /// The first segment of every path. Cookies ignore ports, so the path keeps the cookie from other local servers.
-    scope: String,
+    /// The random first segment of every page's path. Cookies ignore ports, so only this path stops browsers from
+    /// sending the cookie to other local servers.
+    path_secret: String,
     cookie: String,
     form_token: String,
-    /// The secret of the one link that is unused.
+    /// The secret of the current sign-in link. It is replaced as soon as the link is used.
     link: Mutex<String>,
     pub out: Output,
 }
@@ -43,34 +46,42 @@ pub struct Guard {
 impl Guard {
     /// Creates the secrets for a console on this port. Links are printed to `out`.
     pub fn new(port: u16, out: Output) -> Self {
-        Self { port, scope: random_word(), cookie: secret(), form_token: secret(), link: Mutex::new(secret()), out }
+        Self {
+            port,
+            path_secret: random_word(),
+            cookie: random_secret(),
+            form_token: random_secret(),
+            link: Mutex::new(random_secret()),
+            out,
+        }
     }
 
-    /// The path below which all pages lie, without a slash at its end.
+    /// Returns the path prefix of all pages, without a trailing slash.
     pub fn root(&self) -> String {
-        format!("/{}", self.scope)
+        format!("/{}", self.path_secret)
     }
 
-    /// The token that every form must send back.
+    /// Returns the CSRF token that every form must send back.
     pub fn form_token(&self) -> &str {
         &self.form_token
     }
 
-    /// Returns whether a form has come from one of the console's pages.
+    /// Returns whether `found` is the CSRF token, which proves that a form comes from one of the console's pages.
     pub fn is_form_token(&self, found: &str) -> bool {
-        is_same(found, &self.form_token)
+        matches_secret(found, &self.form_token)
     }
 
-    /// Prints the unused link.
+    /// Prints the current single-use sign-in link.
     pub fn print_link(&self) -> Result<()> {
-        let url = format!("http://127.0.0.1:{}{OPEN}{}", self.port, self.link.lock());
+        let url = format!("http://127.0.0.1:{}{SIGN_IN_PREFIX}{}", self.port, self.link.lock());
         self.out.either("console", || json!({ "url": url }), || url.clone())
     }
 
-    /// Answers a request unless it may go on to the pages.
+    /// Returns a refusal, a sign-in response or a redirect for `request`, or `None` if the request may go on to the
+    /// pages.
     fn intercept(&self, request: &Request) -> Option<Response> {
         let headers = request.headers();
-        let Some(host) = text(headers, "host").filter(|host| self.is_own_host(host)) else {
+        let Some(host) = header_text(headers, "host").filter(|host| self.is_own_host(host)) else {
             let port = self.port;
             return Some(refuse(&format!(
                 "The console answers only at 127.0.0.1:{port} and localhost:{port}. From another machine, forward the \
@@ -78,10 +89,10 @@ impl Guard {
             )));
         };
         let path = request.uri().path();
-        if let Some(link) = path.strip_prefix(OPEN).filter(|_| request.method() == Method::GET) {
+        if let Some(link) = path.strip_prefix(SIGN_IN_PREFIX).filter(|_| request.method() == Method::GET) {
             return Some(self.sign_in(link));
         }
-        if is_foreign(request, host) {
+        if is_cross_origin(request, host) {
             return Some(refuse("The console refuses requests from other web pages. Open it in a tab of its own."));
         }
         if !self.has_cookie(headers) {
@@ -93,7 +104,8 @@ impl Guard {
         is_root.then(|| Redirect::to(&self.first_page()).into_response())
     }
 
-    /// Other names could belong to anybody, who can make them resolve to loopback.
+    /// Returns whether `host` is `127.0.0.1` or `localhost` with the console's port. The owner of any other name could
+    /// make it resolve to loopback (DNS rebinding).
     fn is_own_host(&self, host: &str) -> bool {
         let (name, port) = host.rsplit_once(':').unwrap_or((host, "80"));
         ["127.0.0.1", "localhost"].contains(&name) && port == self.port.to_string()
@@ -102,27 +114,27 @@ impl Guard {
     fn has_cookie(&self, headers: &HeaderMap) -> bool {
         let lines = headers.get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
         let mut cookies = lines.flat_map(|line| line.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
-        cookies.any(|(name, value)| name == COOKIE && is_same(value, &self.cookie))
+        cookies.any(|(name, value)| name == COOKIE && matches_secret(value, &self.cookie))
     }
 
     fn first_page(&self) -> String {
         format!("{}/overview", self.root())
     }
 
-    /// Uses up the link, and sets the cookie.
+    /// Signs a browser in if `found` is the secret of the current link: sets the session cookie, and replaces the link.
     fn sign_in(&self, found: &str) -> Response {
         {
             let mut link = self.link.lock();
-            if !is_same(found, &link) {
+            if !matches_secret(found, &link) {
                 return refuse(
                     "This link was used already, or belongs to another console. Open the last link that `unibusctl \
                      console` has printed.",
                 );
             }
-            *link = secret();
+            *link = random_secret();
         }
         self.out.hint("a browser has signed in; the next link is for another one");
-        // The console works without a reader of its output.
+        // The console keeps working even if its standard output is closed.
         drop(self.print_link());
 
         // After a redirect, a browser that has come from another site would not send a strict cookie.
@@ -142,45 +154,46 @@ impl Guard {
     }
 }
 
-/// Refuses the requests of strangers, and adds the protective headers to every response.
+/// Middleware that refuses unauthenticated and cross-origin requests, and adds the security headers to every response.
 pub async fn admit(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
     let mut response = match guard.intercept(&request) {
         Some(response) => response,
         None => next.run(request).await,
     };
-    for (name, value) in HEADERS {
+    for (name, value) in SECURITY_HEADERS {
         response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
     }
     response
 }
 
-/// Returns whether another web page may have caused a request. A page on another port of this machine counts as the
-/// same site, so its requests have the cookie.
-fn is_foreign(request: &Request, host: &str) -> bool {
+/// Returns whether a page of another origin may have caused `request`. The cookie does not rule that out, because a
+/// page on another port of this machine counts as the same site.
+fn is_cross_origin(request: &Request, host: &str) -> bool {
     let headers = request.headers();
     let is_own_origin = match headers.get(header::ORIGIN) {
         Some(origin) => *origin == format!("http://{host}"),
         None => request.method().is_safe(),
     };
-    !is_own_origin || text(headers, "sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site))
+    !is_own_origin
+        || header_text(headers, "sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site))
 }
 
-/// A refusal is plain text, because a link to the stylesheet would reveal the path of the cookie.
+/// Builds a 403 response. It is plain text, because a link to the stylesheet would reveal the cookie's secret path.
 pub fn refuse(why: &str) -> Response {
     (StatusCode::FORBIDDEN, format!("{why}\n")).into_response()
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-fn secret() -> String {
+fn random_secret() -> String {
     let mut bytes = [0; 24];
     fill(&mut bytes);
     hex::encode(bytes)
 }
 
-/// Compares hashes, so that the time of the comparison says nothing about the secret.
-fn is_same(found: &str, secret: &str) -> bool {
+/// Returns whether `found` equals `secret`. It compares their hashes, so that timing reveals nothing about the secret.
+fn matches_secret(found: &str, secret: &str) -> bool {
     sha256(found.as_bytes()) == sha256(secret.as_bytes())
 }

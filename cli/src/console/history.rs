@@ -1,24 +1,25 @@
-//! The figures of the cluster since the console started, in bounded memory.
+//! Keeps the cluster's metrics since the console started, as time series in bounded memory.
 
-/// Number of points at which neighbours are merged. A chart has fewer pixels than twice this.
+/// Maximum number of points in a series. Above it, adjacent points are merged in pairs. A chart is less than twice this
+/// many pixels wide.
 const POINTS_MAX: usize = 360;
 
-/// One figure over time.
+/// A time series of one metric.
 #[derive(Clone, Default)]
 pub struct Series {
     points: Vec<Point>,
-    /// The number of times that neighbours were merged. A full point stands for two to this power of samples.
+    /// Number of times that adjacent points were merged. A full point covers `2^merges` samples.
     merges: u32,
     latest: Option<f64>,
 }
 
-/// The mean of some consecutive samples.
+/// A point of a time series, which holds the mean of some consecutive samples.
 #[derive(Clone, Copy)]
 struct Point {
     at_ms: u64,
     samples: u32,
-    /// Number and sum of the samples that had a value.
-    known: u32,
+    /// Number of samples that had a value; `sum` adds up their values.
+    measured_samples: u32,
     sum: f64,
 }
 
@@ -27,17 +28,18 @@ impl Point {
         Self {
             at_ms: later.at_ms,
             samples: self.samples + later.samples,
-            known: self.known + later.known,
+            measured_samples: self.measured_samples + later.measured_samples,
             sum: self.sum + later.sum,
         }
     }
 }
 
 impl Series {
-    /// Adds a sample; `None` if the figure could not be measured.
+    /// Adds a sample. `value` is `None` if the metric could not be measured.
     pub fn push(&mut self, at_ms: u64, value: Option<f64>) {
         self.latest = value;
-        let point = Point { at_ms, samples: 1, known: value.is_some().into(), sum: value.unwrap_or_default() };
+        let point =
+            Point { at_ms, samples: 1, measured_samples: value.is_some().into(), sum: value.unwrap_or_default() };
         match self.points.last_mut() {
             Some(last) if last.samples < 1 << self.merges => *last = last.merge(point),
             _ => self.points.push(point),
@@ -56,7 +58,9 @@ impl Series {
 
     /// Time and mean value of each point, oldest first.
     pub fn points(&self) -> impl Iterator<Item = (u64, Option<f64>)> + Clone {
-        self.points.iter().map(|point| (point.at_ms, (point.known > 0).then(|| point.sum / f64::from(point.known))))
+        self.points.iter().map(|point| {
+            (point.at_ms, (point.measured_samples > 0).then(|| point.sum / f64::from(point.measured_samples)))
+        })
     }
 }
 

@@ -7,16 +7,16 @@ use maud::{DOCTYPE, Markup, html};
 use super::action::Outcome;
 use super::command::Command;
 use super::monitor::Health;
-use super::page::{DONE, Page, View};
+use super::page::{Page, RESULT_PARAMETER, View};
 use super::ui::{self, Tone};
 use crate::operations::cluster::status::is_healthy;
 
-/// An entry of the navigation.
+/// An entry in the navigation sidebar.
 struct Section {
     text: &'static str,
-    /// The first path segments of its pages; the entry links to the first one.
+    /// The first path segments of the pages that belong to this section. The entry links to the first one.
     paths: &'static [&'static str],
-    /// Its icon, as an SVG path in a square of 20 units.
+    /// The section's icon, as an SVG path in a square of 20 by 20 units.
     icon: &'static str,
 }
 
@@ -35,10 +35,10 @@ const SECTIONS: [Section; 8] = [
     Section { text: "Audit log", paths: &["audit"], icon: "M5 2.5h10v15H5zM8 6.5h4M8 10h4M8 13.5h2" },
 ];
 
-/// Answers with a whole page.
+/// Wraps `view` in the frame that all pages share, and returns the HTML document as a response.
 pub fn respond(page: &Page, status: StatusCode, view: View) -> Response {
     let health = page.console.monitor.health();
-    let outcome = page.query(DONE).and_then(|key| page.console.submissions.outcome(key));
+    let outcome = page.query(RESULT_PARAMETER).and_then(|key| page.console.submissions.outcome(key));
     let command = Command { words: view.command.clone(), ..Command::default() };
     let refresh = if view.is_live { view.live_url.clone().unwrap_or_else(|| page.url()) } else { "health".into() };
     let document = html! {
@@ -60,7 +60,7 @@ pub fn respond(page: &Page, status: StatusCode, view: View) -> Response {
                 main #content tabindex="-1" {
                     (problems(&health))
                     (heading(page, &view))
-                    @if let Some(outcome) = outcome { (result(&outcome)) }
+                    @if let Some(outcome) = outcome { (action_result(&outcome)) }
                     (view.body)
                     @if !command.words.is_empty() {
                         p.terminal { "In a terminal: " (ui::command(&command.line(&page.console.global))) }
@@ -72,10 +72,10 @@ pub fn respond(page: &Page, status: StatusCode, view: View) -> Response {
     (status, Html(document.into_string())).into_response()
 }
 
-/// The parts of the frame that change while a page is open.
+/// Renders the health badge and the problem notices, which the script refreshes while a page is open.
 pub fn live_parts(page: &Page) -> Markup {
     let health = page.console.monitor.health();
-    html! { (indicator(&health)) (problems(&health)) }
+    html! { (health_badge(&health)) (problems(&health)) }
 }
 
 fn sidebar(page: &Page, health: &Health) -> Markup {
@@ -93,7 +93,7 @@ fn sidebar(page: &Page, health: &Health) -> Markup {
                 }
             }
             div.session {
-                (indicator(health))
+                (health_badge(health))
                 p {
                     "Signed in as " strong { (page.client().identity().handle) }
                     @if let Some(profile) = &console.global.profile { ", profile " (profile) }
@@ -105,7 +105,7 @@ fn sidebar(page: &Page, health: &Health) -> Markup {
     }
 }
 
-fn indicator(health: &Health) -> Markup {
+fn health_badge(health: &Health) -> Markup {
     let (tone, words) = health.verdict();
     let link = if health.attention.items().is_empty() { "nodes" } else { "overview" };
     html! { p #health data-live { a href=(link) { (ui::badge(tone, &words)) } } }
@@ -148,7 +148,7 @@ fn problems(health: &Health) -> Markup {
     }
 }
 
-/// Number of problems above every page; the page of the nodes has all of them.
+/// Maximum number of cluster problems listed at the top of every page. The Nodes page lists all of them.
 const PROBLEMS_MAX: usize = 3;
 
 fn heading(page: &Page, view: &View) -> Markup {
@@ -157,9 +157,9 @@ fn heading(page: &Page, view: &View) -> Markup {
     html! {
         div.heading {
             div {
-                @if !view.trail.is_empty() {
+                @if !view.breadcrumbs.is_empty() {
                     nav.trail aria-label="Breadcrumbs" {
-                        @for (text, link) in &view.trail { a href=(link) { (ui::text(text)) } }
+                        @for (text, link) in &view.breadcrumbs { a href=(link) { (ui::text(text)) } }
                     }
                 }
                 h1 { (ui::text(&view.title)) }
@@ -177,29 +177,29 @@ fn heading(page: &Page, view: &View) -> Markup {
     }
 }
 
-/// The command of the last action with its output.
-pub fn result(outcome: &Outcome) -> Markup {
+/// Renders the command line and the output of a finished action.
+pub fn action_result(outcome: &Outcome) -> Markup {
     output(outcome, Tone::Good, "Done")
 }
 
-/// Like [`result`], for a command that has only shown what it would do.
+/// Renders the command line and the output of a dry run.
 pub fn dry_run(outcome: &Outcome) -> Markup {
     output(outcome, Tone::Neutral, "Dry run")
 }
 
 fn output(outcome: &Outcome, tone_of_success: Tone, success: &str) -> Markup {
-    let Outcome { line, messages, ended, .. } = outcome;
-    let summary = ended.as_ref().cloned().unwrap_or_default();
+    let Outcome { line, messages, result, .. } = outcome;
+    let summary = result.as_ref().cloned().unwrap_or_default();
     let remarks = messages.iter().chain(summary.remarks.iter().map(|remark| &remark.text));
-    let (tone, verdict) = match ended.as_ref().map(|summary| summary.exit) {
+    let (tone, verdict) = match result.as_ref().map(|summary| summary.exit) {
         Ok(0) => (tone_of_success, success.to_owned()),
         Ok(code) => (Tone::Warning, format!("Ended with exit code {code}")),
         Err(_) => (Tone::Neutral, "Output".to_owned()),
     };
     html! {
         div #result role="status" {
-            @if let Err(failure) = ended { (ui::failure(failure)) }
-            @if ended.is_ok() || !messages.is_empty() {
+            @if let Err(failure) = result { (ui::failure(failure)) }
+            @if result.is_ok() || !messages.is_empty() {
                 (ui::notice(tone, html! {
                     p { strong { (verdict) } " " (ui::command(line)) }
                     @if !summary.lines.is_empty() { pre { (ui::lines(&summary.lines.join("\n"))) } }

@@ -1,4 +1,5 @@
-//! The console: web pages on loopback, with the device of the user's profile. Keys stay in this process.
+//! The console: a web interface on loopback that acts as the device of the user's profile. Secret keys never leave this
+//! process.
 //!
 //! - [`guard`] admits requests, [`assets`] has the stylesheet and the scripts;
 //! - [`monitor`] observes the cluster in the background, and [`history`] keeps the figures for [`chart`];
@@ -36,7 +37,7 @@ use crate::session::{Global, Session, bus};
 use guard::Guard;
 use state::Console;
 
-/// A browser opens six connections to a host, so this is enough for twenty browsers.
+/// Maximum number of open HTTP connections. A browser opens six to a host, so this is enough for twenty browsers.
 const CONNECTIONS_MAX: usize = 128;
 /// Maximum time that a request to the cluster may take, so that a page soon says what is wrong.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,13 +46,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Options {
     /// The port on 127.0.0.1, or 0 for a free one.
     pub port: u16,
-    /// Every action that changes something is refused.
+    /// Whether the console refuses every action that changes something (`--read-only`).
     pub is_read_only: bool,
-    /// Bodies, values and files are hidden.
+    /// Whether the console hides message bodies, values and files (`--no-bodies`).
     pub hides_bodies: bool,
 }
 
-/// Serves until the program should end.
+/// Runs the console's web server until the process is asked to stop.
 pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()> {
     let global = Global { timeout: global.timeout.min(REQUEST_TIMEOUT), ..global.clone() };
     let (client, _waits) = Waits::open(&global, out)?;
@@ -79,7 +80,7 @@ pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()
     let routes = pages::routes().merge(action::routes(pages::actions())).merge(assets::routes());
     let router = Router::new()
         .nest(&console.guard.root(), routes)
-        .fallback(route::missing)
+        .fallback(route::not_found)
         .layer(middleware::from_fn_with_state(console.guard.clone(), guard::admit))
         .with_state(console.clone());
     tokio::select! {

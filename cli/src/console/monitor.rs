@@ -1,5 +1,5 @@
-//! Observes the cluster in the background, so that any number of tabs cost the nodes the same, and so that pages have
-//! something to say when the cluster does not answer.
+//! Polls the cluster in the background. The load on the nodes therefore does not grow with the number of open tabs, and
+//! pages can show the last known state when the cluster does not answer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,27 +19,29 @@ use crate::operations::cluster::status::{has_quorum, is_healthy};
 use crate::operations::cluster::top::{Frame, Sample, TopOrder, rate, waiting};
 use crate::session::During;
 
-/// Pause between two observations.
-const INTERVAL: Duration = Duration::from_secs(2);
-/// Listing rooms and consumers takes at most one part in so many of the time, however many there are.
-const ACTIVITY_DUTY: u32 = 10;
-/// Time after which the nodes count as silent. It covers the search for a node that answers.
+/// Pause between two polls of the cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Throttles the listing of rooms and consumers. The pause after a listing is this many times as long as the listing
+/// took, but at least one and at most this many poll intervals.
+const ACTIVITY_PAUSE_FACTOR: u32 = 10;
+/// Timeout of a status request, including the search for a node that answers. After it, the cluster counts as
+/// unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A value with the time of its observation.
 pub struct Observed<T> {
-    /// Milliseconds since the Unix epoch.
+    /// Time of the observation, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// The value.
+    /// The observed value.
     pub value: T,
 }
 
-/// The latest knowledge of the cluster's health.
+/// The cluster's health, as the monitor last saw it.
 #[derive(Clone, Default)]
 pub struct Health {
-    /// The last status that a node has given.
+    /// The most recent status that a node has returned.
     pub status: Option<Arc<Observed<GetStatusResponse>>>,
-    /// The reason why the last request for the status has failed.
+    /// The error of the most recent status request, or `None` if that request succeeded.
     pub failure: Option<Failure>,
     /// The list "Needs attention" that came with the status.
     pub attention: Arc<Attention>,
@@ -54,7 +56,7 @@ impl Health {
         }
     }
 
-    /// The health in a few words.
+    /// Returns the colour and the text of the health badge, such as "Healthy".
     pub fn verdict(&self) -> (Tone, String) {
         let status = match (&self.failure, &self.status) {
             (Some(failure), _) if failure.exit == Exit::Denied => return (Tone::Bad, "Access refused".into()),
@@ -76,12 +78,12 @@ impl Health {
     }
 }
 
-/// The figures of the charts.
+/// The time series behind the charts of the overview.
 #[derive(Clone, Default)]
-pub struct Charts {
+pub struct ChartSeries {
     /// Messages stored per second.
     pub published: Series,
-    /// Entries handed to clients per second.
+    /// Entries that the nodes deliver to clients per second.
     pub delivered: Series,
     /// Messages that wait for a worker, over all consumers.
     pub backlog: Series,
@@ -89,12 +91,12 @@ pub struct Charts {
     pub fsync: Series,
 }
 
-/// The latest observations.
+/// Polls the cluster, and holds the latest results for the pages.
 #[derive(Default)]
 pub struct Monitor {
     health: Mutex<Health>,
     activity: Mutex<Option<Arc<Observed<Frame>>>>,
-    charts: Mutex<Charts>,
+    charts: Mutex<ChartSeries>,
     /// The time at which each node was last reachable, by its id.
     last_seen_ms: Mutex<BTreeMap<u64, u64>>,
     /// The registered nodes, as they were last listed.
@@ -112,12 +114,13 @@ impl Monitor {
         self.activity.lock().clone()
     }
 
-    /// The figures since the console started.
-    pub fn charts(&self) -> Charts {
+    /// Returns the time series that were collected since the console started.
+    pub fn charts(&self) -> ChartSeries {
         self.charts.lock().clone()
     }
 
-    /// The time at which a node was last reachable, if it has been since the console started.
+    /// Returns when `node` was last reachable, in Unix milliseconds, or `None` if it has not been since the console
+    /// started.
     pub fn last_seen_ms(&self, node: &NodeStatus) -> Option<u64> {
         self.last_seen_ms.lock().get(&node.node_id).copied()
     }
@@ -127,7 +130,8 @@ impl Monitor {
         self.members.lock().iter().any(|it| it.node_id == node.node_id && it.state() == NodeState::Draining)
     }
 
-    /// Observes for ever. The status comes without a quorum, so it does not wait for the lists.
+    /// Polls the cluster for ever. The status has its own loop, because it is available without a quorum and must not
+    /// wait for the listings.
     pub async fn observe(&self, client: &Client) {
         tokio::join!(self.observe_status(client), self.observe_members(client), self.observe_activity(client));
     }
@@ -137,7 +141,7 @@ impl Monitor {
             if let Ok(list) = client.list_nodes().await {
                 *self.members.lock() = list.nodes;
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -152,7 +156,7 @@ impl Monitor {
             let at_ms = now_ms();
             let before = self.health();
             let earlier = before.status.as_ref().filter(|_| before.failure.is_none());
-            self.record(at_ms, answer.as_ref().ok(), earlier.map(|earlier| &earlier.value), elapsed);
+            self.record_status(at_ms, answer.as_ref().ok(), earlier.map(|earlier| &earlier.value), elapsed);
             let health = match answer {
                 Ok(value) => {
                     let attention = Arc::new(Attention::fetch(client).await);
@@ -161,11 +165,17 @@ impl Monitor {
                 Err(failure) => Health { failure: Some(failure), ..before },
             };
             *self.health.lock() = health;
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn record(&self, at_ms: u64, now: Option<&GetStatusResponse>, before: Option<&GetStatusResponse>, time: Duration) {
+    fn record_status(
+        &self,
+        at_ms: u64,
+        now: Option<&GetStatusResponse>,
+        before: Option<&GetStatusResponse>,
+        time: Duration,
+    ) {
         let reachable = || now.iter().flat_map(|status| &status.nodes).filter(|node| node.reachable);
         let total_rate = |counter: fn(&NodeStatus) -> Option<u64>| {
             let rates = reachable().filter_map(|node| {
@@ -174,7 +184,7 @@ impl Monitor {
             });
             rates.reduce(|sum, rate| sum + rate)
         };
-        // Every node counts the firings of the whole cluster.
+        // Every node counts the schedule firings of the whole cluster, so take the maximum instead of the sum.
         let firings = |status: Option<&GetStatusResponse>| status?.nodes.iter().map(|node| node.firings).max();
         let fired = rate(firings(now), firings(before), time).unwrap_or(0.0);
         self.last_seen_ms.lock().extend(reachable().map(|node| (node.node_id, at_ms)));
@@ -196,10 +206,11 @@ impl Monitor {
             let backlog = consumers.map(|consumers| consumers.iter().map(waiting).sum::<u64>() as f64);
             self.charts.lock().backlog.push(at_ms, backlog);
 
-            let mut pause = INTERVAL;
+            let mut pause = POLL_INTERVAL;
             if let Some(value) = frame {
                 *self.activity.lock() = Some(Arc::new(Observed { at_ms, value }));
-                pause = (began.elapsed() * ACTIVITY_DUTY).clamp(INTERVAL, INTERVAL * ACTIVITY_DUTY);
+                pause = (began.elapsed() * ACTIVITY_PAUSE_FACTOR)
+                    .clamp(POLL_INTERVAL, POLL_INTERVAL * ACTIVITY_PAUSE_FACTOR);
             }
             before = sample;
             tokio::time::sleep(pause).await;

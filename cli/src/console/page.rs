@@ -1,4 +1,4 @@
-//! A request for a page, and the content that answers it.
+//! Defines [`Page`], a parsed request for a page, and [`View`], the content with which a handler answers it.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -16,17 +16,18 @@ use super::command::Command;
 use super::state::Console;
 use crate::base::exit::{Failure, Result};
 
-/// The query parameter that names the submission whose result a page shows.
-pub const DONE: &str = "done";
+/// Name of the query parameter with the key of a finished submission. The page shows that submission's result.
+pub const RESULT_PARAMETER: &str = "done";
 
-/// A request for a page.
+/// A parsed HTTP request for a page of the console.
 #[derive(Clone)]
 pub struct Page {
-    /// The console.
+    /// The state that all requests share.
     pub console: Arc<Console>,
     /// The path below the console's root, such as `rooms/ops.log/keys`.
     pub path: String,
-    /// The id and the history of the room that the path names, as they were before the page was rendered.
+    /// The id and the history number of the room that the path names, read before the page was rendered. The history
+    /// number changes when the cluster is restored.
     pub room: Option<(RoomId, u64)>,
     parameters: Vec<(String, String)>,
     query: Vec<(String, String)>,
@@ -48,12 +49,12 @@ impl FromRequestParts<Arc<Console>> for Page {
 }
 
 impl Page {
-    /// The user's device.
+    /// Returns the SDK handle that has the keys of the user's device.
     pub fn bus(&self) -> &Unibus {
         &self.console.bus
     }
 
-    /// The user's client.
+    /// Returns the RPC client, which is signed in as the user.
     pub fn client(&self) -> &Client {
         self.console.bus.client()
     }
@@ -63,44 +64,47 @@ impl Page {
         parse(name, find(&self.parameters, name).unwrap_or_default())
     }
 
-    /// The room of a route that has `{subject}`.
+    /// Parses the path parameter `{subject}`, which names a room.
     pub fn subject(&self) -> Result<Subject> {
         self.parameter("subject")
     }
 
-    /// A parameter of the query, unless it is missing or empty.
+    /// Returns the value of a query parameter, or `None` if it is missing or empty.
     pub fn query(&self, name: &str) -> Option<&str> {
         find(&self.query, name).filter(|value| !value.is_empty())
     }
 
     /// Parses a parameter of the query, without the spaces around it.
-    pub fn parsed<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>> {
+    pub fn parse_query<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>> {
         self.query(name).map(|value| parse(name, value.trim())).transpose()
     }
 
-    /// All parameters of the query that describe the view.
-    pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.query.iter().map(|(name, value)| (name.as_str(), value.as_str())).filter(|(name, _)| *name != DONE)
+    /// Returns the names and values of all query parameters except [`RESULT_PARAMETER`].
+    pub fn query_pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.query
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()))
+            .filter(|(name, _)| *name != RESULT_PARAMETER)
     }
 
-    /// The same request without a parameter of the query, which links then do not inherit.
-    pub fn without(mut self, name: &str) -> Self {
+    /// Removes the query parameter `name`, so that links built from this request do not inherit it.
+    pub fn without_parameter(mut self, name: &str) -> Self {
         self.query.retain(|(found, _)| found != name);
         self
     }
 
-    /// The link to this view.
+    /// Returns the link to this page with its query, relative to the console's root.
     pub fn url(&self) -> String {
         self.url_with(&[])
     }
 
-    /// The link to this view with some parameters changed. An empty value removes its parameter.
+    /// Returns the link to this page with some query parameters changed. An empty value removes its parameter.
     pub fn url_with(&self, changes: &[(&str, &str)]) -> String {
-        let kept = self.pairs().filter(|(name, _)| changes.iter().all(|(changed, _)| changed != name));
+        let kept = self.query_pairs().filter(|(name, _)| changes.iter().all(|(changed, _)| changed != name));
         link(&self.path, &kept.chain(changes.iter().copied()).collect::<Vec<_>>())
     }
 
-    /// A command in shell syntax, for the profile of the console.
+    /// Formats a `unibusctl` command with the arguments `words` in shell syntax, for the console's profile.
     pub fn command_line(&self, words: &[&str]) -> String {
         Command::new(words).line(&self.console.global)
     }
@@ -125,21 +129,22 @@ pub fn link(path: &str, query: &[(&str, &str)]) -> String {
 pub struct View {
     /// The heading, which is also the title of the browser's tab.
     pub title: String,
-    /// Text and link of each page above this one, from the top.
-    pub trail: Vec<(String, String)>,
-    /// One line below the heading.
+    /// Text and link of each parent page, starting with the topmost one.
+    pub breadcrumbs: Vec<(String, String)>,
+    /// An optional line of text below the page's heading.
     pub summary: Option<Markup>,
     /// Buttons beside the heading.
     pub actions: Option<Markup>,
     /// Text and link of each tab.
     pub tabs: Vec<(&'static str, String)>,
-    /// The command that shows the same in a terminal.
+    /// The arguments of the `unibusctl` command that shows the same information in a terminal.
     pub command: Vec<String>,
-    /// The script fetches the page again while it is visible, and replaces each element with `data-live` and an id.
+    /// Whether the page refreshes itself. While the page is visible, its script fetches it again and replaces each
+    /// element that has `data-live` and an id.
     pub is_live: bool,
-    /// The link that the script fetches instead of the page's own.
+    /// The URL that a live refresh fetches instead of the page's own.
     pub live_url: Option<String>,
-    /// Everything below the tabs.
+    /// The page's main content, which appears below the tabs.
     pub body: Markup,
 }
 
@@ -148,7 +153,7 @@ impl View {
     pub fn new(title: impl Into<String>, body: Markup) -> Self {
         Self {
             title: title.into(),
-            trail: Vec::new(),
+            breadcrumbs: Vec::new(),
             summary: None,
             actions: None,
             tabs: Vec::new(),
@@ -163,12 +168,12 @@ impl View {
     pub fn of_room(subject: &Subject, body: Markup) -> Self {
         let tabs = ["Messages", "Conversation", "Consumers", "Keys", "Locks", "Schedules", "Members", "Settings"];
         let tabs = tabs.map(|tab| (tab, format!("rooms/{subject}/{}", tab.to_lowercase())));
-        Self::new(subject.as_str(), body).below("Rooms", "rooms").tabs(tabs)
+        Self::new(subject.as_str(), body).breadcrumb("Rooms", "rooms").tabs(tabs)
     }
 
-    /// Adds a page to the trail above the heading.
-    pub fn below(mut self, text: impl Into<String>, link: impl Into<String>) -> Self {
-        self.trail.push((text.into(), link.into()));
+    /// Appends a parent page to the breadcrumbs above the heading.
+    pub fn breadcrumb(mut self, text: impl Into<String>, link: impl Into<String>) -> Self {
+        self.breadcrumbs.push((text.into(), link.into()));
         self
     }
 
@@ -182,22 +187,22 @@ impl View {
         Self { actions: Some(actions), ..self }
     }
 
-    /// Sets the tabs. The current one is the tab whose link begins the page's path.
+    /// Sets the tabs. A tab is marked as current if the page's path starts with its link.
     pub fn tabs<L: Into<String>>(self, tabs: impl IntoIterator<Item = (&'static str, L)>) -> Self {
         Self { tabs: tabs.into_iter().map(|(text, link)| (text, link.into())).collect(), ..self }
     }
 
-    /// Sets the command that shows the same in a terminal.
+    /// Sets the `unibusctl` command that shows the same information in a terminal.
     pub fn command(self, words: &[&str]) -> Self {
         Self { command: Command::new(words).words, ..self }
     }
 
-    /// Makes the page follow changes.
+    /// Makes the page refresh itself while it is visible.
     pub fn live(self) -> Self {
         Self { is_live: true, ..self }
     }
 
-    /// Like [`live`](Self::live), for a page whose live parts have a link that is cheaper to render.
+    /// Makes the page refresh itself from `url`, which is cheaper to render than the whole page.
     pub fn live_from(self, url: String) -> Self {
         Self { live_url: Some(url), ..self.live() }
     }

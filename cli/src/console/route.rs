@@ -1,4 +1,4 @@
-//! Connects the functions that render pages to paths, and turns their failures into pages.
+//! Turns the functions that render pages into HTTP handlers, and their failures into error pages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,35 +22,35 @@ use crate::session::During;
 /// Time after which a page gives up when the cluster is known to have no quorum.
 const TIMEOUT_WITHOUT_QUORUM: Duration = Duration::from_secs(2);
 
-/// Paths below the console's root.
+/// A router for paths below the console's root.
 pub type Routes = Router<Arc<Console>>;
 
-/// Serves the page that a function renders.
-pub fn show<F>(render: fn(Page) -> F) -> MethodRouter<Arc<Console>>
+/// Creates a GET handler that calls `render`, and responds with its view or with an error page.
+pub fn page_handler<F>(render: fn(Page) -> F) -> MethodRouter<Arc<Console>>
 where
     F: Future<Output = Result<View>> + Send + 'static,
 {
     // With the types erased, the compiler generates the routing code once for all pages.
-    show_boxed(Arc::new(move |page| render(page).boxed()))
+    boxed_page_handler(Arc::new(move |page| render(page).boxed()))
 }
 
-type Render = Arc<dyn Fn(Page) -> BoxFuture<'static, Result<View>> + Send + Sync>;
+type RenderFn = Arc<dyn Fn(Page) -> BoxFuture<'static, Result<View>> + Send + Sync>;
 
-fn show_boxed(render: Render) -> MethodRouter<Arc<Console>> {
+fn boxed_page_handler(render: RenderFn) -> MethodRouter<Arc<Console>> {
     get(move |page: Page| async move {
         let view = tokio::select! {
             view = async { render(with_room(page.clone()).await?).await } => view,
-            failure = give_up(&page) => Err(failure),
+            failure = wait_for_outage(&page) => Err(failure),
         };
         match view {
             Ok(view) => layout::respond(&page, StatusCode::OK, view),
-            Err(failure) => failed(&page, &failure),
+            Err(failure) => error_page(&page, &failure),
         }
     })
 }
 
-/// Records which room a page is about, so that its forms cannot act on a later room of the same name, or on the
-/// messages that get its sequences after a restore.
+/// Records the id and the history number of the page's room. The page's forms then cannot act on a later room of the
+/// same name, or on other messages that reuse the sequences after a restore.
 async fn with_room(mut page: Page) -> Result<Page> {
     let Ok(subject) = page.subject() else { return Ok(page) };
     let room = page.client().room(&subject).await.during(format!("room {subject}"))?;
@@ -58,8 +58,9 @@ async fn with_room(mut page: Page) -> Result<Page> {
     Ok(page)
 }
 
-/// Completes when a page has waited for a while and the cluster cannot answer.
-async fn give_up(page: &Page) -> Failure {
+/// Returns a failure once the monitor reports the cluster as down, checking every [`TIMEOUT_WITHOUT_QUORUM`]. Never
+/// completes otherwise.
+async fn wait_for_outage(page: &Page) -> Failure {
     loop {
         tokio::time::sleep(TIMEOUT_WITHOUT_QUORUM).await;
         if page.console.monitor.health().is_down() {
@@ -70,7 +71,7 @@ async fn give_up(page: &Page) -> Failure {
 }
 
 /// The page that explains a failure.
-pub fn failed(page: &Page, failure: &Failure) -> Response {
+pub fn error_page(page: &Page, failure: &Failure) -> Response {
     let status = status_of(failure);
     let title = match status {
         StatusCode::NOT_FOUND => "Not found",
@@ -95,7 +96,7 @@ pub fn status_of(failure: &Failure) -> StatusCode {
     }
 }
 
-/// Answers a path that is no page.
-pub async fn missing(page: Page) -> Response {
-    failed(&page, &Failure::named("NOT_FOUND", "the console has no page at this address"))
+/// Responds with "Not found" to a path that matches no route.
+pub async fn not_found(page: Page) -> Response {
+    error_page(&page, &Failure::named("NOT_FOUND", "the console has no page at this address"))
 }

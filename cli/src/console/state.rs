@@ -10,24 +10,24 @@ use super::monitor::Monitor;
 use crate::base::stop::Stop;
 use crate::session::{Global, Session};
 
-/// A running console.
+/// The state of a running console, which all requests share.
 pub struct Console {
     /// The client and the credentials with which operations run.
     pub session: Session,
-    /// The user's device.
+    /// The SDK handle that has the keys of the user's device.
     pub bus: Unibus,
-    /// The options with which the console was started. Its commands run with the same ones.
+    /// The global command-line options with which the console was started. Its actions run with the same options.
     pub global: Global,
-    /// The secrets that admit a browser.
+    /// Authenticates the requests of browsers.
     pub guard: Arc<Guard>,
     /// The latest observations of the cluster.
     pub monitor: Monitor,
     /// The forms that were submitted, and their results.
     pub submissions: Submissions,
-    /// `--read-only`.
+    /// Whether the console refuses every action that changes something (`--read-only`).
     pub is_read_only: bool,
-    /// `--no-bodies`.
+    /// Whether the console hides message bodies, values and files (`--no-bodies`).
     pub hides_bodies: bool,
-    /// The request to end. Event streams must end with it.
+    /// Signals that the console is shutting down. Event streams must end when it fires.
     pub stop: Stop,
 }

@@ -1,4 +1,4 @@
-//! The parts that pages share.
+//! The HTML components that pages share, such as badges, cards and tables.
 
 use std::fmt::Write;
 
@@ -9,26 +9,26 @@ use crate::base::exit::{Failure, Happened};
 use crate::base::output::bytes;
 use crate::base::time::{in_local_zone, now_ms, rfc3339};
 
-/// Bytes of a binary body that are shown as its beginning.
+/// Number of leading bytes that the preview of a binary body shows.
 const BINARY_PREVIEW_BYTES: usize = 16;
 
-/// The colour of a badge or a notice. The text always says the same as the colour.
+/// The colour of a badge or a notice. The text must convey the same meaning without the colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tone {
-    /// A fact.
+    /// Ordinary information.
     Neutral,
-    /// A fact worth noticing, such as encryption.
+    /// Information worth noticing, such as that a room is encrypted.
     Accent,
     /// All is well.
     Good,
-    /// Somebody should look.
+    /// Something needs attention.
     Warning,
     /// Something is broken.
     Bad,
 }
 
 impl Tone {
-    /// The CSS class.
+    /// Returns the CSS class that gives an element this colour.
     pub fn class(self) -> &'static str {
         match self {
             Self::Neutral => "neutral",
@@ -40,17 +40,18 @@ impl Tone {
     }
 }
 
-/// A stranger's text on one line. Control characters, and those that reorder or hide text, are marked.
+/// Renders untrusted text on one line. Control characters, and characters that reorder or hide text, appear as
+/// highlighted escapes.
 pub fn text(text: &str) -> Markup {
-    marked(text, |_| false)
+    escape_invisible(text, |_| false)
 }
 
 /// Like [`text`], with line breaks and tabs kept.
 pub fn lines(text: &str) -> Markup {
-    marked(text, |c| c == '\n' || c == '\t')
+    escape_invisible(text, |c| c == '\n' || c == '\t')
 }
 
-fn marked(mut rest: &str, is_kept: impl Fn(char) -> bool) -> Markup {
+fn escape_invisible(mut rest: &str, is_kept: impl Fn(char) -> bool) -> Markup {
     let mut shown = String::with_capacity(rest.len());
     let is_marked = |c: char| is_invisible(c) && !is_kept(c);
     while let Some(start) = rest.find(is_marked) {
@@ -63,7 +64,8 @@ fn marked(mut rest: &str, is_kept: impl Fn(char) -> bool) -> Markup {
     maud::PreEscaped(shown)
 }
 
-/// The joiners U+200C and U+200D are missing here, because scripts and emoji need them.
+/// Returns whether `c` is a control character, or reorders or hides text. The joiners U+200C and U+200D do not count,
+/// because some writing systems and emoji need them.
 fn is_invisible(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}')
@@ -94,17 +96,17 @@ pub fn body(page: &Page, body: &[u8], characters_max: usize) -> Markup {
     }
 }
 
-/// A short label.
+/// Renders a short label on a coloured background.
 pub fn badge(tone: Tone, label: &str) -> Markup {
     html! { span class={ "badge " (tone.class()) } { (text(label)) } }
 }
 
-/// A box that stands out from the page.
+/// Renders `content` in a coloured box that stands out from the page.
 pub fn notice(tone: Tone, content: Markup) -> Markup {
     html! { div class={ "notice " (tone.class()) } { (content) } }
 }
 
-/// A failure with its remedy.
+/// Renders a failure as a notice with its message, code and remedy.
 pub fn failure(failure: &Failure) -> Markup {
     notice(
         Tone::Bad,
@@ -120,7 +122,7 @@ pub fn failure(failure: &Failure) -> Markup {
     )
 }
 
-/// A command that one click selects.
+/// Renders a command line that the user can select with one click.
 pub fn command(line: &str) -> Markup {
     html! { code.command { (lines(line)) } }
 }
@@ -154,17 +156,17 @@ pub fn table(label: &str, columns: &[&str], rows: Markup) -> Markup {
     }
 }
 
-/// Named facts about one thing.
+/// Renders pairs of a name and a value as a definition list.
 pub fn facts(facts: &[(&str, Markup)]) -> Markup {
     html! { dl.facts { @for (name, value) in facts { dt { (name) } dd { (value) } } } }
 }
 
-/// A large figure with a sentence that explains it. Figures stand in a `div.figures`.
+/// Renders a metric in large type, with its name and a sentence of help. Place it inside a `div.figures`.
 pub fn figure(name: &str, value: impl Render, help: &str) -> Markup {
     html! { div.figure { p.name { (name) } p.value { (value) } p.help { (help) } } }
 }
 
-/// The content of a page or a box that has nothing to list, with the next step.
+/// Renders the placeholder for an empty list. `next` tells the user what to do next.
 pub fn empty(heading: &str, next: Markup) -> Markup {
     html! { div.empty { p { strong { (heading) } } div { (next) } } }
 }
@@ -188,13 +190,13 @@ pub fn time(ms: u64) -> Markup {
 /// A time as its distance from now, such as `3 min ago` or `in 2 h`.
 pub fn ago(ms: u64) -> Markup {
     let now = now_ms();
-    let distance = rough(now.abs_diff(ms));
+    let distance = rough_duration(now.abs_diff(ms));
     let words = if ms > now { format!("in {distance}") } else { format!("{distance} ago") };
     html! { time datetime=(rfc3339(ms)) title=(rfc3339(ms)) { (words) } }
 }
 
-/// A duration in its largest unit, such as `3 min`.
-pub fn rough(ms: u64) -> String {
+/// Formats a duration in milliseconds as a whole number of one suitable unit, such as `3 min`.
+pub fn rough_duration(ms: u64) -> String {
     match ms / 1_000 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7_200 => format!("{} min", seconds / 60),

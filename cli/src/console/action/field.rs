@@ -1,97 +1,97 @@
-//! The inputs of a form, and their places in a command.
+//! Describes the input fields of a form, and how each field's value appears in the equivalent command line.
 
-/// An input of a form.
+/// An input field of an action's form.
 #[derive(Clone, Copy)]
 pub struct Field {
-    /// The name in forms and links.
+    /// The field's name in submitted forms and in links. For an option, it is also the name after `--`.
     pub name: &'static str,
     /// The text beside the input.
     pub label: &'static str,
-    /// A sentence below the input.
+    /// The help text that is shown below the input. May be empty.
     pub help: &'static str,
-    /// An example inside the empty input.
+    /// An example value, shown as the placeholder of the empty input.
     pub example: &'static str,
-    /// The field's place in the command.
-    pub place: Place,
-    /// The kind of input.
+    /// How the field's value is passed to the equivalent `unibusctl` command.
+    pub passed_as: PassedAs,
+    /// The kind of HTML input that edits the field.
     pub control: Control,
-    /// The form cannot be submitted without a value.
+    /// Whether the form can only be submitted with a value in this field.
     pub is_required: bool,
-    /// The input is folded away under "More options".
+    /// Whether the input is in the collapsed section "More options".
     pub is_advanced: bool,
 }
 
-/// The place of a field's value in a command.
+/// How a field's value is passed to the equivalent `unibusctl` command.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Place {
-    /// An argument without a name.
+pub enum PassedAs {
+    /// A positional argument.
     Argument,
     /// The option `--NAME`.
     Option,
     /// Standard input. The argument `-` stands for it, at the field's position among the arguments.
     Input,
-    /// The option `--NAME`, whose value is the name of the file that the form uploads unless one was typed.
+    /// The option `--NAME`. If the user leaves it empty, its value is the name of the uploaded file.
     FileName,
 }
 
-/// The kind of an input.
+/// The kind of HTML input that edits a field.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Control {
-    /// One line; spaces around it are removed.
+    /// A single line of text. Leading and trailing spaces are removed.
     Line,
     /// A checkbox, for an option without a value.
     Checkbox,
-    /// One of some values. An optional choice also offers none.
+    /// A drop-down list of these values. If the field is optional, the list also has an empty choice.
     Choice(&'static [&'static str]),
-    /// Several lines, each of which is a value of its own.
+    /// A text area in which each line is a separate value.
     Lines,
-    /// Text with line breaks.
+    /// A text area whose whole content, including line breaks, is one value.
     Text,
     /// An uploaded file.
     File,
 }
 
 impl Field {
-    const fn new(name: &'static str, label: &'static str, place: Place, control: Control) -> Self {
-        Self { name, label, help: "", example: "", place, control, is_required: false, is_advanced: false }
+    const fn new(name: &'static str, label: &'static str, passed_as: PassedAs, control: Control) -> Self {
+        Self { name, label, help: "", example: "", passed_as, control, is_required: false, is_advanced: false }
     }
 
-    /// A required argument.
+    /// Creates a field for a required positional argument.
     pub const fn argument(name: &'static str, label: &'static str) -> Self {
-        Self::new(name, label, Place::Argument, Control::Line).required(true)
+        Self::new(name, label, PassedAs::Argument, Control::Line).required(true)
     }
 
-    /// The option `--NAME VALUE`, which is left out without a value.
+    /// Creates a field for the option `--NAME VALUE`. The command omits the option if the field is empty.
     pub const fn option(name: &'static str, label: &'static str) -> Self {
-        Self::new(name, label, Place::Option, Control::Line)
+        Self::new(name, label, PassedAs::Option, Control::Line)
     }
 
-    /// The option `--NAME`.
+    /// Creates a checkbox for the flag `--NAME`.
     pub const fn flag(name: &'static str, label: &'static str) -> Self {
-        Self::new(name, label, Place::Option, Control::Checkbox)
+        Self::new(name, label, PassedAs::Option, Control::Checkbox)
     }
 
-    /// Text for standard input, with line feeds as its line ends.
+    /// Creates a text area whose content is the command's standard input, with LF line endings.
     pub const fn text(name: &'static str, label: &'static str) -> Self {
-        Self::new(name, label, Place::Input, Control::Text)
+        Self::new(name, label, PassedAs::Input, Control::Text)
     }
 
-    /// A file for standard input.
+    /// Creates a required file upload whose content is the command's standard input.
     pub const fn file(name: &'static str, label: &'static str) -> Self {
-        Self::new(name, label, Place::Input, Control::File).required(true)
+        Self::new(name, label, PassedAs::Input, Control::File).required(true)
     }
 
-    /// The option `--NAME VALUE`, by default with the name of the uploaded file.
+    /// Creates a field for the option `--NAME VALUE`, whose default value is the name of the uploaded file.
     pub const fn file_name(name: &'static str, label: &'static str) -> Self {
-        Self::new(name, label, Place::FileName, Control::Line)
+        Self::new(name, label, PassedAs::FileName, Control::Line)
     }
 
-    /// Offers these values only.
+    /// Makes the field a drop-down list of `values`.
     pub const fn choice(self, values: &'static [&'static str]) -> Self {
         Self { control: Control::Choice(values), ..self }
     }
 
-    /// Takes a value from each line, and repeats the argument or option.
+    /// Makes the field a text area with one value per line. The command repeats the argument or option for each value.
     pub const fn repeated(self) -> Self {
         Self { control: Control::Lines, ..self }
     }
@@ -101,17 +101,17 @@ impl Field {
         Self { is_required, ..self }
     }
 
-    /// Folds the input away.
+    /// Moves the input into the form's collapsed section "More options".
     pub const fn advanced(self) -> Self {
         Self { is_advanced: true, ..self }
     }
 
-    /// Sets the sentence below the input.
+    /// Sets the help text that is shown below the input.
     pub const fn help(self, help: &'static str) -> Self {
         Self { help, ..self }
     }
 
-    /// Sets the example.
+    /// Sets the example value that the empty input shows as its placeholder.
     pub const fn example(self, example: &'static str) -> Self {
         Self { example, ..self }
     }

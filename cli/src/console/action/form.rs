@@ -4,25 +4,26 @@ use maud::{Markup, html};
 
 use super::Question;
 use super::field::{Control, Field};
-use super::values::{FIXED, Values};
+use super::values::{FIXED_PREFIX, Values};
 use super::{Action, Effect};
 use crate::base::random::random_word;
 use crate::console::page::Page;
 use crate::console::ui;
 
-/// The field with the token that proves where a form has come from.
-pub const TOKEN: &str = "_token";
-/// The field with the id of a rendered form, which makes a second submission harmless.
-pub const ID: &str = "_id";
-/// The field with the page to return to.
-pub const BACK: &str = "_back";
-/// The field with the name that confirms a destructive action.
-pub const TYPED: &str = "_typed";
+/// Name of the hidden field with the CSRF token, which proves that this console rendered the form.
+pub const TOKEN_FIELD: &str = "_token";
+/// Name of the hidden field with the form's random id, by which the console detects a repeated submission.
+pub const ID_FIELD: &str = "_id";
+/// Name of the hidden field with the link to the page that is shown after the action.
+pub const BACK_FIELD: &str = "_back";
+/// Name of the field in which the user types an object's name to confirm a destructive action.
+pub const CONFIRMATION_FIELD: &str = "_typed";
 
-/// The fixed value with the subject, the id and the history of the room on whose page the form was offered.
-pub const ROOM: &str = "_room";
+/// Name of the fixed value that identifies the room whose page offered the form. The value holds the room's subject,
+/// its id and its history number, which changes with a restore.
+pub const ROOM_FIELD: &str = "_room";
 
-/// An action with the values that a page gives it.
+/// The form of an action, with the values that a page has filled in.
 pub struct Form<'a> {
     pub(super) action: &'static Action,
     pub(super) page: &'a Page,
@@ -31,16 +32,16 @@ pub struct Form<'a> {
 }
 
 impl Action {
-    /// Offers the action on a page.
-    pub fn on<'a>(&'static self, page: &'a Page) -> Form<'a> {
+    /// Creates this action's form for `page`. On a room's page, the form records which room the page showed.
+    pub fn form_for<'a>(&'static self, page: &'a Page) -> Form<'a> {
         let form = Form { action: self, page, values: Values::default(), back: page.url() };
         match (page.subject(), page.room) {
-            (Ok(subject), Some((id, history))) => form.with(ROOM, format!("{subject} {id} {history}")),
+            (Ok(subject), Some((id, history))) => form.with(ROOM_FIELD, format!("{subject} {id} {history}")),
             _ => form,
         }
     }
 
-    /// The option of the console that forbids the action.
+    /// Returns the console's command-line option that forbids this action, or `None` if the action is allowed.
     pub(super) fn forbidden_by(&self, page: &Page) -> Option<&'static str> {
         if page.console.is_read_only && self.effect != Effect::Reads {
             return Some("--read-only");
@@ -50,9 +51,9 @@ impl Action {
 }
 
 impl Form<'_> {
-    /// Fixes the value of a field. With an empty value, the field is left out of the form and the command.
+    /// Gives a field a value that the user cannot edit. An empty value removes the field from the form and the command.
     pub fn with(self, name: &str, value: impl ToString) -> Self {
-        self.suggest(&format!("{FIXED}{name}"), value)
+        self.suggest(&format!("{FIXED_PREFIX}{name}"), value)
     }
 
     /// Fills in a value that the user may edit. Any value that is not empty ticks a checkbox.
@@ -66,20 +67,20 @@ impl Form<'_> {
         Self { back, ..self }
     }
 
-    /// The main button of a page, with the action's label. The values are part of its link, so they must be neither
-    /// large nor secret.
+    /// Renders a page's main button, which has the action's label and opens the form. The form's values are part of the
+    /// button's URL, so they must be neither large nor secret.
     pub fn primary(&self) -> Markup {
         self.link(self.action.label, "button primary")
     }
 
-    /// A button that leads to the form.
+    /// Renders a button with the label `text` that opens the form.
     pub fn button(&self, text: &str) -> Markup {
         self.link(text, if self.action.effect == Effect::Destroys { "button danger" } else { "button" })
     }
 
     fn link(&self, text: &str, class: &str) -> Markup {
         let mut query = form_urlencoded::Serializer::new(String::new());
-        let query = query.extend_pairs(&self.values.texts).append_pair(BACK, &self.back).finish();
+        let query = query.extend_pairs(&self.values.texts).append_pair(BACK_FIELD, &self.back).finish();
         html! { a class=(class) data-dialog href={ (self.path()) "?" (query) } { (text) } }
     }
 
@@ -87,12 +88,13 @@ impl Form<'_> {
         format!("do/{}", self.action.name)
     }
 
-    /// The form itself, to be placed on a page outside of its live parts.
+    /// Renders the form for embedding in a page. Place it outside the elements that live updates replace.
     pub fn inline(&self) -> Markup {
         self.render(None, false)
     }
 
-    /// The form on a page of its own, with a way back. With a question, it asks for confirmation instead of values.
+    /// Renders the form, with a Cancel button if `can_cancel`. With a `question`, the form asks for confirmation
+    /// instead of showing its inputs.
     pub(super) fn render(&self, question: Option<&Question>, can_cancel: bool) -> Markup {
         let action = self.action;
         let id = random_word();
@@ -101,16 +103,16 @@ impl Form<'_> {
         let is_edited = |field: &&Field| question.is_none() && self.values.fixed(field.name).is_none();
         let (advanced, usual): (Vec<&Field>, _) =
             action.fields.iter().filter(is_edited).partition(|field| field.is_advanced);
-        let hidden = self.values.texts.iter().filter(|(name, _)| question.is_some() || name.starts_with(FIXED));
+        let hidden = self.values.texts.iter().filter(|(name, _)| question.is_some() || name.starts_with(FIXED_PREFIX));
         let has_advanced_value = advanced.iter().any(|field| !self.values.get(field.name).is_empty());
 
         html! {
             form.action method="post" action=(self.path()) enctype=[has_file.then_some("multipart/form-data")]
                 data-preview={ (self.path()) "/command" }
             {
-                input type="hidden" name=(TOKEN) value=(self.page.console.guard.form_token());
-                input type="hidden" name=(ID) value=(id);
-                input type="hidden" name=(BACK) value=(self.back);
+                input type="hidden" name=(TOKEN_FIELD) value=(self.page.console.guard.form_token());
+                input type="hidden" name=(ID_FIELD) value=(id);
+                input type="hidden" name=(BACK_FIELD) value=(self.back);
                 @for (name, value) in hidden { input type="hidden" name=(name) value=(value); }
 
                 @for field in usual { (self.input(field, &id)) }
@@ -121,10 +123,13 @@ impl Form<'_> {
                     }
                 }
                 @if let Some(question) = question {
-                    (ui::notice(ui::Tone::Warning, html! { p.said { (ui::lines(&sentence(&question.consequence))) } }))
+                    (ui::notice(ui::Tone::Warning, html! {
+                        p.said { (ui::lines(&consequence_sentence(&question.consequence))) }
+                    }))
                     div.field {
                         label for=(id) { "Type " code { (ui::text(&question.name)) } " to confirm" }
-                        input type="text" id=(id) name=(TYPED) required autofocus autocomplete="off" spellcheck="false";
+                        input type="text" id=(id) name=(CONFIRMATION_FIELD) required autofocus
+                            autocomplete="off" spellcheck="false";
                     }
                 }
 
@@ -143,7 +148,7 @@ impl Form<'_> {
         }
     }
 
-    /// The command in shell syntax, with placeholders for missing values.
+    /// Returns the equivalent `unibusctl` command in shell syntax, with placeholders for missing values.
     pub(super) fn command_line(&self) -> String {
         self.values.command(self.action, true).line(&self.page.console.global)
     }
@@ -153,7 +158,7 @@ impl Form<'_> {
         let id = format!("{form_id}-{name}");
         let help_id = (!help.is_empty()).then(|| format!("{id}-help"));
         let example = (!example.is_empty()).then_some(example);
-        let value = self.values.typed(name);
+        let value = self.values.untrimmed(name);
         html! {
             div.field.check[control == Control::Checkbox] {
                 @if control != Control::Checkbox { label for=(id) { (label) } }
@@ -188,7 +193,7 @@ impl Form<'_> {
     }
 }
 
-/// The words of a command's prompt as a sentence.
-fn sentence(words: &str) -> String {
+/// Turns the consequence in a confirmation prompt into the sentence "If you continue: …".
+fn consequence_sentence(words: &str) -> String {
     format!("If you continue: {}.", words.trim_end_matches('.'))
 }

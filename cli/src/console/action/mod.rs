@@ -1,4 +1,4 @@
-//! Actions: each is an operation with a form, and shows the command of `unibusctl` that does the same.
+//! Actions are the operations that the console offers. Each has a form, and shows the equivalent `unibusctl` command.
 //!
 //! - [`field`] describes the inputs, and [`values`] parses what was entered;
 //! - [`form`] renders buttons and forms, [`submit`] receives them;
@@ -25,61 +25,66 @@ use super::page::Page;
 use crate::base::exit::{Failure, Result};
 use crate::operations::{Context, Summary};
 
-/// The option that limits a command to the changes of its dry run.
+/// The option `--plan`, which limits a command to the changes that its dry run has shown.
 pub const PLAN: Field = Field::option("plan", "Plan");
 
-/// A comparison of a form's fixed values with the cluster.
-type Verify = for<'a> fn(&'a Page, &'a Values) -> BoxFuture<'a, Result<()>>;
+/// A function that checks a form's fixed values against the cluster's current state, and fails if they are outdated.
+type VerifyFn = for<'a> fn(&'a Page, &'a Values) -> BoxFuture<'a, Result<()>>;
 
-/// The call of an operation with the values of a form.
-pub type Run = for<'a> fn(&'a Context, &'a Values) -> LocalBoxFuture<'a, Result<Summary>>;
+/// A function that runs an action's operation with the values of its form.
+pub type RunFn = for<'a> fn(&'a Context, &'a Values) -> LocalBoxFuture<'a, Result<Summary>>;
 
-/// An operation that pages offer.
+/// An operation that the console offers through a form, such as creating a room.
 pub struct Action {
-    /// The name in URLs, such as `room-create`.
+    /// The action's name in URLs, such as `room-create`.
     pub name: &'static str,
     /// The heading of the form, and the text of its button.
     pub label: &'static str,
-    /// One or two sentences about the effect.
+    /// One or two sentences above the form that explain what the action does.
     pub help: &'static str,
-    /// The words that the command begins with. Options with fixed values may be among them.
+    /// The leading words of the equivalent `unibusctl` command, such as `room create`. They may include constant
+    /// options.
     pub words: &'static [&'static str],
-    /// The inputs; arguments are passed in this order.
+    /// The form's input fields. Positional arguments appear in the command in this order.
     pub fields: &'static [Field],
     /// Parses the values, and calls the operation.
-    pub run: Run,
-    /// The kind of effect.
+    pub run: RunFn,
+    /// Whether the action reads, changes or destroys data.
     pub effect: Effect,
-    /// Replaces a value whose meaning changes with time, so that a confirmation covers only what its preview did.
+    /// Replaces a relative value, such as `latest` or `7d`, with an absolute one, so that the user confirms exactly
+    /// what the preview showed.
     pub pin: Option<fn(&mut Values, &Room)>,
-    /// Refuses values before any confirmation: malformed ones, or those that would not have the effect that the form says.
+    /// Validates the values before the user is asked to confirm. It rejects malformed values, and values that would not
+    /// have the effect that the form describes.
     pub check: Option<fn(&Values) -> Result<()>>,
-    /// Refuses the form if its object is no longer the one that the page has shown.
-    pub verify: Option<Verify>,
-    /// Asks for confirmation on behalf of a destructive command that does not ask by itself.
+    /// Rejects the submission if the object that the action targets has changed since the page was loaded.
+    pub verify: Option<VerifyFn>,
+    /// Builds the confirmation question for a destructive operation that does not ask one itself.
     pub confirm: Option<fn(&Values) -> Question>,
-    /// The output of the command with `--dry-run` stands above the question of `confirm`, and sets the field [`PLAN`].
+    /// Whether a dry run precedes the confirmation. Its output is shown above the question of `confirm`, and its plan
+    /// is stored in the field [`PLAN`].
     pub has_dry_run: bool,
-    /// The page to show afterwards, if it is not the one that has offered the action.
+    /// Returns the link to the page to show after success. Without it, the browser returns to the page that offered the
+    /// action.
     pub next: Option<fn(&Values) -> String>,
-    /// The output has bodies, values or secrets, so the action is refused with `--no-bodies`.
+    /// Whether the output contains message bodies, values or secrets. If so, `--no-bodies` forbids the action.
     pub shows_bodies: bool,
 }
 
 /// The kind of effect that an action has.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// None, so the action also works with `--read-only`.
+    /// The action changes nothing, so it also works with `--read-only`.
     Reads,
-    /// A change.
+    /// The action changes something.
     Changes,
-    /// A change that cannot be undone.
+    /// The action makes a change that cannot be undone.
     Destroys,
 }
 
 impl Action {
-    /// An action with this operation and the defaults, for `..Action::running(..)`.
-    pub const fn running(run: Run) -> Self {
+    /// Creates an action that calls `run` and has defaults in all other fields. Use it as the base of a struct update.
+    pub const fn with_run(run: RunFn) -> Self {
         Self {
             name: "",
             label: "",
@@ -99,8 +104,8 @@ impl Action {
     }
 }
 
-/// The refusal of a form whose object has changed in this way.
-pub fn outdated(change: &str) -> Failure {
+/// Returns the error for a form whose target has changed since the page was loaded. `change` describes what happened.
+pub fn outdated_form_error(change: &str) -> Failure {
     Failure::named("CONDITION_FAILED", format!("{change} since this page was loaded; nothing was changed"))
         .remedy("go back, and load the page again")
 }

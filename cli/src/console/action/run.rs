@@ -1,4 +1,4 @@
-//! Runs the operation of a form, and collects what it tells or asks the user.
+//! Runs the operation of a submitted form, and collects the operation's messages and its request for confirmation.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::console::page::Page;
 use crate::operations::{Context, Dialog, Summary};
 use crate::session::Global;
 
-/// The request to confirm a destructive operation.
+/// A prompt that asks the user to confirm a destructive operation by typing a name.
 #[derive(Clone)]
 pub struct Question {
     /// The effect that the operation would have, as a sentence.
@@ -22,40 +22,41 @@ pub struct Question {
     pub name: String,
 }
 
-/// The end of an action.
+/// The result of running an action, with the output to show to the user.
 pub struct Outcome {
-    /// The action's command in shell syntax.
+    /// The equivalent `unibusctl` command, in shell syntax.
     pub line: String,
-    /// The progress and the warnings of the operation.
+    /// The progress messages and warnings that the operation has emitted.
     pub messages: Vec<String>,
-    /// The confirmation for which the operation has stopped.
+    /// The confirmation question, if the operation stopped because the user has not confirmed it yet.
     pub question: Option<Question>,
-    /// The result.
-    pub ended: Result<Summary>,
+    /// The operation's summary, or its failure.
+    pub result: Result<Summary>,
 }
 
 impl Outcome {
     /// Returns whether the operation has certainly changed nothing, so that the same form may be submitted again.
     pub fn had_no_effect(&self) -> bool {
-        self.ended.as_ref().is_err_and(|failure| failure.happened == Happened::No)
+        self.result.as_ref().is_err_and(|failure| failure.happened == Happened::No)
     }
 }
 
-/// A browser cannot be asked during a request. A question ends the operation, and the next submission has the answer.
-struct Browser {
+/// The [`Dialog`] of an operation that a browser has started. The console cannot prompt during an HTTP request, so a
+/// question aborts the operation, and the next submission carries the answer.
+struct BrowserDialog {
     command: Again,
-    typed: Option<String>,
+    typed_name: Option<String>,
     messages: Mutex<Vec<String>>,
     question: Mutex<Option<Question>>,
 }
 
-impl Dialog for Browser {
+impl Dialog for BrowserDialog {
     fn talk(&self, text: &str) {
         self.messages.lock().push(text.into());
     }
 
     fn confirm(&self, consequence: &str, name: &str, _is_loss: bool) -> Result<()> {
-        if self.typed.as_deref().is_some_and(|typed| typed.trim() == name) {
+        if self.typed_name.as_deref().is_some_and(|typed_name| typed_name.trim() == name) {
             return Ok(());
         }
         *self.question.lock() = Some(Question { consequence: consequence.into(), name: name.into() });
@@ -67,40 +68,41 @@ impl Dialog for Browser {
     }
 }
 
-fn context(page: &Page, command: &Command, typed: Option<String>) -> (Context, Arc<Browser>) {
+fn context(page: &Page, command: &Command, typed_name: Option<String>) -> (Context, Arc<BrowserDialog>) {
     let global = Global { json: false, yes: false, ..page.console.global.clone() };
     let command = command.again(&global);
-    let browser = Arc::new(Browser { command, typed, messages: Mutex::default(), question: Mutex::default() });
+    let browser =
+        Arc::new(BrowserDialog { command, typed_name, messages: Mutex::default(), question: Mutex::default() });
     (Context::new(page.console.session.clone(), global, browser.clone()), browser)
 }
 
 impl Page {
-    /// The surroundings of an operation that only reads. Its messages are not shown.
+    /// Returns a context for running a read-only operation. The operation's messages are discarded.
     pub fn context(&self) -> Context {
         context(self, &Command::default(), None).0
     }
 }
 
 impl Action {
-    /// Runs the operation on a thread of its own. It goes on to its end when the future is dropped. `typed` is the name
-    /// with which the user has confirmed it.
+    /// Runs the operation on a separate thread, which continues to the end even if the returned future is dropped.
+    /// `typed` is the name that the user has entered as confirmation.
     pub(super) fn start(
         &self,
         page: &Page,
         values: Values,
-        typed: Option<String>,
+        typed_name: Option<String>,
     ) -> impl Future<Output = Outcome> + use<> {
         let command = values.command(self, false);
         let line = command.line(&page.console.global);
-        let (cx, browser) = context(page, &command, typed);
+        let (cx, browser) = context(page, &command, typed_name);
         let run = self.run;
         let thread = tokio::task::spawn_blocking(move || Handle::current().block_on(run(&cx, &values)));
 
         async move {
-            let ended = thread.await.unwrap_or_else(|_| Err(Failure::local("the action has crashed").in_doubt()));
+            let result = thread.await.unwrap_or_else(|_| Err(Failure::local("the action has crashed").in_doubt()));
             let messages = std::mem::take(&mut *browser.messages.lock());
             let question = browser.question.lock().take();
-            Outcome { line, messages, question, ended }
+            Outcome { line, messages, question, result }
         }
     }
 }

@@ -9,27 +9,27 @@ use parking_lot::Mutex;
 
 use super::Outcome;
 
-/// Number of submissions whose output is kept. Of earlier ones, only the fact that they have run is kept.
+/// Number of recent submissions whose output is kept. For older ones, the console remembers only that they have run.
 const RESULTS_MAX: usize = 32;
 
-type Running = Shared<BoxFuture<'static, Arc<Outcome>>>;
+type SharedRun = Shared<BoxFuture<'static, Arc<Outcome>>>;
 
-/// The forms that were submitted, by a key made of the form's id and its content.
+/// The submitted forms and their outcomes. Each has a key that is derived from the form's id and content.
 #[derive(Default)]
-pub struct Submissions(Mutex<Submitted>);
+pub struct Submissions(Mutex<SubmissionTable>);
 
 #[derive(Default)]
-struct Submitted {
-    /// `None` once the output is forgotten.
-    by_key: BTreeMap<String, Option<Running>>,
-    /// The keys that still have their output, oldest first.
+struct SubmissionTable {
+    /// The run of each submission by its key. The value is `None` once the output has been discarded.
+    by_key: BTreeMap<String, Option<SharedRun>>,
+    /// The keys of the submissions whose output is still kept, oldest first.
     recent: VecDeque<String>,
 }
 
 impl Submissions {
-    /// Starts the action of a form, unless the same form has started it before. Returns the outcome of that one run,
-    /// or `None` if it was so long ago that its output is forgotten.
-    pub async fn once<F>(&self, key: &str, start: impl FnOnce() -> F) -> Option<Arc<Outcome>>
+    /// Calls `start` and waits for the outcome. If the submission `key` is running or may have had an effect, returns
+    /// the outcome of that earlier run instead, or `None` if its output has been discarded.
+    pub async fn run_once<F>(&self, key: &str, start: impl FnOnce() -> F) -> Option<Arc<Outcome>>
     where
         F: Future<Output = Outcome> + Send + 'static,
     {
@@ -48,18 +48,18 @@ impl Submissions {
 
     /// Returns whether a submission is running, or has run and may have had an effect.
     pub fn has_run(&self, key: &str) -> bool {
-        let had_no_effect = |running: &Running| running.peek().is_some_and(|outcome| outcome.had_no_effect());
+        let had_no_effect = |running: &SharedRun| running.peek().is_some_and(|outcome| outcome.had_no_effect());
         self.0.lock().by_key.get(key).is_some_and(|running| !running.as_ref().is_some_and(had_no_effect))
     }
 
-    /// The outcome of a submission that has ended.
+    /// Returns the outcome of a finished submission, if its output is still kept.
     pub fn outcome(&self, key: &str) -> Option<Arc<Outcome>> {
         self.0.lock().by_key.get(key)?.as_ref()?.peek().cloned()
     }
 }
 
-impl Submitted {
-    fn insert(&mut self, key: &str, running: Running) -> Running {
+impl SubmissionTable {
+    fn insert(&mut self, key: &str, running: SharedRun) -> SharedRun {
         if self.by_key.insert(key.into(), Some(running.clone())).is_none() {
             self.recent.push_back(key.into());
         }
@@ -84,12 +84,12 @@ mod tests {
     async fn a_form_runs_again_only_if_it_had_no_effect() {
         let submissions = Submissions::default();
         let runs = Cell::new(0);
-        let submit = async |key: &str, ended: Result<Summary>| {
+        let submit = async |key: &str, result: Result<Summary>| {
             let start = || {
                 runs.set(runs.get() + 1);
-                async { Outcome { line: String::new(), messages: Vec::new(), question: None, ended } }
+                async { Outcome { line: String::new(), messages: Vec::new(), question: None, result } }
             };
-            submissions.once(key, start).await.map(|outcome| outcome.ended.is_ok())
+            submissions.run_once(key, start).await.map(|outcome| outcome.result.is_ok())
         };
 
         assert_eq!(submit("a", Err(Failure::local("refused"))).await, Some(false));

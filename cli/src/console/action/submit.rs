@@ -1,4 +1,4 @@
-//! Receives the forms of actions, and starts their operations.
+//! Handles the HTTP requests that show, preview and submit the forms of actions.
 
 use std::sync::Arc;
 
@@ -16,13 +16,13 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::Room;
 
-use super::field::Place;
-use super::form::{BACK, Form, ID, ROOM, TOKEN, TYPED};
+use super::field::PassedAs;
+use super::form::{BACK_FIELD, CONFIRMATION_FIELD, Form, ID_FIELD, ROOM_FIELD, TOKEN_FIELD};
 use super::values::Values;
-use super::{Action, PLAN, Question, outdated};
+use super::{Action, PLAN, Question, outdated_form_error};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::bytes;
-use crate::console::page::{DONE, Page, View};
+use crate::console::page::{Page, RESULT_PARAMETER, View};
 use crate::console::route::{self, Routes};
 use crate::console::ui::{self, Tone};
 use crate::console::{guard, layout};
@@ -30,41 +30,41 @@ use crate::session::During;
 
 /// Maximum size of an uploaded file. It is held in memory, so that no plaintext reaches the disk.
 const FILE_BYTES_MAX: usize = 16 << 20;
-/// Maximum size of a form: a file, and room for the other fields.
+/// Maximum size of a submitted form, in bytes: the largest file plus 64 KiB for the other fields.
 const FORM_BYTES_MAX: usize = FILE_BYTES_MAX + (64 << 10);
 
 type Actions = Arc<[&'static Action]>;
 
-/// The routes of these actions.
+/// Returns the routes that show, preview and submit the forms of `actions`.
 pub fn routes(actions: Actions) -> Routes {
     Routes::new()
-        .route("/do/{action}", get(show).post(submit))
+        .route("/do/{action}", get(show_form).post(submit))
         .route("/do/{action}/command", post(preview))
         .layer(Extension(actions))
 }
 
-/// Shows the form of an action, with the values of the link.
-async fn show(Extension(actions): Extension<Actions>, page: Page) -> Response {
-    let texts = page.pairs().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+/// Shows the form of an action, filled in with the values from the URL's query.
+async fn show_form(Extension(actions): Extension<Actions>, page: Page) -> Response {
+    let texts = page.query_pairs().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     match Submission::new(&actions, &page, Values { texts, ..Values::default() }) {
         Ok(Submission { form, .. }) => respond(&form, StatusCode::OK, html! {}, form.question_without_input().as_ref()),
-        Err(failure) => route::failed(&page, &failure),
+        Err(failure) => route::error_page(&page, &failure),
     }
 }
 
-/// Answers with the command for the values that were entered so far.
+/// Responds with the command line that is equivalent to the values entered so far.
 async fn preview(Extension(actions): Extension<Actions>, page: Page, request: Request) -> Response {
-    match read(request).await.and_then(|values| Submission::new(&actions, &page, values)) {
+    match read_form(request).await.and_then(|values| Submission::new(&actions, &page, values)) {
         Ok(submission) => submission.form.command_line().into_response(),
-        Err(failure) => route::failed(&page, &failure),
+        Err(failure) => route::error_page(&page, &failure),
     }
 }
 
 async fn submit(Extension(actions): Extension<Actions>, page: Page, request: Request) -> Response {
-    let submission = read(request).await.and_then(|values| Submission::new(&actions, &page, values));
-    let Submission { mut form, token, id, typed } = match submission {
+    let submission = read_form(request).await.and_then(|values| Submission::new(&actions, &page, values));
+    let Submission { mut form, token, id, typed_name } = match submission {
         Ok(submission) => submission,
-        Err(failure) => return route::failed(&page, &failure),
+        Err(failure) => return route::error_page(&page, &failure),
     };
     let console = &page.console;
     if !console.guard.is_form_token(&token) || id.is_empty() {
@@ -73,7 +73,7 @@ async fn submit(Extension(actions): Extension<Actions>, page: Page, request: Req
     if form.action.forbidden_by(&page).is_some() {
         return respond(&form, StatusCode::FORBIDDEN, html! {}, None);
     }
-    match room_of(&form).await {
+    match look_up_room(&form).await {
         Ok(Some(room)) => form.action.pin.into_iter().for_each(|pin| pin(&mut form.values, &room)),
         Ok(None) => {}
         Err(failure) => return respond(&form, route::status_of(&failure), ui::failure(&failure), None),
@@ -81,9 +81,9 @@ async fn submit(Extension(actions): Extension<Actions>, page: Page, request: Req
     if let Some(Err(failure)) = form.action.check.map(|check| check(&form.values)) {
         return respond(&form, route::status_of(&failure), ui::failure(&failure), None);
     }
-    let has_typed = typed.is_some();
-    let key = key(&id, &form, typed.as_deref());
-    // The second click of a double click finds the change that the first one has made.
+    let has_typed = typed_name.is_some();
+    let key = submission_key(&id, &form, typed_name.as_deref());
+    // On a double click, the second request would fail verification because of the change that the first one made.
     if let Some(verify) = form.action.verify
         && let Err(failure) = verify(&page, &form.values).await
         && !console.submissions.has_run(&key)
@@ -91,43 +91,46 @@ async fn submit(Extension(actions): Extension<Actions>, page: Page, request: Req
         return respond(&form, route::status_of(&failure), ui::failure(&failure), None);
     }
     let question = form.action.confirm.map(|ask| ask(&form.values));
-    if let Some(question) = question.filter(|question| typed.as_deref().map(str::trim) != Some(&question.name)) {
+    if let Some(question) = question.filter(|question| typed_name.as_deref().map(str::trim) != Some(&question.name)) {
         if form.action.has_dry_run {
             return ask_after_dry_run(form, &question, has_typed).await;
         }
-        return ask(&form, &question, has_typed);
+        return ask_to_confirm(&form, &question, has_typed);
     }
 
-    let start = || form.action.start(&page, form.values.clone(), typed);
-    let Some(outcome) = console.submissions.once(&key, start).await else {
+    let start = || form.action.start(&page, form.values.clone(), typed_name);
+    let Some(outcome) = console.submissions.run_once(&key, start).await else {
         let failure = Failure::local("this form was submitted earlier, and was not run again");
-        return route::failed(&page, &failure.remedy("to repeat the action, load its page again"));
+        return route::error_page(&page, &failure.remedy("to repeat the action, load its page again"));
     };
-    match (&outcome.ended, &outcome.question) {
-        (_, Some(question)) => ask(&form, question, has_typed),
+    match (&outcome.result, &outcome.question) {
+        (_, Some(question)) => ask_to_confirm(&form, question, has_typed),
         (Err(failure), None) if outcome.had_no_effect() => {
-            respond(&form, route::status_of(failure), layout::result(&outcome), None)
+            respond(&form, route::status_of(failure), layout::action_result(&outcome), None)
         }
         // After a failure that may have had an effect, the user must look before submitting a new form.
-        (ended, None) => {
-            let next = form.action.next.filter(|_| ended.is_ok()).map_or(form.back, |next| next(&form.values));
+        (result, None) => {
+            let next = form.action.next.filter(|_| result.is_ok()).map_or(form.back, |next| next(&form.values));
             let separator = if next.contains('?') { '&' } else { '?' };
-            Redirect::to(&format!("{}/{next}{separator}{DONE}={key}", console.guard.root())).into_response()
+            Redirect::to(&format!("{}/{next}{separator}{RESULT_PARAMETER}={key}", console.guard.root())).into_response()
         }
     }
 }
 
-/// The room on whose page a form was offered. Fails if another room has its subject now, or after a restore.
-async fn room_of(form: &Form<'_>) -> Result<Option<Room>> {
-    let [subject, id, history] = form.values.get(ROOM).split(' ').collect::<Vec<_>>()[..] else { return Ok(None) };
+/// Looks up the room whose page offered the form. Returns `None` if the form names no room or the room is gone. Fails
+/// if the room was created again or the cluster was restored since the page was loaded.
+async fn look_up_room(form: &Form<'_>) -> Result<Option<Room>> {
+    let [subject, id, history] = form.values.get(ROOM_FIELD).split(' ').collect::<Vec<_>>()[..] else {
+        return Ok(None);
+    };
     let subject: Subject = subject.parse().map_err(|why| Failure::usage(format!("the form's room: {why}")))?;
     let room = match form.page.client().room(&subject).await {
-        // The command says so itself, unless this is a second click on the form that has removed the room.
+        // The operation reports the missing room itself. A second click on Remove gets the first click's outcome.
         Err(error) if error.code == ErrorCode::RoomNotFound => return Ok(None),
         found => found.during(format!("room {subject}"))?,
     };
     if room.history.to_string() != history {
-        return Err(outdated("the cluster was restored"));
+        return Err(outdated_form_error("the cluster was restored"));
     }
     if RoomId::from_bytes(&room.room_id).is_ok_and(|found| found.to_string() == id) {
         return Ok(Some(room));
@@ -137,12 +140,12 @@ async fn room_of(form: &Form<'_>) -> Result<Option<Room>> {
     Err(Failure::of_code(ErrorCode::RoomClosed, message).remedy("load the room's page again, and look at the new room"))
 }
 
-/// A form as it has arrived.
+/// A submitted form, with its hidden control fields separated from the action's values.
 struct Submission<'a> {
     form: Form<'a>,
     token: String,
     id: String,
-    typed: Option<String>,
+    typed_name: Option<String>,
 }
 
 impl<'a> Submission<'a> {
@@ -151,15 +154,16 @@ impl<'a> Submission<'a> {
         let action = actions.iter().find(|action| action.name == name);
         let action =
             action.ok_or_else(|| Failure::named("NOT_FOUND", format!("the console has no action {name:?}")))?;
-        let [token, id, typed, back] = [TOKEN, ID, TYPED, BACK].map(|name| values.texts.remove(name));
+        let [token, id, typed_name, back] =
+            [TOKEN_FIELD, ID_FIELD, CONFIRMATION_FIELD, BACK_FIELD].map(|name| values.texts.remove(name));
         let back = back.filter(|back| is_own_page(back)).unwrap_or_else(|| "overview".into());
         let form = Form { action, page, values, back };
-        Ok(Self { form, token: token.unwrap_or_default(), id: id.unwrap_or_default(), typed })
+        Ok(Self { form, token: token.unwrap_or_default(), id: id.unwrap_or_default(), typed_name })
     }
 }
 
 impl Form<'_> {
-    /// The action's own question, if there is nothing to enter before it.
+    /// Returns the action's confirmation question if all fields are fixed, so that the user has nothing else to enter.
     fn question_without_input(&self) -> Option<Question> {
         let is_complete = self.action.fields.iter().all(|field| self.values.fixed(field.name).is_some());
         self.action.confirm.filter(|_| is_complete).map(|ask| ask(&self.values))
@@ -174,32 +178,37 @@ fn is_own_page(link: &str) -> bool {
         && link.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#')
 }
 
-/// Identifies a submission. A form that is submitted again with other values is a new one.
-fn key(id: &str, form: &Form<'_>, typed: Option<&str>) -> String {
+/// Returns the key that identifies a submission. Submitting the same form with other values gives a different key.
+fn submission_key(id: &str, form: &Form<'_>, typed_name: Option<&str>) -> String {
     let words = form.values.command(form.action, false).words;
-    let input = form.action.fields.iter().find(|field| field.place == Place::Input);
+    let input = form.action.fields.iter().find(|field| field.passed_as == PassedAs::Input);
     let input = input.map(|field| sha256(&form.values.input(field.name)));
-    hex::encode(&sha256(format!("{:?}", (id, words, input, typed)).as_bytes())[..16])
+    hex::encode(&sha256(format!("{:?}", (id, words, input, typed_name)).as_bytes())[..16])
 }
 
-fn ask(form: &Form<'_>, question: &Question, has_typed: bool) -> Response {
-    respond(form, StatusCode::OK, mistake(has_typed), Some(question))
+fn ask_to_confirm(form: &Form<'_>, question: &Question, has_typed: bool) -> Response {
+    respond(form, StatusCode::OK, name_mismatch_notice(has_typed), Some(question))
 }
 
 /// Shows what the command would do, and asks for confirmation unless the command refuses its input.
 async fn ask_after_dry_run(form: Form<'_>, question: &Question, has_typed: bool) -> Response {
     let mut form = form.with(PLAN.name, "");
     let outcome = form.action.start(form.page, Values { is_dry_run: true, ..form.values.clone() }, None).await;
-    let plan = match &outcome.ended {
+    let plan = match &outcome.result {
         Ok(summary) => summary.plan.as_deref().unwrap_or_default(),
-        Err(failure) => return respond(&form, route::status_of(failure), layout::result(&outcome), None),
+        Err(failure) => return respond(&form, route::status_of(failure), layout::action_result(&outcome), None),
     };
     form.values.keep_file_as_text(form.action);
     let form = form.with(PLAN.name, plan);
-    respond(&form, StatusCode::OK, html! { (mistake(has_typed)) (layout::dry_run(&outcome)) }, Some(question))
+    respond(
+        &form,
+        StatusCode::OK,
+        html! { (name_mismatch_notice(has_typed)) (layout::dry_run(&outcome)) },
+        Some(question),
+    )
 }
 
-fn mistake(has_typed: bool) -> Markup {
+fn name_mismatch_notice(has_typed: bool) -> Markup {
     html! { @if has_typed { (ui::notice(Tone::Bad, html! { p { "The name does not match. Nothing was changed." } })) } }
 }
 
@@ -211,11 +220,11 @@ fn respond(form: &Form<'_>, status: StatusCode, above: Markup, question: Option<
             (form.render(question, true))
         }
     };
-    layout::respond(form.page, status, View::new(form.action.label, body).below("Back", &form.back))
+    layout::respond(form.page, status, View::new(form.action.label, body).breadcrumb("Back", &form.back))
 }
 
-/// Reads a form in either of the encodings of HTML.
-async fn read(request: Request) -> Result<Values> {
+/// Parses the request's body as a URL-encoded or a multipart form.
+async fn read_form(request: Request) -> Result<Values> {
     let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let boundary = content_type.and_then(|content_type| multer::parse_boundary(content_type).ok());
     let too_large = || {

@@ -1,4 +1,4 @@
-//! The values of a form, and the command that they make.
+//! Holds the values of a form, parses them, and builds the equivalent command.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -7,33 +7,33 @@ use bytes::Bytes;
 use unibus_proto::input::text;
 
 use super::Action;
-use super::field::{Control, Field, Place};
+use super::field::{Control, Field, PassedAs};
 use crate::base::exit::{Failure, Result};
 use crate::console::command::Command;
 
-/// The beginning of the name under which a fixed value travels in links and forms.
-pub const FIXED: &str = "fixed.";
+/// Prefix of a field's name in links and forms that marks its value as fixed, that is, not editable by the user.
+pub const FIXED_PREFIX: &str = "fixed.";
 
 /// The values of a form's fields. A fixed value is set by the page, and the user cannot edit it.
 #[derive(Clone, Default)]
 pub struct Values {
-    /// By the name in links and forms.
+    /// The text of each field, by field name. The names of fixed values have the prefix [`FIXED_PREFIX`].
     pub(super) texts: BTreeMap<String, String>,
     /// Name and content of the uploaded file.
     pub(super) file: Option<(String, Bytes)>,
-    /// The operation should only say what it would do.
+    /// Whether the operation should only report what it would do.
     pub is_dry_run: bool,
 }
 
 impl Values {
-    /// The value of a field, or an empty text.
+    /// Returns a field's fixed value, or else the entered text with spaces trimmed, or else an empty string.
     pub fn get(&self, name: &str) -> &str {
         self.fixed(name).or_else(|| self.texts.get(name).map(|text| text.trim())).unwrap_or_default()
     }
 
     /// Parses a field that must have a value.
     pub fn required<T, E: Display>(&self, name: &str, parser: impl Fn(&str) -> std::result::Result<T, E>) -> Result<T> {
-        self.optional(name, parser)?.ok_or_else(|| refusal(name, "a value is required"))
+        self.optional(name, parser)?.ok_or_else(|| invalid_value(name, "a value is required"))
     }
 
     /// Parses a field that may be empty.
@@ -43,7 +43,7 @@ impl Values {
         parser: impl Fn(&str) -> std::result::Result<T, E>,
     ) -> Result<Option<T>> {
         let text = Some(self.get(name)).filter(|text| !text.is_empty());
-        text.map(parser).transpose().map_err(|why| refusal(name, why))
+        text.map(parser).transpose().map_err(|why| invalid_value(name, why))
     }
 
     /// Parses a field with one value on each line.
@@ -53,7 +53,7 @@ impl Values {
         parser: impl Fn(&str) -> std::result::Result<T, E>,
     ) -> Result<Vec<T>> {
         let lines = self.get(name).lines().map(str::trim).filter(|line| !line.is_empty());
-        lines.map(|line| parser(line).map_err(|why| refusal(name, why))).collect()
+        lines.map(|line| parser(line).map_err(|why| invalid_value(name, why))).collect()
     }
 
     /// Returns whether a checkbox is checked.
@@ -61,12 +61,12 @@ impl Values {
         !self.get(name).is_empty()
     }
 
-    /// The content of the uploaded file, or else the exact text of the field.
+    /// Returns the content of the uploaded file or, without an upload, the untrimmed text of the field `name`.
     pub fn input(&self, name: &str) -> Bytes {
         match &self.file {
             Some((_, content)) => content.clone(),
             // Browsers send each line break as CR LF.
-            None => self.fixed(name).unwrap_or(self.typed(name)).replace("\r\n", "\n").into(),
+            None => self.fixed(name).unwrap_or(self.untrimmed(name)).replace("\r\n", "\n").into(),
         }
     }
 
@@ -81,35 +81,36 @@ impl Values {
     }
 
     pub(super) fn fixed(&self, name: &str) -> Option<&str> {
-        self.texts.get(&format!("{FIXED}{name}")).map(String::as_str)
+        self.texts.get(&format!("{FIXED_PREFIX}{name}")).map(String::as_str)
     }
 
-    /// The text of a field with the spaces around it.
-    pub(super) fn typed(&self, name: &str) -> &str {
+    /// Returns the text that the user has entered in a field, without trimming spaces.
+    pub(super) fn untrimmed(&self, name: &str) -> &str {
         self.texts.get(name).map_or("", String::as_str)
     }
 
-    /// The command. With `placeholders`, a required value that is missing is shown by its name in capitals.
+    /// Builds the `unibusctl` command that is equivalent to `action` with these values. With `placeholders`, a missing
+    /// required value appears as the field's name in capitals.
     pub(super) fn command(&self, action: &Action, placeholders: bool) -> Command {
         let mut arguments = Vec::new();
         let mut options = Vec::new();
         let mut has_input = false;
         let mut looks_like_option = false;
         for field in action.fields {
-            if field.place == Place::Input {
+            if field.passed_as == PassedAs::Input {
                 has_input = true;
                 arguments.push("-".to_owned());
                 continue;
             }
-            let mut values = self.of(field);
+            let mut values = self.command_values(field);
             // An argument that is left out would give its position to the next one.
-            if values.is_empty() && field.is_required && (placeholders || field.place == Place::Argument) {
+            if values.is_empty() && field.is_required && (placeholders || field.passed_as == PassedAs::Argument) {
                 values.push(if placeholders { field.name.to_uppercase().replace('-', "_") } else { String::new() });
             }
             for value in values {
                 let option = format!("--{}", field.name);
-                match field.place {
-                    Place::Argument => {
+                match field.passed_as {
+                    PassedAs::Argument => {
                         looks_like_option |= value.starts_with('-');
                         arguments.push(value);
                     }
@@ -134,7 +135,8 @@ impl Values {
         Command { words, has_input }
     }
 
-    /// Turns an uploaded text file into a value that a form can carry, since browsers do not send a file twice.
+    /// Copies an uploaded text file into the text of its field, so that the confirmation form can resubmit the content.
+    /// Browsers do not upload a file a second time.
     pub(super) fn keep_file_as_text(&mut self, action: &Action) {
         let field = action.fields.iter().find(|field| field.control == Control::File);
         let content = self.file.as_ref().and_then(|(_, content)| text::decode(content).ok());
@@ -143,18 +145,18 @@ impl Values {
         }
     }
 
-    fn of(&self, field: &Field) -> Vec<String> {
+    fn command_values(&self, field: &Field) -> Vec<String> {
         let value = self.get(field.name);
         let values = match (field.control, &self.file) {
             (Control::Lines, _) => value.lines().map(str::trim).collect(),
-            (_, Some((name, _))) if field.place == Place::FileName && value.is_empty() => vec![name.as_str()],
+            (_, Some((name, _))) if field.passed_as == PassedAs::FileName && value.is_empty() => vec![name.as_str()],
             _ => vec![value],
         };
         values.into_iter().filter(|value| !value.is_empty()).map(str::to_owned).collect()
     }
 }
 
-fn refusal(name: &str, why: impl Display) -> Failure {
+fn invalid_value(name: &str, why: impl Display) -> Failure {
     Failure { remedy: None, ..Failure::usage(format!("invalid value for {name}: {why}")) }
 }
 
@@ -171,7 +173,7 @@ mod tests {
             Field::option("header", "").repeated(),
             Field::flag("create", ""),
         ],
-        ..Action::running(|_, _| unreachable!())
+        ..Action::with_run(|_, _| unreachable!())
     };
 
     fn values(texts: &[(&str, &str)]) -> Values {

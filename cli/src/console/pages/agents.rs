@@ -1,4 +1,4 @@
-//! The agents, with their presence and their inboxes.
+//! The page that lists the agents, and shows whether each is running and what its inbox holds.
 
 use std::path::PathBuf;
 
@@ -8,22 +8,22 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, Room};
 
 use super::consumers::{self, dead_count, in_progress};
-use super::paging::paged;
+use super::paging::paginate;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::thousands;
 use crate::base::parse;
 use crate::console::action::{Action, Field, Values};
 use crate::console::page::{Page, View};
-use crate::console::route::{Routes, show};
+use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
 use crate::operations::agents;
 use crate::operations::answers;
 use crate::operations::envelope::{INBOX, Place};
 
-/// Agents on a page. Each takes several requests.
+/// Number of agents per page. It is small because each agent takes several requests.
 const PAGE_SIZE: usize = 24;
 
-const NEW: Action = Action {
+const CREATE_AGENT: Action = Action {
     name: "agent-new",
     label: "Create agent",
     help: "Creates the agent's user, rooms, inbox and profile. You need the cluster's admin role, and become the \
@@ -37,7 +37,7 @@ const NEW: Action = Action {
         Field::flag("plaintext", "Plaintext").help("The nodes can read the agent's tasks.").advanced(),
     ],
     check: Some(check_directory),
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let name = values.required("name", str::parse)?;
             let dir: PathBuf = values.optional("out", str::parse)?.unwrap_or_else(|| ".".into());
@@ -45,7 +45,7 @@ const NEW: Action = Action {
         })
     })
 };
-const ASK: Action = Action {
+const ASK_AGENT: Action = Action {
     name: "agent-ask",
     label: "Ask agent",
     help: "The task stays in the inbox until the agent takes it. An answer that comes later is under Answers to you.",
@@ -56,7 +56,7 @@ const ASK: Action = Action {
         Field::option("wait", "Time to wait for the answer").choice(&["1s", "30s", "2m"]).required(true),
     ],
     shows_bodies: true,
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let name = values.required("name", str::parse)?;
             let wait = values.required("wait", parse::positive_duration)?;
@@ -72,14 +72,15 @@ const ASK: Action = Action {
 };
 
 /// The actions on agents.
-pub const ACTIONS: &[&Action] = &[&NEW, &ASK];
+pub const ACTIONS: &[&Action] = &[&CREATE_AGENT, &ASK_AGENT];
 
-/// The route of the page.
+/// Returns the route of the Agents page.
 pub fn routes() -> Routes {
-    Routes::new().route("/agents", show(agents))
+    Routes::new().route("/agents", page_handler(agents))
 }
 
-/// No shell stands between the form and its command, so a tilde would become a directory of that name.
+/// Rejects a directory that starts with `~`. No shell expands a form's values, so the tilde would become a directory
+/// name.
 fn check_directory(values: &Values) -> Result<()> {
     let directory = values.get("out");
     if !directory.starts_with('~') {
@@ -89,10 +90,11 @@ fn check_directory(values: &Values) -> Result<()> {
     Err(Failure::usage(message).remedy("enter the full path"))
 }
 
-/// The page is not live, because each look at an agent's presence sends it an empty message.
+/// Renders the page of agents. It does not refresh itself, because checking whether an agent is running sends the agent
+/// an empty message.
 async fn agents(page: Page) -> Result<View> {
     let agents: Vec<_> = agents::list(page.bus()).await?.into_iter().collect();
-    let (shown, pager) = paged(&page, &agents, PAGE_SIZE)?;
+    let (shown, pager) = paginate(&page, &agents, PAGE_SIZE)?;
     let mut cards = Vec::new();
     for (name, announcements) in shown {
         cards.push(card(&page, name, announcements.as_ref()));
@@ -103,7 +105,7 @@ async fn agents(page: Page) -> Result<View> {
         @if cards.is_empty() {
             (ui::empty("No agents yet", html! {
                 p { "Create an agent, and give its profile to a program that speaks MCP, such as a language model." }
-                p.buttons { (NEW.on(&page).primary()) }
+                p.buttons { (CREATE_AGENT.form_for(&page).primary()) }
             }))
         } @else {
             div.cards.few { @for card in cards { (card) } }
@@ -112,15 +114,15 @@ async fn agents(page: Page) -> Result<View> {
         }
     };
     let view = View::new("Agents", body).summary("An agent is a program with an account and an inbox for tasks.");
-    Ok(view.actions(NEW.on(&page).primary()).command(&["agent", "list"]))
+    Ok(view.actions(CREATE_AGENT.form_for(&page).primary()).command(&["agent", "list"]))
 }
 
 async fn card(page: &Page, name: &str, announcements: Option<&Room>) -> Markup {
     let (is_alive, announced_ms, inbox, answers) = tokio::join!(
         agents::is_there(page.bus(), name),
         agents::last_ms(page.client(), announcements),
-        inbox(page, name),
-        answers(page, name),
+        inbox_consumer(page, name),
+        answers_room(page, name),
     );
     let conversation =
         |subject: &str, text: &str| html! { a.button href={ "rooms/" (subject) "/conversation" } { (text) } };
@@ -138,7 +140,7 @@ async fn card(page: &Page, name: &str, announcements: Option<&Room>) -> Markup {
         let last = html! { @if let Some(ms) = announced_ms { "last " (ui::ago(ms)) } @else { "show" } };
         facts.push(("Announcements", html! { a href={ "rooms/" (room.subject) "/conversation" } { (last) } }));
     }
-    let ask = ASK.on(page).with("name", name).suggest("wait", if is_alive { "30s" } else { "1s" });
+    let ask = ASK_AGENT.form_for(page).with("name", name).suggest("wait", if is_alive { "30s" } else { "1s" });
     html! {
         section.card {
             h2 {
@@ -156,13 +158,13 @@ async fn card(page: &Page, name: &str, announcements: Option<&Room>) -> Markup {
 }
 
 /// The consumer that delivers an agent's tasks, if the user may see it.
-async fn inbox(page: &Page, agent: &str) -> Option<Consumer> {
+async fn inbox_consumer(page: &Page, agent: &str) -> Option<Consumer> {
     let found = page.client().list_consumers(Some(Place::In.of(agent).ok()?.into()), true).await.ok()?;
     found.consumers.into_iter().find(|consumer| consumer.user == agent && consumer.name == INBOX)
 }
 
-/// The room with an agent's answers to the user, if it exists.
-async fn answers(page: &Page, agent: &str) -> Option<Subject> {
+/// Returns the subject of the room with an agent's answers to the user, if that room exists.
+async fn answers_room(page: &Page, agent: &str) -> Option<Subject> {
     let subject = answers::subject(page.bus(), agent, page.client().identity().handle.as_str()).await.ok()?;
     page.client().room(&subject).await.is_ok().then_some(subject)
 }

@@ -1,4 +1,4 @@
-//! The audit log, newest entry first.
+//! The page that shows the audit log, newest entry first.
 
 use maud::{Markup, html};
 use unibus_proto::id::DeviceId;
@@ -8,17 +8,17 @@ use crate::base::exit::Result;
 use crate::base::output::thousands;
 use crate::console::action::{Action, Effect};
 use crate::console::page::{Page, View};
-use crate::console::route::{Routes, show};
+use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
 use crate::operations::cluster::audit;
 use crate::session::During;
 
-/// Entries on a page.
+/// Number of audit entries per page.
 const ENTRIES_MAX: u32 = 50;
-/// Digits of a device id in a row. The tooltip has all of them.
+/// Number of digits of a device id that a table row shows. The tooltip has the whole id.
 const ID_DIGITS: usize = 8;
 /// The query parameter with the sequence of the page's newest entry.
-const UNTIL: &str = "until";
+const UNTIL_PARAMETER: &str = "until";
 
 const VERIFY: Action = Action {
     name: "audit-verify",
@@ -26,36 +26,37 @@ const VERIFY: Action = Action {
     help: "Checks the hash chain of the whole log, which shows whether an entry was changed, removed or inserted.",
     words: &["audit", "verify"],
     effect: Effect::Reads,
-    ..Action::running(|cx, _| Box::pin(async move { Ok(audit::verify(&cx.client).await?.summary()) }))
+    ..Action::with_run(|cx, _| Box::pin(async move { Ok(audit::verify(&cx.client).await?.summary()) }))
 };
 
 /// The actions on the audit log.
 pub const ACTIONS: &[&Action] = &[&VERIFY];
 
-/// The route of the page.
+/// Returns the route of the Audit log page.
 pub fn routes() -> Routes {
-    Routes::new().route("/audit", show(audit))
+    Routes::new().route("/audit", page_handler(audit))
 }
 
 async fn audit(page: Page) -> Result<View> {
     const STEP: &str = "read the audit log";
     let size = u64::from(ENTRIES_MAX);
-    let until: Option<u64> = page.parsed(UNTIL)?;
+    let until: Option<u64> = page.parse_query(UNTIL_PARAMETER)?;
     let head = page.client().audit(u64::MAX, 1).await.during(STEP)?.head_sequence;
     let last = until.map_or(head, |until| until.min(head));
     let first = last.saturating_sub(size) + 1;
     let mut entries = page.client().audit(first, ENTRIES_MAX).await.during(STEP)?.entries;
     entries.retain(|entry| entry.sequence <= last);
 
-    let ending_at = |sequence: u64| page.url_with(&[(UNTIL, &sequence.to_string())]);
-    // The page begins later than it was asked to if the older entries are no longer kept.
+    let ending_at = |sequence: u64| page.url_with(&[(UNTIL_PARAMETER, &sequence.to_string())]);
+    // If older entries are no longer kept, the first returned entry is later than `first`.
     let has_older = first > 1 && entries.first().is_some_and(|entry| entry.sequence == first);
     let columns = ["#Entry", "Time", "User", "Action", "Target", "Result", "Origin"];
     let body = html! {
         form.toolbar action="audit" {
             div.field {
-                label for=(UNTIL) { "Up to entry" }
-                input id=(UNTIL) type="number" min="1" name=(UNTIL) value=[until] placeholder="newest";
+                label for=(UNTIL_PARAMETER) { "Up to entry" }
+                input id=(UNTIL_PARAMETER) type="number" min="1" name=(UNTIL_PARAMETER) value=[until]
+                    placeholder="newest";
             }
             button.button { "Show" }
         }
@@ -70,14 +71,14 @@ async fn audit(page: Page) -> Result<View> {
                 }
             }
             (ui::pager(&[
-                ("Newest", until.map(|_| page.url_with(&[(UNTIL, "")]))),
+                ("Newest", until.map(|_| page.url_with(&[(UNTIL_PARAMETER, "")]))),
                 ("Newer", (last < head).then(|| ending_at(last + size))),
                 ("Older", has_older.then(|| ending_at(first - 1))),
             ]))
         }
     };
     let view = View::new("Audit log", body).summary("Changes to the cluster, including those that were refused.");
-    Ok(view.actions(VERIFY.on(&page).primary()).command(&["audit", "tail"]).live())
+    Ok(view.actions(VERIFY.form_for(&page).primary()).command(&["audit", "tail"]).live())
 }
 
 fn row(entry: &AuditEntry) -> Markup {

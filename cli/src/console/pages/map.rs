@@ -1,4 +1,4 @@
-//! The map of the nodes, with the round trips between them.
+//! Draws a map of the nodes, with the round-trip times between them.
 
 use std::f64::consts::TAU;
 
@@ -9,13 +9,13 @@ use crate::base::time::human;
 use crate::console::ui::Tone;
 use crate::operations::cluster::status::{self, is_ready};
 
-/// The centre of the circle of nodes, and its half axes.
+/// Centre of the ellipse on which the nodes are drawn, in SVG user units.
 const CENTRE: (f64, f64) = (200.0, 125.0);
 const RADII: (f64, f64) = (160.0, 95.0);
-/// Share of lost packets, per thousand, from which a link is marked.
-const LOSSY: u32 = 10;
+/// A link is drawn as a warning once it loses this many packets per thousand.
+const LOSS_WARNING_PER_THOUSAND: u32 = 10;
 
-/// The tone and the word for the state of a node.
+/// Returns the colour and the label for a node's state: unreachable, ready or not ready.
 pub fn state(node: &NodeStatus) -> (Tone, &'static str) {
     match node {
         NodeStatus { reachable: false, .. } => (Tone::Bad, "unreachable"),
@@ -24,7 +24,7 @@ pub fn state(node: &NodeStatus) -> (Tone, &'static str) {
     }
 }
 
-/// Draws the nodes on a circle. The page of the nodes has the same figures as a table.
+/// Draws the nodes on an ellipse, with the links between them. The Nodes page shows the same numbers as a table.
 pub fn map(status: &GetStatusResponse) -> Markup {
     let count = status.nodes.len();
     let place = |name: &str| {
@@ -44,7 +44,7 @@ pub fn map(status: &GetStatusResponse) -> Markup {
                 @let (tone, words) = match link.round_trip {
                     _ if link.is_silent => (Tone::Bad, "silent".to_owned()),
                     None => (Tone::Neutral, "not measured".to_owned()),
-                    Some(time) if link.loss_per_thousand < LOSSY => (Tone::Neutral, human(time)),
+                    Some(time) if link.loss_per_thousand < LOSS_WARNING_PER_THOUSAND => (Tone::Neutral, human(time)),
                     Some(time) => (Tone::Warning, format!("{}, {} lost", human(time), link.loss())),
                 };
                 g class={ "link " (tone.class()) } {

@@ -35,7 +35,7 @@ pub fn routes() -> Routes {
     groups.into_iter().fold(Routes::new(), Routes::merge)
 }
 
-/// The actions of all pages. The console runs no other commands for a form.
+/// Returns the actions of all pages. A form can run only an action from this list.
 pub fn actions() -> Arc<[&'static Action]> {
     let groups = [
         nodes::ACTIONS,

@@ -11,7 +11,7 @@ use crate::base::output::{bytes, count, thousands};
 use crate::base::time::human;
 use crate::console::action::{Action, Effect, Field, Values};
 use crate::console::page::{Page, View};
-use crate::console::route::{Routes, show};
+use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
 use crate::operations::cluster::node::{self, Change};
 use crate::operations::cluster::status::{self, days_left};
@@ -19,7 +19,7 @@ use crate::operations::cluster::top::Frame;
 use crate::operations::cluster::verify;
 use crate::operations::{Context, Summary};
 
-/// Number of connected users that are listed.
+/// Maximum number of connected users that the page lists.
 const USERS_MAX: usize = 50;
 const NODE: Field = Field::argument("node", "Node");
 
@@ -29,7 +29,7 @@ const DRAIN: Action = Action {
     help: "Moves the node's leaderships to the other nodes, so that it can be stopped without a pause for clients.",
     words: &["node", "drain"],
     fields: &[NODE],
-    ..Action::running(|cx, values| Box::pin(change_and_wait(cx, values, Change::Drain)))
+    ..Action::with_run(|cx, values| Box::pin(change_and_wait(cx, values, Change::Drain)))
 };
 const UNDRAIN: Action = Action {
     name: "node-undrain",
@@ -37,7 +37,7 @@ const UNDRAIN: Action = Action {
     help: "Lets a drained node lead again, once it has caught up.",
     words: &["node", "undrain"],
     fields: &[NODE],
-    ..Action::running(|cx, values| Box::pin(change_and_wait(cx, values, Change::Undrain)))
+    ..Action::with_run(|cx, values| Box::pin(change_and_wait(cx, values, Change::Undrain)))
 };
 const REPLACE: Action = Action {
     name: "node-replace",
@@ -47,7 +47,7 @@ const REPLACE: Action = Action {
     words: &["node", "replace", "--no-wait"],
     fields: &[NODE, Field::option("with", "New node").required(true).example("n4")],
     effect: Effect::Destroys,
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let old = values.required("node", str::parse::<String>)?;
             let new = values.required("with", str::parse::<String>)?;
@@ -61,15 +61,15 @@ const VERIFY: Action = Action {
     help: "Checks that all nodes hold the same data.",
     words: &["verify"],
     effect: Effect::Reads,
-    ..Action::running(|cx, _| Box::pin(async move { Ok(verify::summary(&verify::compare(cx).await?)) }))
+    ..Action::with_run(|cx, _| Box::pin(async move { Ok(verify::summary(&verify::compare(cx).await?)) }))
 };
 
 /// The actions on nodes.
 pub const ACTIONS: &[&Action] = &[&DRAIN, &UNDRAIN, &REPLACE, &VERIFY];
 
-/// The route of the page.
+/// Returns the route of the Nodes page.
 pub fn routes() -> Routes {
-    Routes::new().route("/nodes", show(nodes))
+    Routes::new().route("/nodes", page_handler(nodes))
 }
 
 async fn change_and_wait(cx: &Context, values: &Values, change: Change<'static>) -> Result<Summary> {
@@ -108,7 +108,7 @@ async fn nodes(page: Page) -> Result<View> {
         }
     };
     let view = View::new("Nodes", body).summary("The cluster works while a majority of its nodes is up.");
-    Ok(view.actions(VERIFY.on(&page).button(VERIFY.label)).command(&["status", "--groups"]).live())
+    Ok(view.actions(VERIFY.form_for(&page).button(VERIFY.label)).command(&["status", "--groups"]).live())
 }
 
 fn card(page: &Page, status: &GetStatusResponse, node: &NodeStatus) -> Markup {
@@ -122,7 +122,7 @@ fn card(page: &Page, status: &GetStatusResponse, node: &NodeStatus) -> Markup {
             ("Lag", html! { (thousands(lag)) @if lag == 1 { " log entry" } @else { " log entries" } }),
             ("Disk", disk(node)),
             ("Last fsync", html! { (human(Duration::from_micros(node.last_fsync_us))) }),
-            ("Up for", html! { (ui::rough(node.uptime_ms)) }),
+            ("Up for", html! { (ui::rough_duration(node.uptime_ms)) }),
             ("Version", ui::text(&node.version)),
         ]);
         let days = node.certificates.iter().map(days_left).min();
@@ -143,17 +143,17 @@ fn card(page: &Page, status: &GetStatusResponse, node: &NodeStatus) -> Markup {
             (ui::facts(&facts))
             div.buttons {
                 @if is_drained {
-                    (UNDRAIN.on(page).with("node", &node.name).button("Undrain"))
+                    (UNDRAIN.form_for(page).with("node", &node.name).button("Undrain"))
                 } @else {
-                    (DRAIN.on(page).with("node", &node.name).button("Drain"))
+                    (DRAIN.form_for(page).with("node", &node.name).button("Drain"))
                 }
-                (REPLACE.on(page).with("node", &node.name).button("Replace"))
+                (REPLACE.form_for(page).with("node", &node.name).button("Replace"))
             }
         }
     }
 }
 
-/// The use of a node's disk.
+/// Renders the used and the free space of a node's disk.
 pub fn disk(node: &NodeStatus) -> Markup {
     html! { (bytes(node.disk_used_bytes)) " used, " (bytes(node.disk_free_bytes)) " free" }
 }

@@ -1,4 +1,4 @@
-//! Users, grants, rooms, members, schedules and consumers as a file: `export` and `apply`.
+//! The page that exports users, grants, rooms, members, schedules and consumers to a file, and applies such a file.
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
@@ -11,13 +11,14 @@ use crate::base::exit::{Failure, Result};
 use crate::base::parse;
 use crate::console::action::{Action, Field, PLAN, Question, Values};
 use crate::console::page::{Page, View};
-use crate::console::route::{Routes, failed, show};
+use crate::console::route::{Routes, error_page, page_handler};
 use crate::console::ui;
 use crate::operations::org::{self, Apply, Export, Wanted};
 use crate::operations::{Context, Summary};
 
 /// The reason why `--no-bodies` forbids an export.
-const HAS_BODIES: &str = "the file can contain the bodies of schedules, and the console was started with --no-bodies";
+const EXPORT_REFUSAL_REASON: &str =
+    "the file can contain the bodies of schedules, and the console was started with --no-bodies";
 
 const REMOVE: Field = Field::option("remove", "Also remove what the file does not list")
     .example("members,grants")
@@ -39,7 +40,7 @@ const APPLY: Action = Action {
     ],
     confirm: Some(confirm),
     has_dry_run: true,
-    ..Action::running(|cx, values| Box::pin(apply(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(apply(cx, values)))
 };
 const APPLY_FILE: Action = Action {
     name: "apply-file",
@@ -48,12 +49,12 @@ const APPLY_FILE: Action = Action {
     ..APPLY
 };
 
-/// The actions on the file.
+/// The actions that apply an organization file, either typed in or uploaded.
 pub const ACTIONS: &[&Action] = &[&APPLY, &APPLY_FILE];
 
-/// The routes of the page and the download.
+/// Returns the routes of the page "Export and apply" and of the exported file's download.
 pub fn routes() -> Routes {
-    Routes::new().route("/organization", show(organization)).route("/organization/export", get(export))
+    Routes::new().route("/organization", page_handler(organization)).route("/organization/export", get(export))
 }
 
 fn confirm(_: &Values) -> Question {
@@ -88,39 +89,39 @@ async fn organization(page: Page) -> Result<View> {
              plaintext, and the bodies of encrypted schedules unless they are empty."
         }
         @if page.console.hides_bodies {
-            p.muted { "There is no download: " (HAS_BODIES) "." }
+            p.muted { "There is no download: " (EXPORT_REFUSAL_REASON) "." }
         } @else {
             div.buttons { a.button href="organization/export" { "Download org.toml" } }
         }
     };
     let apply = html! {
         p { (APPLY.help) " Things that the file does not list are kept." }
-        div.buttons { (APPLY_FILE.on(&page).with(PLAN.name, "").button("Upload a file")) }
-        (APPLY.on(&page).with(PLAN.name, "").inline())
+        div.buttons { (APPLY_FILE.form_for(&page).with(PLAN.name, "").button("Upload a file")) }
+        (APPLY.form_for(&page).with(PLAN.name, "").inline())
     };
     let body = html! { div.stack.narrow { (ui::card("Export", export)) (ui::card("Apply", apply)) } };
-    let view = View::new("Export and apply", body).below("Rooms", "rooms");
+    let view = View::new("Export and apply", body).breadcrumb("Rooms", "rooms");
     Ok(view.summary("Keep the cluster's users, rights and rooms in a TOML file.").command(&["export"]))
 }
 
 async fn export(page: Page) -> Response {
     if page.console.hides_bodies {
-        let refusal = Failure::of_code(ErrorCode::Forbidden, format!("export: {HAS_BODIES}"));
-        return failed(&page, &refusal.remedy(page.command_line(&["export"])));
+        let refusal = Failure::of_code(ErrorCode::Forbidden, format!("export: {EXPORT_REFUSAL_REASON}"));
+        return error_page(&page, &refusal.remedy(page.command_line(&["export"])));
     }
     let headers = [
         (header::CONTENT_TYPE, "application/toml"),
         (header::CONTENT_DISPOSITION, "attachment; filename=\"org.toml\""),
     ];
-    match exported(&page).await {
+    match export_toml(&page).await {
         Ok(text) => (headers, text + "\n").into_response(),
-        Err(failure) => failed(&page, &failure),
+        Err(failure) => error_page(&page, &failure),
     }
 }
 
-async fn exported(page: &Page) -> Result<String> {
+async fn export_toml(page: &Page) -> Result<String> {
     let cx = page.context();
-    // The futures of operations need not be `Send`.
+    // An operation's future is not necessarily `Send`, so it runs on a thread of its own.
     let export = move || Handle::current().block_on(Box::pin(org::export(&cx, Export::default())))?.to_toml();
     tokio::task::spawn_blocking(export).await.unwrap_or_else(|_| Err(Failure::local("the export has crashed")))
 }

@@ -15,19 +15,19 @@ use crate::console::chart::chart;
 use crate::console::layout;
 use crate::console::monitor::{Health, Observed};
 use crate::console::page::{Page, View};
-use crate::console::route::{Routes, show};
+use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
 use crate::operations::cluster::attention::Attention;
 use crate::operations::cluster::status::headline;
 use crate::operations::cluster::top::{Frame, per_second, waiting};
 
-/// Number of rooms, and of consumers, on the overview.
-const ROWS: usize = 4;
+/// Number of rows in each of the overview's tables of rooms and consumers.
+const TABLE_ROWS: usize = 4;
 
-/// The routes of the overview, and of the health that every other page shows.
+/// Returns the routes of the overview, and of the health fragment that other pages poll.
 pub fn routes() -> Routes {
     let health = |page: Page| async move { Html(layout::live_parts(&page).into_string()) };
-    Routes::new().route("/overview", show(overview)).route("/health", get(health))
+    Routes::new().route("/overview", page_handler(overview)).route("/health", get(health))
 }
 
 async fn overview(page: Page) -> Result<View> {
@@ -55,8 +55,10 @@ async fn overview(page: Page) -> Result<View> {
         }
         div #activity.columns data-live {
             @if let Some(activity) = &activity {
-                (ui::card("Busiest rooms", html! { (rooms(&activity.value)) (age(activity)) }))
-                (ui::card("Consumers with the most to do", html! { (consumers(&activity.value)) (age(activity)) }))
+                (ui::card("Busiest rooms", html! { (rooms(&activity.value)) (measured_ago(activity)) }))
+                (ui::card("Consumers with the most to do", html! {
+                    (consumers(&activity.value)) (measured_ago(activity))
+                }))
             }
         }
     };
@@ -98,7 +100,7 @@ fn last_backup(attention: &Attention) -> Markup {
     }
 }
 
-fn age<T>(observed: &Observed<T>) -> Markup {
+fn measured_ago<T>(observed: &Observed<T>) -> Markup {
     html! { p.help { "Measured " (ui::ago(observed.at_ms)) "." } }
 }
 
@@ -134,7 +136,7 @@ fn rooms(frame: &Frame) -> Markup {
         );
     }
     let rows = html! {
-        @for (room, rate) in frame.rooms.iter().take(ROWS) {
+        @for (room, rate) in frame.rooms.iter().take(TABLE_ROWS) {
             tr {
                 td { a href={ "rooms/" (room.subject) "/messages" } { (ui::text(&room.subject)) } }
                 td.number { (per_second(*rate)) }
@@ -158,7 +160,7 @@ fn consumers(frame: &Frame) -> Markup {
     }
     consumers.sort_by_key(|consumer| Reverse((consumer.dead > 0, waiting(consumer))));
     let rows = html! {
-        @for consumer in consumers.into_iter().take(ROWS) {
+        @for consumer in consumers.into_iter().take(TABLE_ROWS) {
             tr {
                 td {
                     a href={ "rooms/" (consumer.subject) "/consumers" } { (ui::text(&consumer.name)) }

@@ -1,4 +1,4 @@
-//! The commands for consumers and their dead letters.
+//! The actions on consumers and their dead letters.
 
 use std::cell::RefCell;
 
@@ -8,9 +8,9 @@ use super::shown;
 use crate::base::exit::Result;
 use crate::base::output::count;
 use crate::base::parse;
-use crate::console::action::{Action, Effect, Field, Form, Question, Run, Values};
+use crate::console::action::{Action, Effect, Field, Form, Question, RunFn, Values};
 use crate::console::page::Page;
-use crate::console::pages::rooms::{SUBJECT, pin_place, tab_of};
+use crate::console::pages::rooms::{SUBJECT, make_position_absolute, room_tab_link};
 use crate::operations::consumers::settings::{self, Put};
 use crate::operations::consumers::{Each, Selection, control, dead, of_owner};
 use crate::operations::{Context, Summary, place};
@@ -59,13 +59,14 @@ pub const CREATE: Action = Action {
             .advanced(),
         SHARE.advanced(),
     ],
-    verify: Some(shown::is_new),
-    ..Action::running(|cx, values| Box::pin(put(cx, values)))
+    verify: Some(shown::verify_name_unused),
+    ..Action::with_run(|cx, values| Box::pin(put(cx, values)))
 };
 
-/// The defaults of an action on a consumer that exists.
-const fn on_consumer(run: Run) -> Action {
-    Action { verify: Some(shown::unchanged), ..Action::running(run) }
+/// Returns the base of an action on an existing consumer. It refuses the form if the consumer has changed since the
+/// page was loaded.
+const fn existing_consumer_action(run: RunFn) -> Action {
+    Action { verify: Some(shown::verify_unchanged), ..Action::with_run(run) }
 }
 
 pub const CHANGE: Action = Action {
@@ -85,7 +86,7 @@ pub const CHANGE: Action = Action {
         Field::flag("unshare", "Stop sharing").advanced(),
         OWNER,
     ],
-    ..on_consumer(|cx, values| Box::pin(put(cx, values)))
+    ..existing_consumer_action(|cx, values| Box::pin(put(cx, values)))
 };
 pub const PAUSE: Action = Action {
     name: "consumer-pause",
@@ -93,8 +94,8 @@ pub const PAUSE: Action = Action {
     help: "Workers finish their current messages, and then wait.",
     words: &["consumer", "pause"],
     fields: &[SUBJECT, NAME, OWNER],
-    ..on_consumer(|cx, values| {
-        Box::pin(in_rooms(cx, values, async move |selection, each| control::pause(cx, selection, true, each).await))
+    ..existing_consumer_action(|cx, values| {
+        Box::pin(run_in_rooms(cx, values, async move |selection, each| control::pause(cx, selection, true, each).await))
     })
 };
 pub const RESUME: Action = Action {
@@ -103,8 +104,10 @@ pub const RESUME: Action = Action {
     help: "Workers get messages again.",
     words: &["consumer", "resume"],
     fields: &[SUBJECT, NAME, OWNER],
-    ..on_consumer(|cx, values| {
-        Box::pin(in_rooms(cx, values, async move |selection, each| control::pause(cx, selection, false, each).await))
+    ..existing_consumer_action(|cx, values| {
+        Box::pin(run_in_rooms(cx, values, async move |selection, each| {
+            control::pause(cx, selection, false, each).await
+        }))
     })
 };
 pub const REWIND: Action = Action {
@@ -121,27 +124,27 @@ pub const REWIND: Action = Action {
             .help("A sequence number, a time such as 14:00 or 15m (15 minutes ago), earliest, or latest."),
         OWNER,
     ],
-    pin: Some(|values, room| pin_place(values, "to", room)),
+    pin: Some(|values, room| make_position_absolute(values, "to", room)),
     check: Some(|values| values.required("to", place::any).map(drop)),
     confirm: Some(|values| {
         let effect = "delivers later messages again, and skips earlier ones that are not acknowledged, which a work \
                       queue then deletes";
-        ask(values, format!("{} restarts at {}: it {effect}", named(values), values.get("to")))
+        confirm_by_name(values, format!("{} restarts at {}: it {effect}", describe_consumer(values), values.get("to")))
     }),
-    ..on_consumer(|cx, values| {
-        Box::pin(in_rooms(cx, values, async move |selection, each| {
+    ..existing_consumer_action(|cx, values| {
+        Box::pin(run_in_rooms(cx, values, async move |selection, each| {
             control::reset(cx, selection, values.required("to", place::any)?, each).await
         }))
     })
 };
-pub const HASTEN: Action = Action {
+pub const RETRY_NOW: Action = Action {
     name: "consumer-hasten",
     label: "Retry now",
     help: "Ends the delay of all messages that wait for a retry.",
     words: &["consumer", "retry", "--waiting"],
     fields: &[SUBJECT, NAME, OWNER],
-    ..on_consumer(|cx, values| {
-        Box::pin(in_rooms(cx, values, async move |selection, each| dead::hasten(selection, &[], each).await))
+    ..existing_consumer_action(|cx, values| {
+        Box::pin(run_in_rooms(cx, values, async move |selection, each| dead::hasten(selection, &[], each).await))
     })
 };
 pub const REMOVE: Action = Action {
@@ -153,11 +156,15 @@ pub const REMOVE: Action = Action {
     fields: &[SUBJECT, NAME, OWNER],
     effect: Effect::Destroys,
     confirm: Some(|values| {
-        let covered = if tab_of(values, "").is_none() { ", also from the narrower filters of that name" } else { "" };
-        ask(values, format!("{} will be removed with its position and its dead letters{covered}", named(values)))
+        let covered =
+            if room_tab_link(values, "").is_none() { ", also from the narrower filters of that name" } else { "" };
+        confirm_by_name(
+            values,
+            format!("{} will be removed with its position and its dead letters{covered}", describe_consumer(values)),
+        )
     }),
-    next: Some(|values| tab_of(values, "consumers").unwrap_or_else(|| "consumers".into())),
-    ..on_consumer(|cx, values| {
+    next: Some(|values| room_tab_link(values, "consumers").unwrap_or_else(|| "consumers".into())),
+    ..existing_consumer_action(|cx, values| {
         Box::pin(async move { Ok(control::remove(cx, selection(cx, values)?).await?.summary()) })
     })
 };
@@ -168,8 +175,8 @@ pub const RETRY: Action = Action {
     help: "Workers get the message again, with its full number of deliveries.",
     words: &["consumer", "dead", "retry"],
     fields: &[SUBJECT, NAME, SEQUENCE, OWNER],
-    ..on_consumer(|cx, values| {
-        Box::pin(in_rooms(cx, values, async move |selection, each| {
+    ..existing_consumer_action(|cx, values| {
+        Box::pin(run_in_rooms(cx, values, async move |selection, each| {
             dead::retry(selection, &[values.required("sequence", str::parse)?], each).await
         }))
     })
@@ -180,7 +187,7 @@ pub const RETRY_ALL: Action = Action {
     help: "Workers get the messages again, each with its full number of deliveries.",
     fields: &[SUBJECT, NAME, OWNER],
     run: |cx, values| {
-        Box::pin(in_rooms(cx, values, async move |selection, each| dead::retry(selection, &[], each).await))
+        Box::pin(run_in_rooms(cx, values, async move |selection, each| dead::retry(selection, &[], each).await))
     },
     ..RETRY
 };
@@ -196,8 +203,8 @@ pub const MOVE: Action = Action {
     help: "Publishes a copy with its origin and reason to another room, and removes the dead letter from the consumer.",
     words: &["consumer", "dead", "move"],
     fields: &[SUBJECT, NAME, SEQUENCE, DESTINATION, OWNER],
-    ..on_consumer(|cx, values| {
-        Box::pin(in_rooms(cx, values, async move |selection, each| {
+    ..existing_consumer_action(|cx, values| {
+        Box::pin(run_in_rooms(cx, values, async move |selection, each| {
             let message = values.required("sequence", str::parse)?;
             dead::move_to(selection, &[message], &values.required("to", str::parse)?, each).await
         }))
@@ -210,7 +217,7 @@ pub const MOVE_ALL: Action = Action {
            consumer.",
     fields: &[SUBJECT, NAME, DESTINATION, OWNER],
     run: |cx, values| {
-        Box::pin(in_rooms(cx, values, async move |selection, each| {
+        Box::pin(run_in_rooms(cx, values, async move |selection, each| {
             dead::move_to(selection, &[], &values.required("to", str::parse)?, each).await
         }))
     },
@@ -223,29 +230,32 @@ pub const DROP: Action = Action {
     words: &["consumer", "dead", "drop"],
     fields: &[SUBJECT, NAME, SEQUENCE, OWNER],
     effect: Effect::Destroys,
-    confirm: Some(|values| ask(values, format!("{} gives up message {}", named(values), values.get("sequence")))),
-    ..on_consumer(|cx, values| {
-        Box::pin(in_rooms(cx, values, async move |selection, each| {
+    confirm: Some(|values| {
+        confirm_by_name(values, format!("{} gives up message {}", describe_consumer(values), values.get("sequence")))
+    }),
+    ..existing_consumer_action(|cx, values| {
+        Box::pin(run_in_rooms(cx, values, async move |selection, each| {
             let messages: Vec<_> = values.repeated("sequence", str::parse)?;
             dead::give_up(selection, &messages, false, each).await
         }))
     })
 };
-/// The sequences are named, so that a message that fails after the preview is not dropped unseen.
+/// Drops several dead letters. The form lists their sequences, so that a message that fails after the page was loaded
+/// is not dropped unseen.
 pub const DROP_ALL: Action = Action {
     name: "dead-drop-all",
     label: "Drop dead letters",
     fields: &[SUBJECT, NAME, SEQUENCE.repeated(), OWNER],
     confirm: Some(|values| {
         let letters = count(values.get("sequence").lines().count() as u64, "dead letter");
-        ask(values, format!("{} gives up {letters}", named(values)))
+        confirm_by_name(values, format!("{} gives up {letters}", describe_consumer(values)))
     }),
     ..DROP
 };
 
 /// The actions on consumers and their dead letters.
 pub const ACTIONS: &[&Action] = &[
-    &CREATE, &CHANGE, &PAUSE, &RESUME, &REWIND, &HASTEN, &REMOVE, &RETRY, &RETRY_ALL, &MOVE, &MOVE_ALL, &DROP,
+    &CREATE, &CHANGE, &PAUSE, &RESUME, &REWIND, &RETRY_NOW, &REMOVE, &RETRY, &RETRY_ALL, &MOVE, &MOVE_ALL, &DROP,
     &DROP_ALL,
 ];
 
@@ -258,8 +268,9 @@ fn selection(cx: &Context, values: &Values) -> Result<Selection> {
     })
 }
 
-/// Runs an operation on the consumers of a form. The rooms that are done are also shown if a later one fails.
-async fn in_rooms(
+/// Runs `operation` on the consumers that a form selects, and collects one line of output per room. If a room fails,
+/// the lines of the finished rooms are still shown.
+async fn run_in_rooms(
     cx: &Context,
     values: &Values,
     operation: impl AsyncFnOnce(&Selection, Each<'_>) -> Result<()>,
@@ -288,21 +299,21 @@ async fn put(cx: &Context, values: &Values) -> Result<Summary> {
         share: values.optional(SHARE.name, users)?,
         unshare: values.flag("unshare"),
     };
-    in_rooms(cx, values, async |selection, each| settings::put(cx, selection, &input, each).await).await
+    run_in_rooms(cx, values, async |selection, each| settings::put(cx, selection, &input, each).await).await
 }
 
-/// Offers an action for a consumer.
+/// Creates the form of `action`, with its room, name and owner fixed to those of `consumer`.
 pub fn form<'a>(action: &'static Action, page: &'a Page, consumer: &Consumer) -> Form<'a> {
-    let form = action.on(page).with("subject", &consumer.subject).with("name", &consumer.name);
-    form.with("owner", other_owner(page, consumer)).with(shown::CREATED, consumer.created_ms)
+    let form = action.form_for(page).with("subject", &consumer.subject).with("name", &consumer.name);
+    form.with("owner", other_owner(page, consumer)).with(shown::CREATED_FIELD, consumer.created_ms)
 }
 
-/// The owner of a consumer, or an empty text for the user's own.
+/// Returns the consumer's owner, or an empty string if the signed-in user owns the consumer.
 pub fn other_owner<'a>(page: &Page, consumer: &'a Consumer) -> &'a str {
     if consumer.user == page.client().identity().handle.as_str() { "" } else { &consumer.user }
 }
 
-fn named(values: &Values) -> String {
+fn describe_consumer(values: &Values) -> String {
     let owner = match values.get("owner") {
         "" => String::new(),
         owner => format!("{owner}'s "),
@@ -310,6 +321,6 @@ fn named(values: &Values) -> String {
     format!("{owner}consumer {} of {}", values.get("name"), values.get("subject"))
 }
 
-fn ask(values: &Values, consequence: String) -> Question {
+fn confirm_by_name(values: &Values, consequence: String) -> Question {
     Question { consequence, name: values.get("name").into() }
 }

@@ -4,8 +4,8 @@ use maud::{Markup, html};
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::v1::Consumer;
 
-use super::actions::{CHANGE, HASTEN, PAUSE, REMOVE, RESUME, REWIND, form, other_owner};
-use super::{activity, dead, in_progress, oldest};
+use super::actions::{CHANGE, PAUSE, REMOVE, RESUME, RETRY_NOW, REWIND, form, other_owner};
+use super::{dead, in_progress, oldest_age, status_badges};
 use crate::base::exit::Result;
 use crate::base::output::{count, thousands};
 use crate::base::time::age_words;
@@ -13,18 +13,18 @@ use crate::console::page::{Page, View};
 use crate::console::ui::{self, Tone};
 use crate::operations::consumers::{of_owner, pick, with_workers};
 
-/// The query parameter of a live update, with the number of dead letters when the page was loaded. An update does not
-/// read their messages again, as each may have 1 MiB.
-const LISTED: &str = "listed";
+/// Name of the query parameter that marks a live refresh. Its value is the number of dead letters when the page was
+/// loaded. A refresh does not read the dead letters' messages again, because each can be 1 MiB.
+const DEAD_COUNT_PARAMETER: &str = "listed";
 
 pub(super) async fn consumer(page: Page) -> Result<View> {
     let subject = page.subject()?;
     let name: ConsumerName = page.parameter("name")?;
-    let owner: Option<Handle> = page.parsed("owner")?;
+    let owner: Option<Handle> = page.parse_query("owner")?;
     let client = of_owner(page.client().clone(), owner.as_ref());
     let consumer = pick(with_workers(&client, &subject, false).await?, &subject, &name)?;
-    let listed: Option<u32> = page.parsed(LISTED)?;
-    let page = page.without(LISTED);
+    let listed: Option<u32> = page.parse_query(DEAD_COUNT_PARAMETER)?;
+    let page = page.without_parameter(DEAD_COUNT_PARAMETER);
     let dead_letters = match listed {
         None => dead::card(&page, &client, &subject, &name, &consumer).await?,
         Some(_) => html! {},
@@ -60,10 +60,10 @@ pub(super) async fn consumer(page: Page) -> Result<View> {
             (form(&REMOVE, &page, &consumer).button("Remove"))
         }
     };
-    let view = View::new(name.as_str(), body).below("Rooms", "rooms");
-    let view = view.below(subject.as_str(), format!("rooms/{subject}/consumers"));
+    let view = View::new(name.as_str(), body).breadcrumb("Rooms", "rooms");
+    let view = view.breadcrumb(subject.as_str(), format!("rooms/{subject}/consumers"));
     let summary = html! { "A consumer of " (ui::text(&consumer.user)) " in " (subject) };
-    let updates = page.url_with(&[(LISTED, &consumer.dead.to_string())]);
+    let updates = page.url_with(&[(DEAD_COUNT_PARAMETER, &consumer.dead.to_string())]);
     Ok(view.summary(summary).actions(actions).command(&command).live_from(updates))
 }
 
@@ -74,7 +74,7 @@ fn figures(consumer: &Consumer) -> Markup {
             (ui::figure("In progress", thousands(in_progress(consumer)), "Held by workers."))
             (ui::figure("Waiting", thousands(consumer.waiting.into()), "Waiting for a retry or for their key."))
             (ui::figure("Dead letters", thousands(consumer.dead.into()), "Rejected, or failed too often."))
-            (ui::figure("Oldest", oldest(consumer), "Age of the oldest unfinished message."))
+            (ui::figure("Oldest", oldest_age(consumer), "Age of the oldest unfinished message."))
         }
     }
 }
@@ -86,7 +86,7 @@ fn position(page: &Page, consumer: &Consumer) -> Markup {
         owner => worker.extend(["--owner", owner]),
     }
     let mut facts = vec![
-        ("State", activity(consumer)),
+        ("State", status_badges(consumer)),
         ("Next sequence", html! { (thousands(consumer.next_sequence)) }),
         ("Acknowledged or dead", html! { "everything before sequence " (thousands(consumer.acked_to)) }),
         ("Missed", html! { (count(consumer.missed, "message")) " deleted before an acknowledgement" }),
@@ -102,7 +102,7 @@ fn position(page: &Page, consumer: &Consumer) -> Markup {
         (ui::facts(&facts))
         div.buttons {
             (form(&REWIND, page, consumer).button(REWIND.label))
-            @if consumer.waiting > 0 { (form(&HASTEN, page, consumer).button("Retry waiting messages now")) }
+            @if consumer.waiting > 0 { (form(&RETRY_NOW, page, consumer).button("Retry waiting messages now")) }
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The dead letters of a consumer. Their messages are read from the room, so the consumer delivers nothing.
+//! Lists the dead letters of a consumer. Their messages are read directly from the room, so listing causes no
+//! deliveries.
 
 use futures::future::try_join_all;
 use maud::{Markup, html};
@@ -9,7 +10,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, DeadMessage};
 
 use super::actions::{DROP, DROP_ALL, MOVE, MOVE_ALL, RETRY, RETRY_ALL, form};
-use super::shown::FAILED;
+use super::shown::FAILED_AT_FIELD;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{bytes, thousands};
 use crate::console::action::Action;
@@ -18,16 +19,17 @@ use crate::console::ui::{self, Tone};
 use crate::operations::consumers::dead::{letters, reason};
 use crate::session::During;
 
-/// Dead letters on a page.
+/// Number of dead letters per page.
 const PAGE_SIZE: usize = 20;
-/// Messages that one reader fetches in turn. Four readers shorten the wait, and hold at most four bodies.
-const READ_IN_TURN: usize = PAGE_SIZE / 4;
-/// Dead letters that one action drops. Its link and its command name each of them.
+/// Number of messages that each reader fetches one after another. Four concurrent readers shorten the wait, and hold at
+/// most four bodies in memory.
+const MESSAGES_PER_READER: usize = PAGE_SIZE / 4;
+/// Maximum number of dead letters that one action drops. The action's URL and command list every sequence.
 const DROPPED_MAX: usize = 200;
-/// Characters of a body in the list.
+/// Maximum number of characters of a body that the list shows.
 const BODY_CHARACTERS_MAX: usize = 240;
 
-/// The box with a page of dead letters, from the sequence in the query on.
+/// Renders a card with one page of the consumer's dead letters, starting at the sequence in the query parameter `from`.
 pub(super) async fn card(
     page: &Page,
     client: &Client,
@@ -39,13 +41,13 @@ pub(super) async fn card(
         let help = "There are none. A message becomes a dead letter if a worker rejects it, or if it fails too often.";
         return Ok(ui::card("Dead letters", html! { p.muted { (help) } }));
     }
-    let from: Option<u64> = page.parsed("from")?;
+    let from: Option<u64> = page.parse_query("from")?;
     let found = client.dead_messages_page(subject, name, Sequence(from.unwrap_or(0))).await;
     let found = found.during(format!("dead letters of {name} in {subject}"))?;
     let (shown, later) = found.messages.split_at(PAGE_SIZE.min(found.messages.len()));
 
     let mut readers = Vec::new();
-    for part in shown.chunks(READ_IN_TURN) {
+    for part in shown.chunks(MESSAGES_PER_READER) {
         readers.push(rows(page, consumer, letters(client, subject, name)?, part));
     }
     let rows = try_join_all(readers).await?;
@@ -68,7 +70,7 @@ pub(super) async fn card(
             (form(&MOVE_ALL, page, consumer).button("Move all"))
             @if !dropped.is_empty() {
                 @let form = form(&DROP_ALL, page, consumer).with("sequence", dropped.join("\n"));
-                (form.with(FAILED, failed_ms).button(&format!("Drop {which} {}", dropped.len())))
+                (form.with(FAILED_AT_FIELD, failed_ms).button(&format!("Drop {which} {}", dropped.len())))
             }
         }
     };
@@ -82,7 +84,7 @@ async fn rows(page: &Page, consumer: &Consumer, mut letters: DeadLetters, dead: 
             Ok(Some(letter)) => content(page, &letter),
             Ok(None) => html! { span.muted { "It has expired or was erased, and can only be dropped." } },
             Err(error) if error.is_transient() => return Err(error.into()),
-            // The reasons and the actions are of use also to a device that cannot open the room.
+            // A device that cannot decrypt the message still needs the failure reason and the buttons.
             Err(error) => html! { span.muted { (ui::text(&Failure::from(error).message)) } },
         };
         rows.push(row(page, consumer, dead, &content));
@@ -120,7 +122,7 @@ fn row(page: &Page, consumer: &Consumer, dead: &DeadMessage, content: &Markup) -
             td { div.buttons {
                 (form(&RETRY).button("Retry"))
                 (form(&MOVE).button("Move"))
-                (form(&DROP).with(FAILED, dead.failed_ms).button("Drop"))
+                (form(&DROP).with(FAILED_AT_FIELD, dead.failed_ms).button("Drop"))
             } }
         }
     }

@@ -1,4 +1,4 @@
-//! The lists of consumers. [`consumer`] is the page of a single one, with its [`dead`] letters.
+//! The pages that list consumers. [`consumer`] renders the page of a single consumer, and [`dead`] its dead letters.
 
 mod actions;
 mod consumer;
@@ -10,31 +10,31 @@ use unibus_proto::v1::{Consumer, FilterConsumer};
 
 pub use self::actions::ACTIONS;
 use self::actions::{CREATE, PAUSE, REMOVE, RESUME, other_owner};
-use super::paging::paged;
+use super::paging::paginate;
 use super::rooms::badges;
 use crate::base::exit::Result;
 use crate::base::output::{count, thousands};
 use crate::console::action::Action;
 use crate::console::page::{Page, View, link};
-use crate::console::route::{Routes, show};
+use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
 use crate::operations::consumers::age;
 use crate::session::During;
 
-/// Consumers of a room on a page.
+/// Number of consumers per page in a room's list.
 const PAGE_SIZE: usize = 100;
 const FIGURES_HELP: &str = "The backlog has not been delivered yet. Messages in progress are with workers. Waiting \
                             messages are delivered again after a delay, and dead letters only if you retry them.";
 
-/// The routes of the pages.
+/// Returns the routes of the consumer lists and of a single consumer's page.
 pub fn routes() -> Routes {
     Routes::new()
-        .route("/consumers", show(of_all_rooms))
-        .route("/rooms/{subject}/consumers", show(of_room))
-        .route("/rooms/{subject}/consumers/{name}", show(consumer::consumer))
+        .route("/consumers", page_handler(all_consumers_page))
+        .route("/rooms/{subject}/consumers", page_handler(room_consumers_page))
+        .route("/rooms/{subject}/consumers/{name}", page_handler(consumer::consumer))
 }
 
-async fn of_all_rooms(page: Page) -> Result<View> {
+async fn all_consumers_page(page: Page) -> Result<View> {
     let client = page.client();
     let found = tokio::try_join!(client.list_consumers_with_workers(None, true), client.filter_consumers());
     let (list, filters) = found.during("list the consumers")?;
@@ -57,7 +57,7 @@ async fn of_all_rooms(page: Page) -> Result<View> {
                         "Create a consumer, and then start workers: "
                         (ui::command(&page.command_line(&["consume", "ROOM", "NAME"])))
                     }
-                    p.buttons { (CREATE.on(&page).primary()) }
+                    p.buttons { (CREATE.form_for(&page).primary()) }
                 }))
             } @else {
                 (ui::table("Consumers", &columns, rows))
@@ -69,18 +69,21 @@ async fn of_all_rooms(page: Page) -> Result<View> {
                     a href="rooms" { "room" } " lists all of its own."
                 } }))
             }
-            @if !filters.is_empty() { (ui::card("Your consumers over filters", over_filters(&page, &filters))) }
+            @if !filters.is_empty() {
+                (ui::card("Your consumers over filters", filter_consumers_table(&page, &filters)))
+            }
         }
     };
     let view = View::new("Consumers", body).summary("A consumer is a durable work queue on the messages of a room.");
-    Ok(view.actions(CREATE.on(&page).primary()).command(&["consumer", "list", ">", "--all"]).live())
+    Ok(view.actions(CREATE.form_for(&page).primary()).command(&["consumer", "list", ">", "--all"]).live())
 }
 
-fn over_filters(page: &Page, filters: &[FilterConsumer]) -> Markup {
+fn filter_consumers_table(page: &Page, filters: &[FilterConsumer]) -> Markup {
     let row = |consumer: &FilterConsumer| {
         let form = |action: &'static Action| {
-            let form = action.on(page).with("subject", &consumer.filter).with("name", &consumer.name).with("owner", "");
-            form.with(shown::OVER_FILTER, true).with(shown::CREATED, consumer.created_ms)
+            let form =
+                action.form_for(page).with("subject", &consumer.filter).with("name", &consumer.name).with("owner", "");
+            form.with(shown::OVER_FILTER_FIELD, true).with(shown::CREATED_FIELD, consumer.created_ms)
         };
         html! {
             tr {
@@ -101,7 +104,7 @@ fn over_filters(page: &Page, filters: &[FilterConsumer]) -> Markup {
     }
 }
 
-async fn of_room(page: Page) -> Result<View> {
+async fn room_consumers_page(page: Page) -> Result<View> {
     let subject = page.subject()?;
     let step = format!("list the consumers of {subject}");
     let room = page.client().room(&subject).await.during(&step)?;
@@ -110,16 +113,16 @@ async fn of_room(page: Page) -> Result<View> {
         return Ok(View::of_room(&subject, ui::empty("An ephemeral room has no consumers", why)).summary(badges(&room)));
     }
     let list = page.client().list_consumers_with_workers(Some((&subject).into()), true).await.during(&step)?;
-    let (shown, pager) = paged(&page, &list.consumers, PAGE_SIZE)?;
+    let (shown, pager) = paginate(&page, &list.consumers, PAGE_SIZE)?;
 
-    let create = CREATE.on(&page).with("subject", &subject).primary();
+    let create = CREATE.form_for(&page).with("subject", &subject).primary();
     let columns = ["Consumer", "Owner", "State", "#Backlog", "#In progress", "#Waiting", "#Dead letters", "#Oldest"];
     let rows = html! {
         @for consumer in shown {
             tr {
                 td { a href=(url(&page, consumer)) { (ui::text(&consumer.name)) } }
                 (cells(&page, consumer))
-                td.number { (oldest(consumer)) }
+                td.number { (oldest_age(consumer)) }
             }
         }
     };
@@ -149,11 +152,11 @@ pub fn url(page: &Page, consumer: &Consumer) -> String {
     link(&format!("rooms/{}/consumers/{}", consumer.subject, consumer.name), &[("owner", other_owner(page, consumer))])
 }
 
-/// The cells that both lists have.
+/// Renders the table cells that the list of all consumers and a room's list share: owner, state and message counts.
 fn cells(page: &Page, consumer: &Consumer) -> Markup {
     html! {
         td { (ui::text(&consumer.user)) }
-        td { (activity(consumer)) }
+        td { (status_badges(consumer)) }
         td.number { (thousands(consumer.undelivered)) }
         td.number { (thousands(in_progress(consumer))) }
         td.number { (thousands(consumer.waiting.into())) }
@@ -170,8 +173,8 @@ pub fn dead_count(page: &Page, consumer: &Consumer) -> Markup {
     }
 }
 
-/// The workers of a consumer, and the obstacles to their work.
-fn activity(consumer: &Consumer) -> Markup {
+/// Renders badges that show how many workers a consumer has, whether it is paused, and whether its owner lacks access.
+fn status_badges(consumer: &Consumer) -> Markup {
     let is_needed = !consumer.paused && (consumer.undelivered > 0 || consumer.unacked > 0);
     html! {
         @if consumer.paused || consumer.workers.is_none() { (state(consumer.paused)) " " }
@@ -188,12 +191,12 @@ fn state(is_paused: bool) -> Markup {
     if is_paused { ui::badge(Tone::Warning, "paused") } else { ui::badge(Tone::Neutral, "enabled") }
 }
 
-/// The number of messages that workers hold.
+/// Returns the number of messages that the consumer's workers are processing.
 pub fn in_progress(consumer: &Consumer) -> u64 {
     consumer.unacked.saturating_sub(consumer.waiting).into()
 }
 
 /// The age of the oldest message that is not acknowledged.
-fn oldest(consumer: &Consumer) -> String {
-    if consumer.oldest_ms == 0 { "none".into() } else { ui::rough(age(consumer).as_millis() as u64) }
+fn oldest_age(consumer: &Consumer) -> String {
+    if consumer.oldest_ms == 0 { "none".into() } else { ui::rough_duration(age(consumer).as_millis() as u64) }
 }

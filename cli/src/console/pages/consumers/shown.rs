@@ -1,5 +1,5 @@
-//! Binds a form to the consumer and the dead letters that its page has shown. Commands know them only by name and
-//! sequence.
+//! Checks that a form still refers to the consumer and the dead letters that its page showed. Operations identify these
+//! only by name and sequence, which can be reused.
 
 use std::collections::BTreeSet;
 
@@ -13,27 +13,28 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::FilterConsumer;
 
 use crate::base::exit::{Failure, Result};
-use crate::console::action::{Values, outdated};
+use crate::console::action::{Values, outdated_form_error};
 use crate::console::page::Page;
 use crate::operations::consumers::{find, of_owner, rooms_with};
 use crate::session::During;
 
-/// The fixed value with the time at which the consumer was created.
-pub const CREATED: &str = "_created";
-/// The fixed value that is set for a consumer over a filter.
-pub const OVER_FILTER: &str = "_filter";
-/// The fixed value with the time of the latest failure among the dead letters of the form.
-pub const FAILED: &str = "_failed";
+/// Name of the fixed form value that holds the consumer's creation time.
+pub const CREATED_FIELD: &str = "_created";
+/// Name of the fixed form value that is set if the consumer is defined on a filter instead of one room.
+pub const OVER_FILTER_FIELD: &str = "_filter";
+/// Name of the fixed form value that holds the latest failure time among the form's dead letters.
+pub const FAILED_AT_FIELD: &str = "_failed";
 
-/// Fails unless the consumer and its dead letters are those of the page.
-pub fn unchanged<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
+/// Fails if the form's consumer was replaced, or one of its dead letters has failed again, since the page was loaded.
+pub fn verify_unchanged<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
     compare(page, values).boxed()
 }
 
-/// Fails if one of the rooms has a consumer of that name, which `consumer put` would move.
-pub fn is_new<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
+/// Fails if a room that the form selects already has a consumer of that name, whose position `consumer put` would
+/// change.
+pub fn verify_name_unused<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
     let look = async {
-        // The command explains what is wrong with these.
+        // The operation itself reports an invalid subject or name.
         let (Ok(rooms), Ok(name)) = (values.get("subject").parse(), values.get("name").parse()) else { return Ok(()) };
         let Some(subject) = rooms_with(page.client(), &rooms, &name).await?.pop() else { return Ok(()) };
         let message = format!("create consumer {name}: you have one of that name in {subject}; nothing was changed");
@@ -44,14 +45,16 @@ pub fn is_new<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()
 }
 
 async fn compare(page: &Page, values: &Values) -> Result<()> {
-    let (Ok(created_ms), Ok(name)) = (values.get(CREATED).parse::<u64>(), values.get("name").parse::<ConsumerName>())
+    let (Ok(created_ms), Ok(name)) =
+        (values.get(CREATED_FIELD).parse::<u64>(), values.get("name").parse::<ConsumerName>())
     else {
         return Ok(());
     };
     let client = of_owner(page.client().clone(), values.get("owner").parse().ok().as_ref());
     let rooms = values.get("subject");
-    let replaced = || outdated(&format!("consumer {name} of {rooms} was removed, or removed and created again,"));
-    if !values.get(OVER_FILTER).is_empty() {
+    let replaced =
+        || outdated_form_error(&format!("consumer {name} of {rooms} was removed, or removed and created again,"));
+    if !values.get(OVER_FILTER_FIELD).is_empty() {
         let all = client.filter_consumers().await.during("list the consumers over filters")?;
         let is_shown =
             |it: &FilterConsumer| (&*it.filter, &*it.name, it.created_ms) == (rooms, name.as_str(), created_ms);
@@ -62,15 +65,15 @@ async fn compare(page: &Page, values: &Values) -> Result<()> {
         return Err(replaced());
     }
 
-    let Ok(failed_ms) = values.get(FAILED).parse() else { return Ok(()) };
+    let Ok(failed_ms) = values.get(FAILED_AT_FIELD).parse() else { return Ok(()) };
     let sequences = values.get("sequence").lines().filter_map(|line| line.trim().parse().ok()).collect();
     match failed_after(&client, (&subject, &name), &sequences, failed_ms).await? {
-        Some(sequence) => Err(outdated(&format!("message {sequence} was retried and has failed again"))),
+        Some(sequence) => Err(outdated_form_error(&format!("message {sequence} was retried and has failed again"))),
         None => Ok(()),
     }
 }
 
-/// The first of these dead letters that has failed after a time.
+/// Returns the first of `sequences` that is a dead letter whose last failure was after `time_ms`.
 async fn failed_after(
     client: &Client,
     (subject, name): (&Subject, &ConsumerName),

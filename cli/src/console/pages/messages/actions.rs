@@ -1,9 +1,9 @@
-//! The commands that the pages of messages offer.
+//! The actions on messages: publishing, uploading, sending a request and erasing.
 
 use maud::{Markup, html};
 use unibus_proto::subject::Subject;
 
-use super::OpenRoom;
+use super::ViewedRoom;
 use crate::base::exit::Result;
 use crate::base::output::preview;
 use crate::base::parse;
@@ -34,15 +34,15 @@ const PUBLISH: Action = Action {
         Field::option("id", "Id").advanced().example("order-17").help("The room stores only one message with this id."),
         Field::option("ttl", "Time to live").advanced().example("10m").help("An expired message is not delivered."),
     ],
-    ..Action::running(|cx, values| Box::pin(publish(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(publish(cx, values)))
 };
-pub const SAY: Action = Action {
+pub const SEND_TO_CONVERSATION: Action = Action {
     name: "say",
     label: "Send",
     help: "Sends a message to the conversation.",
     words: &["pub"],
     fields: &[SUBJECT, Field::text("body", "Your message").required(true), HEADERS],
-    ..Action::running(|cx, values| Box::pin(publish(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(publish(cx, values)))
 };
 const UPLOAD: Action = Action {
     name: "blob-put",
@@ -55,7 +55,7 @@ const UPLOAD: Action = Action {
         Field::file_name("name", "Name").help("By default, the file keeps its own name."),
         Field::option("id", "Id").advanced().example("report-may").help("The room stores only one file with this id."),
     ],
-    ..Action::running(|cx, values| Box::pin(put_file(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(put_file(cx, values)))
 };
 const REQUEST: Action = Action {
     name: "request",
@@ -64,7 +64,7 @@ const REQUEST: Action = Action {
     words: &["request"],
     fields: &[SUBJECT, Field::text("body", "Request")],
     shows_bodies: true,
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let subject = values.required("subject", str::parse)?;
             let reply = request(cx, &subject, values.input("body").into(), |_| {}).await?;
@@ -81,7 +81,7 @@ pub const ERASE: Action = Action {
     fields: &[SUBJECT, Field::argument("sequence", "Sequence")],
     effect: Effect::Destroys,
     next: Some(|values| format!("rooms/{}/messages", values.get("subject"))),
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let subject = values.required("subject", str::parse)?;
             Ok(delete::erase(cx, &subject, values.required("sequence", str::parse)?).await?.summary())
@@ -89,8 +89,8 @@ pub const ERASE: Action = Action {
     })
 };
 
-/// The actions of these pages.
-pub const ACTIONS: &[&Action] = &[&PUBLISH, &SAY, &UPLOAD, &REQUEST, &ERASE];
+/// The actions that the message pages offer.
+pub const ACTIONS: &[&Action] = &[&PUBLISH, &SEND_TO_CONVERSATION, &UPLOAD, &REQUEST, &ERASE];
 
 async fn publish(cx: &Context, values: &Values) -> Result<Summary> {
     let input = Publish {
@@ -119,9 +119,10 @@ async fn put_file(cx: &Context, values: &Values) -> Result<Summary> {
     Ok(files::put(&bus, &publisher, input, &content[..], drop).await?.summary())
 }
 
-/// The buttons above a list of messages. Their forms return to the newest messages.
-pub fn of_list(page: &Page, room: &OpenRoom) -> Markup {
-    let form = |action: &'static Action| action.on(page).with("subject", &room.subject).back_to(room.path("messages"));
+/// Renders the buttons above a list of messages. After each action, the browser returns to the newest messages.
+pub fn list_buttons(page: &Page, room: &ViewedRoom) -> Markup {
+    let form =
+        |action: &'static Action| action.form_for(page).with("subject", &room.subject).back_to(room.path("messages"));
     html! {
         @if room.is_stored() {
             (form(&UPLOAD).button(UPLOAD.label))
@@ -134,7 +135,7 @@ pub fn of_list(page: &Page, room: &OpenRoom) -> Markup {
 }
 
 /// The button that uploads a file, if the room can store one.
-pub fn upload(page: &Page, room: &OpenRoom) -> Markup {
-    let form = UPLOAD.on(page).with("subject", &room.subject).back_to(room.path("conversation"));
+pub fn upload(page: &Page, room: &ViewedRoom) -> Markup {
+    let form = UPLOAD.form_for(page).with("subject", &room.subject).back_to(room.path("conversation"));
     html! { @if room.is_stored() { (form.button(UPLOAD.label)) } }
 }

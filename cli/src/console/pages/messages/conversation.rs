@@ -1,12 +1,12 @@
-//! A room as a chat. Threads and replies are the headers that `unibusctl chat` and agents use.
+//! Shows a room as a chat. Threads and replies use the same headers as `unibusctl chat` and agents.
 
 use maud::{Markup, html};
 use unibus_client::e2e::Opened;
 use unibus_client::{Message, headers};
 use unibus_proto::v1::Header;
 
-use super::actions::{self, SAY};
-use super::{OpenRoom, need_bodies, row, scan, tail};
+use super::actions::{self, SEND_TO_CONVERSATION};
+use super::{ViewedRoom, require_visible_bodies, row, scan, tail};
 use crate::base::exit::Result;
 use crate::base::parse::MessagePlace;
 use crate::console::page::{Page, View, link};
@@ -16,18 +16,19 @@ use crate::operations::stored;
 
 /// Renders the conversation, or one of its threads.
 pub async fn page(page: Page) -> Result<View> {
-    let room = OpenRoom::of(&page).await?;
+    let room = ViewedRoom::of(&page).await?;
     let thread = page.query("thread");
     let path = room.path("conversation");
-    if let Err(failure) = need_bodies(&page, "show the conversation") {
+    if let Err(failure) = require_visible_bodies(&page, "show the conversation") {
         return Ok(room.view(ui::failure(&failure)));
     }
 
-    let before = page.parsed("before")?;
-    let render = |opened: &Opened| row::of_conversation(&page, &opened.message, opened.refusal, thread);
-    let slice = if room.is_stored() { Some(scan::backwards(page.bus(), &room, before, render).await?) } else { None };
+    let before = page.parse_query("before")?;
+    let render = |opened: &Opened| row::conversation_entry(&page, &opened.message, opened.refusal, thread);
+    let slice =
+        if room.is_stored() { Some(scan::read_backwards(page.bus(), &room, before, render).await?) } else { None };
     let earlier = slice.as_ref().filter(|slice| slice.has_older).map(|slice| slice.from.to_string());
-    let answered = match page.parsed("reply")? {
+    let answered = match page.parse_query("reply")? {
         Some(sequence) => {
             let place = MessagePlace { subject: room.subject.clone(), sequence };
             Some(stored::message(page.bus(), &place, &format!("reply to {place}")).await?)
@@ -64,7 +65,7 @@ pub async fn page(page: Page) -> Result<View> {
                             { "Earlier messages" }
                         }
                         ol { @for row in slice.iter().flat_map(|slice| slice.rows.iter().rev()) { (row) } }
-                        (nothing(&room, earlier.is_some() || before.is_some()))
+                        (empty_placeholder(&room, earlier.is_some() || before.is_some()))
                     }
                 }
                 (composer(&page, &room, answered.as_ref(), newest))
@@ -79,8 +80,8 @@ pub async fn page(page: Page) -> Result<View> {
     })
 }
 
-/// The text that stands in for the messages while there are none.
-fn nothing(room: &OpenRoom, is_partial: bool) -> Markup {
+/// Renders the placeholder for a conversation that has no messages to show.
+fn empty_placeholder(room: &ViewedRoom, is_partial: bool) -> Markup {
     if !room.is_stored() {
         ui::empty("This room stores no messages", html! { "New messages appear here while this tab is visible." })
     } else if is_partial {
@@ -90,8 +91,8 @@ fn nothing(room: &OpenRoom, is_partial: bool) -> Markup {
     }
 }
 
-/// The input below the conversation.
-fn composer(page: &Page, room: &OpenRoom, answered: Option<&Opened>, back: String) -> Markup {
+/// Renders the form for writing a message below the conversation. `answered` is the message being replied to.
+fn composer(page: &Page, room: &ViewedRoom, answered: Option<&Opened>, back: String) -> Markup {
     let (message, thread) = match answered {
         Some(other) => (Message::default().replying_to(&other.message), Envelope::of(&other.message).thread),
         None => (Message::default(), page.query("thread").map(str::to_owned)),
@@ -115,7 +116,8 @@ fn composer(page: &Page, room: &OpenRoom, answered: Option<&Opened>, back: Strin
                 }
             }
             @if let Some(lines) = header_lines(&message.headers) {
-                (SAY.on(page).with("subject", &room.subject).with("header", lines).back_to(back).inline())
+                (SEND_TO_CONVERSATION.form_for(page).with("subject", &room.subject).with("header", lines)
+                    .back_to(back).inline())
             } @else {
                 (ui::notice(Tone::Warning, html! {
                     p {
@@ -128,8 +130,8 @@ fn composer(page: &Page, room: &OpenRoom, answered: Option<&Opened>, back: Strin
     }
 }
 
-/// Headers as the values of `pub --header`, one on each line. Returns `None` if a value would not arrive unchanged: a
-/// line break in the name of a stranger's thread would add a header to the user's message.
+/// Formats headers as values of `pub --header`, one per line. Returns `None` if the form would alter a value: for
+/// example, a line break in a thread name that another user chose would add a header to this user's message.
 fn header_lines(headers: &[Header]) -> Option<String> {
     let line = |Header { name, value }: &Header| {
         (value.trim() == value && !value.contains(char::is_control)).then(|| format!("{name}:{value}"))

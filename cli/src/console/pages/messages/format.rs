@@ -1,14 +1,14 @@
-//! The forms in which the body of a message is shown.
+//! Formats the body of a message as JSON, text or a hex dump.
 
 use serde::de::IgnoredAny;
 
 /// Maximum number of bytes that are shown of a text. Browsers are slow to lay out more.
 const TEXT_BYTES_MAX: usize = 256 << 10;
-/// Maximum number of bytes in a hex dump, which takes about five characters for each.
+/// Maximum number of body bytes that a hex dump shows. Each byte takes about five characters.
 const HEX_BYTES_MAX: usize = 64 << 10;
 const HEX_BYTES_PER_LINE: usize = 16;
 
-/// A form of a body.
+/// A way to display the body of a message.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     Json,
@@ -16,16 +16,16 @@ pub enum Format {
     Hex,
 }
 
-/// A body in one format.
+/// The body of a message, formatted for display.
 pub struct Formatted {
     pub text: String,
-    /// The text is only the beginning of the body.
-    pub is_cut: bool,
+    /// Whether `text` shows only the beginning of the body.
+    pub is_truncated: bool,
 }
 
 impl Format {
-    /// The formats that suit a body, the best one first.
-    pub fn suiting(body: &[u8]) -> &'static [Self] {
+    /// Returns the formats in which `body` can be shown, the best one first.
+    pub fn suitable_for(body: &[u8]) -> &'static [Self] {
         match std::str::from_utf8(body) {
             Ok(text) if is_json_structure(text) => &[Self::Json, Self::Text, Self::Hex],
             Ok(_) => &[Self::Text, Self::Hex],
@@ -33,7 +33,7 @@ impl Format {
         }
     }
 
-    /// The name in URLs and on buttons.
+    /// Returns the format's name, as it appears in URLs and on buttons.
     pub fn name(self) -> &'static str {
         match self {
             Self::Json => "JSON",
@@ -42,16 +42,16 @@ impl Format {
         }
     }
 
-    /// Formats a body that this format [suits](Self::suiting).
+    /// Formats `body`. This format must be one of those that [`Self::suitable_for`] returns for it.
     pub fn apply(self, body: &[u8]) -> Formatted {
         match self {
             Self::Json => indent(&String::from_utf8_lossy(body)),
             Self::Text => {
                 let text = String::from_utf8_lossy(body);
                 let end = text.floor_char_boundary(TEXT_BYTES_MAX);
-                Formatted { text: text[..end].replace("\r\n", "\n"), is_cut: end < text.len() }
+                Formatted { text: text[..end].replace("\r\n", "\n"), is_truncated: end < text.len() }
             }
-            Self::Hex => dump(body),
+            Self::Hex => hex_dump(body),
         }
     }
 }
@@ -68,7 +68,7 @@ fn indent(json: &str) -> Formatted {
     let mut is_escaped = false;
     for character in json.chars() {
         if text.len() >= TEXT_BYTES_MAX {
-            return Formatted { text, is_cut: true };
+            return Formatted { text, is_truncated: true };
         }
         if is_in_string {
             is_in_string = is_escaped || character != '"';
@@ -95,11 +95,11 @@ fn indent(json: &str) -> Formatted {
             _ => {}
         }
     }
-    Formatted { text, is_cut: false }
+    Formatted { text, is_truncated: false }
 }
 
-/// Offset, bytes and ASCII characters, side by side.
-fn dump(body: &[u8]) -> Formatted {
+/// Formats `body` as a hex dump, with offsets, bytes and ASCII characters side by side.
+fn hex_dump(body: &[u8]) -> Formatted {
     let shown = &body[..body.len().min(HEX_BYTES_MAX)];
     let line = |(index, bytes): (usize, &[u8])| {
         let digits: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -110,7 +110,7 @@ fn dump(body: &[u8]) -> Formatted {
     };
     Formatted {
         text: shown.chunks(HEX_BYTES_PER_LINE).enumerate().map(line).collect(),
-        is_cut: shown.len() < body.len(),
+        is_truncated: shown.len() < body.len(),
     }
 }
 
@@ -135,6 +135,6 @@ mod tests {
     #[test]
     fn deep_nesting_does_not_exhaust_memory() {
         let formatted = indent(&["[".repeat(500_000), "]".repeat(500_000)].concat());
-        assert!(formatted.is_cut && formatted.text.len() < 2 * TEXT_BYTES_MAX);
+        assert!(formatted.is_truncated && formatted.text.len() < 2 * TEXT_BYTES_MAX);
     }
 }

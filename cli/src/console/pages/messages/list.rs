@@ -1,11 +1,11 @@
-//! The messages of a room, newest first: the latest ones live, or a page by sequence or time.
+//! Lists the messages of a room, newest first. The page either follows new messages, or starts at a sequence or a time.
 
 use maud::{Markup, html};
 use unibus_client::Start;
 use unibus_client::e2e::Opened;
 use unibus_proto::position::Sequence;
 
-use super::{OpenRoom, actions, row, scan, search, tail};
+use super::{ViewedRoom, actions, row, scan, search, tail};
 use crate::base::exit::{Failure, Result};
 use crate::base::time::Twice;
 use crate::console::page::{Page, View, link};
@@ -13,19 +13,19 @@ use crate::console::ui;
 use crate::operations::place::{self, Place};
 use crate::session::During;
 
-/// Renders the list.
-pub async fn page(page: &Page, room: &OpenRoom) -> Result<View> {
-    let view = if room.is_stored() { stored(page, room).await? } else { ephemeral(page, room)? };
-    Ok(view.actions(actions::of_list(page, room)))
+/// Renders the page that lists a room's messages.
+pub async fn page(page: &Page, room: &ViewedRoom) -> Result<View> {
+    let view = if room.is_stored() { stored_room_view(page, room).await? } else { ephemeral_room_view(page, room)? };
+    Ok(view.actions(actions::list_buttons(page, room)))
 }
 
-async fn stored(page: &Page, room: &OpenRoom) -> Result<View> {
-    let before = page.parsed("before")?;
+async fn stored_room_view(page: &Page, room: &ViewedRoom) -> Result<View> {
+    let before = page.parse_query("before")?;
     let start = start(page, room).await?;
-    let render = |opened: &Opened| row::of_list(page, &opened.message, opened.refusal, None);
+    let render = |opened: &Opened| row::list_row(page, &opened.message, opened.refusal, None);
     let slice = match start {
-        Some(start) => scan::forwards(page.bus(), room, start, render).await?,
-        None => scan::backwards(page.bus(), room, before, |opened| Some(render(opened))).await?,
+        Some(start) => scan::read_forwards(page.bus(), room, start, render).await?,
+        None => scan::read_backwards(page.bus(), room, before, |opened| Some(render(opened))).await?,
     };
 
     let path = room.path("messages");
@@ -66,7 +66,7 @@ async fn stored(page: &Page, room: &OpenRoom) -> Result<View> {
     })
 }
 
-fn ephemeral(page: &Page, room: &OpenRoom) -> Result<View> {
+fn ephemeral_room_view(page: &Page, room: &ViewedRoom) -> Result<View> {
     let body = html! {
         div.feed.stack {
             (tail::controls(room, &[])?)
@@ -80,8 +80,8 @@ fn ephemeral(page: &Page, room: &OpenRoom) -> Result<View> {
     Ok(room.view(body).command(&["sub", room.subject.as_str()]))
 }
 
-/// The start that the parameter `from` names; `None` for the newest messages.
-async fn start(page: &Page, room: &OpenRoom) -> Result<Option<Start>> {
+/// Resolves the query parameter `from` to a start position. Returns `None` if the page should show the newest messages.
+async fn start(page: &Page, room: &ViewedRoom) -> Result<Option<Start>> {
     const STEP: &str = "go to a message";
     let invalid = |why| Failure::usage(format!("{STEP}: {why}")).remedy("go back and correct it");
     Ok(match page.query("from").map(place::any).transpose().map_err(invalid)? {
@@ -100,7 +100,7 @@ async fn start(page: &Page, room: &OpenRoom) -> Result<Option<Start>> {
 }
 
 /// The forms above the list: the search, and the jump to a sequence or a time.
-pub fn toolbar(page: &Page, room: &OpenRoom) -> Markup {
+pub fn toolbar(page: &Page, room: &ViewedRoom) -> Markup {
     html! {
         div.toolbar.finder {
             @if !page.console.hides_bodies { (search::form(page, room)) }

@@ -1,4 +1,4 @@
-//! One stored message: its body, headers and origin, and its download.
+//! The page of one stored message, which shows its body, headers and origin and offers a download.
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -7,7 +7,7 @@ use unibus_client::e2e::Opened;
 
 use super::actions::ERASE;
 use super::format::{Format, Formatted};
-use super::{need_bodies, row};
+use super::{require_visible_bodies, row};
 use crate::base::exit::Result;
 use crate::base::output::bytes;
 use crate::base::parse::MessagePlace;
@@ -19,13 +19,13 @@ use crate::operations::explain::Explanation;
 use crate::operations::stored;
 use crate::session::During;
 
-fn place(page: &Page) -> Result<MessagePlace> {
+fn message_place(page: &Page) -> Result<MessagePlace> {
     Ok(MessagePlace { subject: page.subject()?, sequence: page.parameter("sequence")? })
 }
 
 /// Renders the page of a message.
 pub async fn page(page: Page) -> Result<View> {
-    let place = place(&page)?;
+    let place = message_place(&page)?;
     let step = format!("read message {place}");
     let opened = stored::message(page.bus(), &place, &step).await?;
     let explanation = Explanation::of(page.bus(), &opened, &step).await?;
@@ -54,11 +54,11 @@ pub async fn page(page: Page) -> Result<View> {
             a.button href=(link(&format!("rooms/{subject}/conversation"), &[("reply", &sequence)])) { "Reply" }
             @if refusal.is_none() { a.button href={ (row::path(message)) "/download" } { "Download" } }
         }
-        (ERASE.on(&page).with("subject", subject).with("sequence", &sequence).button("Erase"))
+        (ERASE.form_for(&page).with("subject", subject).with("sequence", &sequence).button("Erase"))
     };
 
     let view = View { title: format!("Message {sequence}"), ..View::of_room(&place.subject, body) };
-    let view = view.below(subject, list).actions(actions);
+    let view = view.breadcrumb(subject, list).actions(actions);
     Ok(match (refusal, message.blob()) {
         (Some(_), _) => view.command(&["explain", subject, &sequence]),
         (None, Some(_)) => view.command(&["blob", "get", &place.to_string()]),
@@ -74,9 +74,9 @@ fn content(page: &Page, message: &Received) -> Markup {
         return ui::card("Body", html! { p { (ui::body(page, &message.body, 0)) } });
     }
 
-    let formats = Format::suiting(&message.body);
+    let formats = Format::suitable_for(&message.body);
     let chosen = formats.iter().find(|format| page.query("as") == Some(format.name())).unwrap_or(&formats[0]);
-    let Formatted { text, is_cut } = chosen.apply(&message.body);
+    let Formatted { text, is_truncated } = chosen.apply(&message.body);
     let content = html! {
         div.buttons.formats {
             @for format in formats {
@@ -86,7 +86,7 @@ fn content(page: &Page, message: &Received) -> Markup {
             }
             span.muted {
                 (bytes(message.body.len() as u64))
-                @if is_cut { ". Only the beginning is shown; the download has all of it." }
+                @if is_truncated { ". Only the beginning is shown; the download has all of it." }
             }
         }
         // Browsers drop one line feed at the beginning of the element.
@@ -136,20 +136,20 @@ fn headers(page: &Page, message: &Received) -> Markup {
     }
 }
 
-/// Serves the file that a message names, or else its body, as an attachment.
+/// Serves a download: the file that a message refers to or, for an ordinary message, its body.
 pub async fn download(page: Page) -> Response {
-    attach(&page).await.unwrap_or_else(|failure| route::failed(&page, &failure))
+    attach(&page).await.unwrap_or_else(|failure| route::error_page(&page, &failure))
 }
 
 async fn attach(page: &Page) -> Result<Response> {
-    let place = place(page)?;
+    let place = message_place(page)?;
     let step = format!("download {place}");
-    need_bodies(page, &step)?;
+    require_visible_bodies(page, &step)?;
     let message = stored::message(page.bus(), &place, &step).await?.into_message().during(&step)?;
     if let Some(file) = page.bus().file_of(&message).during(&step)? {
         return attachment::of_file(file).await.during(&step);
     }
-    let extension = match Format::suiting(&message.body)[0] {
+    let extension = match Format::suitable_for(&message.body)[0] {
         Format::Json => "json",
         Format::Text => "txt",
         Format::Hex => "bin",

@@ -2,7 +2,7 @@
 //!
 //! - [`scan`] reads stored messages in bounded slices, and [`tail`] streams new ones to the page's script;
 //! - [`list`], [`search`] and [`conversation`] are the pages with many messages, and [`row`] renders each of them;
-//! - [`message`] is the page of one message, and [`mod@format`] has the forms of its body.
+//! - [`message`] is the page of one message, and [`mod@format`] formats its body.
 
 mod actions;
 mod conversation;
@@ -22,23 +22,23 @@ use unibus_proto::v1::Room;
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{bytes, count};
 use crate::console::page::{Page, View};
-use crate::console::route::{Routes, show};
+use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
 use crate::session::During;
 pub use actions::ACTIONS;
 
-/// The routes of these pages.
+/// Returns the routes that list, show, download and stream a room's messages.
 pub fn routes() -> Routes {
     Routes::new()
-        .route("/rooms/{subject}/messages", show(messages))
-        .route("/rooms/{subject}/messages/{sequence}", show(message::page))
+        .route("/rooms/{subject}/messages", page_handler(messages))
+        .route("/rooms/{subject}/messages/{sequence}", page_handler(message::page))
         .route("/rooms/{subject}/messages/{sequence}/download", get(message::download))
-        .route("/rooms/{subject}/conversation", show(conversation::page))
+        .route("/rooms/{subject}/conversation", page_handler(conversation::page))
         .route("/rooms/{subject}/tail", get(tail::events))
 }
 
 async fn messages(page: Page) -> Result<View> {
-    let room = OpenRoom::of(&page).await?;
+    let room = ViewedRoom::of(&page).await?;
     match search::Query::of(&page)? {
         Some(query) => search::page(&page, &room, &query).await,
         None => list::page(&page, &room).await,
@@ -46,12 +46,12 @@ async fn messages(page: Page) -> Result<View> {
 }
 
 /// The room that a page is about, as it was when the page was requested.
-struct OpenRoom {
+struct ViewedRoom {
     subject: Subject,
     info: Room,
 }
 
-impl OpenRoom {
+impl ViewedRoom {
     async fn of(page: &Page) -> Result<Self> {
         let subject = page.subject()?;
         let info = page.client().room(&subject).await.during(format!("read {subject}"))?;
@@ -67,7 +67,7 @@ impl OpenRoom {
         format!("rooms/{}/{page}", self.subject)
     }
 
-    /// A page with the room's tabs and its main facts.
+    /// Wraps `body` in a view with the room's tabs and a summary of its kind, size and members.
     fn view(&self, body: maud::Markup) -> View {
         let policy = self.info.policy.unwrap_or_default();
         View::of_room(&self.subject, body).summary(html! {
@@ -87,8 +87,8 @@ impl OpenRoom {
     }
 }
 
-/// Fails if the console hides bodies. `refused` names the page or function that would reveal them.
-fn need_bodies(page: &Page, refused: &str) -> Result<()> {
+/// Fails if the console was started with `--no-bodies`. `refused` names the attempted step in the error.
+fn require_visible_bodies(page: &Page, refused: &str) -> Result<()> {
     if !page.console.hides_bodies {
         return Ok(());
     }

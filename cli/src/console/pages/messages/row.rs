@@ -1,4 +1,4 @@
-//! A message as a row of a list, or as an entry of a conversation.
+//! Renders a message as a row of a list, or as an entry of a conversation.
 
 use maud::{Markup, html};
 use unibus_client::Received;
@@ -12,15 +12,16 @@ use crate::console::page::{Page, link};
 use crate::console::ui::{self, Tone};
 use crate::operations::envelope::{Envelope, FAILED, LATER, outcome_of};
 
-/// Characters of a body in a row: about one line of a wide screen.
+/// Maximum number of characters of a body that a row shows: about one line on a wide screen.
 const PREVIEW_CHARACTERS: usize = 160;
-/// Characters of a message that is meant to be read in place: in a conversation, or because it is not stored.
+/// Maximum number of characters shown of a message in a conversation, or of an ephemeral message, which has no page of
+/// its own.
 const TEXT_CHARACTERS: usize = 4_000;
-/// Characters of a header's value, a thread's name or a file's name.
+/// Maximum number of characters shown of a header value, a thread name or a file name.
 const NAME_CHARACTERS: usize = 80;
-/// Number of headers in the row of a stored message, whose page has all of them.
+/// Maximum number of headers in the row of a stored message. The message's own page shows all of them.
 const HEADERS_MAX: usize = 3;
-/// Number of files of an agent's message that are listed.
+/// Maximum number of attached files that are listed for an agent's message.
 const FILES_MAX: usize = 32;
 
 /// The link to the page of a stored message.
@@ -28,23 +29,23 @@ pub fn path(message: &Received) -> String {
     format!("rooms/{}/messages/{}", message.subject, message.sequence.0)
 }
 
-fn stored_at(message: &Received) -> Option<u64> {
+fn stored_sequence(message: &Received) -> Option<u64> {
     (!message.ephemeral).then_some(message.sequence.0)
 }
 
-/// The table for rows of messages.
+/// Wraps rendered message rows in a table.
 pub fn table(rows: &[Markup]) -> Markup {
     let rows = html! { @for row in rows { (row) } };
     html! { div.messages { (ui::table("Messages", &["#Sequence", "Time", "Sender", "Message"], rows)) } }
 }
 
-/// A row of the [`table`]. An `excerpt` takes the place of the content.
-pub fn of_list(page: &Page, message: &Received, refusal: Option<Refusal>, excerpt: Option<Markup>) -> Markup {
+/// Renders a message as a row of the [`table`]. If a search `excerpt` is given, it is shown instead of the body.
+pub fn list_row(page: &Page, message: &Received, refusal: Option<Refusal>, excerpt: Option<Markup>) -> Markup {
     let file = message.blob();
     let (characters_max, headers_max) =
         if message.ephemeral { (TEXT_CHARACTERS, usize::MAX) } else { (PREVIEW_CHARACTERS, HEADERS_MAX) };
     html! {
-        tr.whole[message.ephemeral] data-sequence=[stored_at(message)] {
+        tr.whole[message.ephemeral] data-sequence=[stored_sequence(message)] {
             td.number { @if message.ephemeral { "–" } @else { a href=(path(message)) { (message.sequence.0) } } }
             td.muted { (ui::time(message.time_ms)) }
             td { (sender(message)) }
@@ -76,8 +77,8 @@ pub fn of_list(page: &Page, message: &Received, refusal: Option<Refusal>, excerp
     }
 }
 
-/// An entry of a conversation, unless the page shows one `thread` and the message is not in it.
-pub fn of_conversation(
+/// Renders a message as an entry of a conversation. Returns `None` if `thread` is given and the message is not in it.
+pub fn conversation_entry(
     page: &Page,
     message: &Received,
     refusal: Option<Refusal>,
@@ -95,7 +96,7 @@ pub fn of_conversation(
         (None, other) => other.map(|other| ("replies to", other.0)),
     };
     Some(html! {
-        li.own[is_own] data-sequence=[stored_at(message)] {
+        li.own[is_own] data-sequence=[stored_sequence(message)] {
             p.about {
                 strong { (sender(message)) }
                 (ui::time(message.time_ms))
@@ -151,12 +152,12 @@ pub fn content(page: &Page, message: &Received, refusal: Option<Refusal>, envelo
     }
 }
 
-/// The user who has published a message.
+/// Renders the name of the user who published a message, with a badge if it is unverified.
 pub fn sender(message: &Received) -> Markup {
     html! { (ui::text(&message.user)) @if message.is_unverified() { " " (ui::badge(Tone::Warning, "unverified")) } }
 }
 
-/// A stored file, with the link that downloads it.
+/// Renders a stored file's name and size, with a link that downloads it.
 pub fn file(page: &Page, message: &Received, file: &Blob) -> Markup {
     html! {
         (ui::badge(Tone::Accent, "file")) " "
@@ -178,7 +179,7 @@ fn unreadable(message: &Received, refusal: Refusal) -> Markup {
     }
 }
 
-/// A name that a stranger has chosen, cut to a length that fits a line.
+/// Renders a name that another user has chosen, escaped and truncated to fit on a line.
 pub fn name(name: &str) -> Markup {
     let end = name.char_indices().nth(NAME_CHARACTERS).map(|(end, _)| end);
     html! { (ui::text(&name[..end.unwrap_or(name.len())])) @if end.is_some() { "…" } }

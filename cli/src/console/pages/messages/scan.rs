@@ -6,46 +6,46 @@ use maud::Markup;
 use unibus_client::e2e::Opened;
 use unibus_client::{PageStart, Start, Unibus};
 
-use super::OpenRoom;
+use super::ViewedRoom;
 use crate::base::exit::Result;
 use crate::session::During;
 
 /// Maximum number of rows on a page.
 pub const ROWS_MAX: usize = 50;
-/// Time after which a slice ends with the rows that it has, so that a search shows its progress.
-const SLICE_TIME: Duration = Duration::from_secs(1);
-/// Maximum number of messages that a search reads at a time, beyond which round trips no longer matter.
-const READ_MAX: usize = 4_096;
+/// Time limit for reading one slice. A search then returns the rows that it has found, so that the user sees progress.
+const SLICE_TIME_LIMIT: Duration = Duration::from_secs(1);
+/// Maximum number of messages that a search reads per request. Larger requests would not be noticeably faster.
+const READ_BATCH_MAX: usize = 4_096;
 
-/// The rows of the sequences from `from` up to, but not including, `to`.
-pub struct Slice {
-    /// Newest first.
+/// The rendered messages of a range of sequences, from `from` up to but not including `to`.
+pub struct ScannedRange {
+    /// The rendered messages, newest first.
     pub rows: Vec<Markup>,
     pub from: u64,
     pub to: u64,
-    /// The room has entries before `from`.
+    /// Whether the room has entries before `from`.
     pub has_older: bool,
     /// Number of messages among these sequences that this device cannot read.
     pub unreadable: u64,
 }
 
 /// Reads from the sequence `before`, or from the room's end, towards its beginning. `render` selects and renders rows.
-pub async fn backwards(
+pub async fn read_backwards(
     bus: &Unibus,
-    room: &OpenRoom,
+    room: &ViewedRoom,
     before: Option<u64>,
     render: impl Fn(&Opened) -> Option<Markup>,
-) -> Result<Slice> {
+) -> Result<ScannedRange> {
     let step = format!("read {}", room.subject);
     let reader = bus.reader();
     let to = before.unwrap_or(u64::MAX).min(room.info.head + 1);
-    let mut slice = Slice { rows: Vec::new(), from: to, to, has_older: true, unreadable: 0 };
+    let mut slice = ScannedRange { rows: Vec::new(), from: to, to, has_older: true, unreadable: 0 };
     let mut start = PageStart::Before(to.into());
-    // One more than fits shows whether there are older messages.
+    // Reading one more message than a page holds shows whether there are older ones.
     let mut count = ROWS_MAX + 1;
     let begun = Instant::now();
 
-    while slice.has_older && slice.rows.len() < ROWS_MAX && begun.elapsed() < SLICE_TIME {
+    while slice.has_older && slice.rows.len() < ROWS_MAX && begun.elapsed() < SLICE_TIME_LIMIT {
         let page = reader.page(room.subject.as_str(), start, count).await.during(&step)?;
         for opened in page.messages.iter().rev() {
             if slice.rows.len() == ROWS_MAX {
@@ -59,22 +59,22 @@ pub async fn backwards(
         slice.from = page.first.sequence.0.max(1).min(to);
         slice.has_older = !page.at_end && slice.from > 1;
         start = page.earlier();
-        count = (count * 4).min(READ_MAX);
+        count = (count * 4).min(READ_BATCH_MAX);
     }
     Ok(slice)
 }
 
-/// Reads one page of messages from a start on.
-pub async fn forwards(
+/// Reads and renders one page of messages, beginning at `start`.
+pub async fn read_forwards(
     bus: &Unibus,
-    room: &OpenRoom,
+    room: &ViewedRoom,
     start: Start,
     render: impl Fn(&Opened) -> Markup,
-) -> Result<Slice> {
+) -> Result<ScannedRange> {
     let reader = bus.reader();
     let end = room.info.head + 1;
     let is_earliest = start == Start::Earliest;
-    let mut slice = Slice { rows: Vec::new(), from: end, to: end, has_older: false, unreadable: 0 };
+    let mut slice = ScannedRange { rows: Vec::new(), from: end, to: end, has_older: false, unreadable: 0 };
     let mut start = PageStart::From(start);
     while slice.rows.len() < ROWS_MAX {
         let page = reader.page(room.subject.as_str(), start, ROWS_MAX - slice.rows.len()).await;
@@ -93,5 +93,5 @@ pub async fn forwards(
     }
 
     slice.rows.reverse();
-    Ok(Slice { has_older: !is_earliest && slice.from > room.info.floor.max(1), ..slice })
+    Ok(ScannedRange { has_older: !is_earliest && slice.from > room.info.floor.max(1), ..slice })
 }

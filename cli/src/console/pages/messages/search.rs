@@ -7,24 +7,24 @@ use maud::{Markup, html};
 use unibus_client::Received;
 use unibus_client::e2e::Opened;
 
-use super::{OpenRoom, actions, list, need_bodies, row, scan};
+use super::{ViewedRoom, actions, list, require_visible_bodies, row, scan};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{count, thousands};
 use crate::console::page::{Page, View, link};
 use crate::console::ui;
 
-/// Characters that an excerpt shows before a match, and after it.
+/// Number of characters that an excerpt shows before a match.
 const CHARACTERS_BEFORE: usize = 30;
 const CHARACTERS_AFTER: usize = 120;
 
-/// The part of messages that is searched.
+/// Which part of each message a search examines.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     All,
     Content,
     Headers,
     Sender,
-    /// The names of files. Without a text, every file matches.
+    /// File names. An empty search text matches every file.
     Files,
 }
 
@@ -37,9 +37,9 @@ const SCOPES: [(Scope, &str, &str); 5] = [
     (Scope::Files, "files", "File names"),
 ];
 
-/// A search for a text, in upper or lower case.
+/// A case-insensitive text search in a room's messages.
 pub struct Query {
-    /// In lower case.
+    /// The text to search for, in lower case.
     text: String,
     scope: Scope,
 }
@@ -79,7 +79,7 @@ impl Query {
     }
 
     fn excerpt_of(&self, text: &str) -> Option<Markup> {
-        let Range { start, end } = find(text, &self.text)?;
+        let Range { start, end } = find_ignoring_case(text, &self.text)?;
         let from = text[..start].char_indices().nth_back(CHARACTERS_BEFORE).map_or(0, |(from, _)| from);
         let to = text[end..].char_indices().nth(CHARACTERS_AFTER).map_or(text.len(), |(length, _)| end + length);
         Some(html! {
@@ -92,7 +92,8 @@ impl Query {
     }
 }
 
-/// Converts each character by itself, so that a part of a text converts as it does within the text.
+/// Converts `text` to lower case one character at a time, so that a substring converts the same way as it does within
+/// the whole text.
 fn lower_case(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_lowercase();
@@ -101,8 +102,9 @@ fn lower_case(text: &str) -> String {
     text.chars().flat_map(char::to_lowercase).map(|letter| if letter == 'ς' { 'σ' } else { letter }).collect()
 }
 
-/// The bytes of `text` that are `wanted` in lower case.
-fn find(text: &str, wanted: &str) -> Option<Range<usize>> {
+/// Finds `wanted`, which must be in lower case, in `text` regardless of case. Returns the byte range of the first
+/// match.
+fn find_ignoring_case(text: &str, wanted: &str) -> Option<Range<usize>> {
     let start = lower_case(text).find(wanted)?;
     // Some characters change their length with their case.
     let original = |offset: usize| {
@@ -118,7 +120,7 @@ fn find(text: &str, wanted: &str) -> Option<Range<usize>> {
 }
 
 /// The form that starts a search.
-pub fn form(page: &Page, room: &OpenRoom) -> Markup {
+pub fn form(page: &Page, room: &ViewedRoom) -> Markup {
     let chosen = page.query("in").unwrap_or_default();
     html! {
         form.toolbar.grow role="search" action=(room.path("messages")) {
@@ -140,22 +142,22 @@ pub fn form(page: &Page, room: &OpenRoom) -> Markup {
 }
 
 /// Searches one slice, and renders its matches with the progress of the whole search.
-pub async fn page(page: &Page, room: &OpenRoom, query: &Query) -> Result<View> {
+pub async fn page(page: &Page, room: &ViewedRoom, query: &Query) -> Result<View> {
     let step = format!("search in {}", room.subject);
-    need_bodies(page, &step)?;
+    require_visible_bodies(page, &step)?;
     if !room.is_stored() {
         return Err(Failure::usage(format!("{step}: the room is ephemeral, and stores no messages"))
             .remedy("open the room's messages without a search to see new ones arrive"));
     }
     let render = |Opened { message, refusal, .. }: &Opened| {
         let excerpt = query.excerpt(message)?;
-        Some(row::of_list(page, message, *refusal, (query.scope != Scope::Sender).then_some(excerpt)))
+        Some(row::list_row(page, message, *refusal, (query.scope != Scope::Sender).then_some(excerpt)))
     };
-    let slice = scan::backwards(page.bus(), room, page.parsed("before")?, render).await?;
+    let slice = scan::read_backwards(page.bus(), room, page.parse_query("before")?, render).await?;
 
     // The link to the next slice carries the totals.
-    let found = page.parsed::<u64>("found")?.unwrap_or(0).saturating_add(slice.rows.len() as u64);
-    let unreadable = page.parsed::<u64>("unreadable")?.unwrap_or(0).saturating_add(slice.unreadable);
+    let found = page.parse_query::<u64>("found")?.unwrap_or(0).saturating_add(slice.rows.len() as u64);
+    let unreadable = page.parse_query::<u64>("unreadable")?.unwrap_or(0).saturating_add(slice.unreadable);
     let next = page.url_with(&[
         ("before", &slice.from.to_string()),
         ("found", &found.to_string()),
@@ -188,7 +190,7 @@ pub async fn page(page: &Page, room: &OpenRoom, query: &Query) -> Result<View> {
             p.help { "Bodies are searched as they were sent, with any JSON escapes. Files are found by name only." }
         }
     };
-    Ok(room.view(body).actions(actions::of_list(page, room)))
+    Ok(room.view(body).actions(actions::list_buttons(page, room)))
 }
 
 #[cfg(test)]
@@ -197,7 +199,8 @@ mod tests {
 
     #[test]
     fn a_match_is_found_in_any_case_and_located_in_the_original() {
-        let matched = |text: &'static str, wanted| find(text, &lower_case(wanted)).map(|range| &text[range]);
+        let matched =
+            |text: &'static str, wanted| find_ignoring_case(text, &lower_case(wanted)).map(|range| &text[range]);
         assert_eq!(matched("Disk FULL on n2", "full"), Some("FULL"));
         assert_eq!(matched("İİ Größe", "GRÖ"), Some("Grö"));
         assert_eq!(matched("aİb", "i"), Some("İ"));

@@ -27,25 +27,27 @@ use unibus_client::{Error, ErrorCode, Item, Messages, Position, Received};
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 
-use super::{OpenRoom, need_bodies, row};
+use super::{ViewedRoom, require_visible_bodies, row};
 use crate::base::exit::{Failure, Result};
 use crate::console::page::{Page, link};
 use crate::console::{route, ui};
 
-/// The value of the parameter `as` that asks for the entries of a conversation.
+/// The value of the query parameter `as` that requests conversation entries instead of list rows.
 pub const CONVERSATION: &str = "conversation";
-/// Number of rows that a page keeps.
+/// Maximum number of rows that the browser keeps on a page, and so also the maximum per event.
 const ROWS_MAX: usize = 1_000;
-/// Maximum size of the rows of one event, so that long messages do not multiply the memory of a tab.
-const BYTES_MAX: usize = 1 << 20;
-/// Pause after an event with rows, and the further pause for each row, in which the browser lays it out.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Maximum size in bytes of the rows in one event. It bounds a browser tab's memory when messages are long.
+const EVENT_BYTES_MAX: usize = 1 << 20;
+/// Base pause after an event with rows. `PAUSE_PER_ROW` is added for each row, so that the browser has time for layout.
+const EVENT_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_PER_ROW: Duration = Duration::from_micros(900);
-/// Interval at which the room is looked up. A subscription outlives its room and its user's membership.
+/// Interval between checks that the user can still read the room. A subscription does not end by itself when the room
+/// is removed or the user leaves it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The state and the button of a tail that begins after the room's newest entry. The script reveals them.
-pub fn controls(room: &OpenRoom, query: &[(&str, &str)]) -> Result<Markup> {
+/// Renders the status badge and the Pause button of a live tail that starts after the room's newest entry. They are
+/// hidden until the page's script runs.
+pub fn controls(room: &ViewedRoom, query: &[(&str, &str)]) -> Result<Markup> {
     let id = RoomId::from_bytes(&room.info.room_id).map_err(|error| Failure::local(error.to_string()))?;
     Ok(html! {
         div #tail.buttons hidden data-url=(link(&room.path("tail"), query)) data-rows-max=(ROWS_MAX)
@@ -58,19 +60,19 @@ pub fn controls(room: &OpenRoom, query: &[(&str, &str)]) -> Result<Markup> {
     })
 }
 
-/// Streams the messages after the position `after`.
+/// Streams a room's messages as server-sent events, starting after the position in the query parameter `after`.
 pub async fn events(page: Page) -> Response {
     let (sender, mut receiver) = mpsc::channel(1);
     match Tail::new(page.clone(), sender) {
         Ok(tail) => drop(tokio::spawn(tail.run())),
-        Err(failure) => return route::failed(&page, &failure),
+        Err(failure) => return route::error_page(&page, &failure),
     }
     let events =
         stream::poll_fn(move |context| receiver.poll_recv(context).map(|event| event.map(Ok::<_, Infallible>)));
     ([(header::CONTENT_TYPE, "text/event-stream")], Body::from_stream(events)).into_response()
 }
 
-/// One stream of events.
+/// The task that streams one room's new messages to one browser tab.
 struct Tail {
     page: Page,
     subject: Subject,
@@ -83,10 +85,10 @@ impl Tail {
     fn new(page: Page, events: mpsc::Sender<String>) -> Result<Self> {
         let is_conversation = page.query("as") == Some(CONVERSATION);
         if is_conversation {
-            need_bodies(&page, "follow the conversation")?;
+            require_visible_bodies(&page, "follow the conversation")?;
         }
         let missing = || Failure::usage("follow a room: found no position").remedy("open the room's messages");
-        let after = page.parsed("after")?.ok_or_else(missing)?;
+        let after = page.parse_query("after")?.ok_or_else(missing)?;
         Ok(Self { subject: page.subject()?, after, is_conversation, page, events })
     }
 
@@ -125,7 +127,7 @@ impl Tail {
 
     /// Sends the rows of new messages, with a pause after each event.
     async fn relay(&self, messages: &mut Messages) -> std::result::Result<Infallible, Error> {
-        let mut batch = Batch::default();
+        let mut batch = RowBatch::default();
         let mut pause = pin!(sleep(Duration::ZERO));
         loop {
             let item = tokio::select! {
@@ -134,7 +136,7 @@ impl Tail {
                     let shown = batch.rows.len() as u32;
                     let after = messages.last_position().unwrap_or(self.after);
                     self.send("rows", std::mem::take(&mut batch).into_json(after)).await;
-                    pause.as_mut().reset(Instant::now() + PAUSE + PAUSE_PER_ROW * shown);
+                    pause.as_mut().reset(Instant::now() + EVENT_PAUSE + PAUSE_PER_ROW * shown);
                     continue;
                 }
                 item = messages.next_item() => item,
@@ -151,8 +153,8 @@ impl Tail {
 
     fn render(&self, message: &Received, refusal: Option<Refusal>) -> Option<Markup> {
         match self.is_conversation {
-            true => row::of_conversation(&self.page, message, refusal, self.page.query("thread")),
-            false => Some(row::of_list(&self.page, message, refusal, None)),
+            true => row::conversation_entry(&self.page, message, refusal, self.page.query("thread")),
+            false => Some(row::list_row(&self.page, message, refusal, None)),
         }
     }
 
@@ -175,21 +177,21 @@ impl Tail {
     }
 }
 
-/// The newest rows since the last event.
+/// The rendered rows that wait for the next event. If there are too many, the oldest ones are dropped.
 #[derive(Default)]
-struct Batch {
+struct RowBatch {
     rows: VecDeque<String>,
     bytes: usize,
     /// Number of earlier rows that were dropped.
     skipped: u64,
 }
 
-impl Batch {
+impl RowBatch {
     fn extend(&mut self, row: Option<Markup>) {
         let Some(row) = row.map(Markup::into_string) else { return };
         self.bytes += row.len();
         self.rows.push_back(row);
-        while self.rows.len() > ROWS_MAX || (self.bytes > BYTES_MAX && self.rows.len() > 1) {
+        while self.rows.len() > ROWS_MAX || (self.bytes > EVENT_BYTES_MAX && self.rows.len() > 1) {
             self.bytes -= self.rows.pop_front().map_or(0, |row| row.len());
             self.skipped += 1;
         }
@@ -208,11 +210,11 @@ mod tests {
 
     #[test]
     fn a_batch_keeps_the_newest_rows_and_counts_the_others() {
-        let mut batch = Batch::default();
+        let mut batch = RowBatch::default();
         (0..10_000).for_each(|number| batch.extend(Some(html! { (number) })));
         assert_eq!((batch.rows.len(), batch.skipped, batch.rows[0].as_str()), (1_000, 9_000, "9000"));
 
-        batch.extend(Some(html! { ("x".repeat(BYTES_MAX + 1)) }));
+        batch.extend(Some(html! { ("x".repeat(EVENT_BYTES_MAX + 1)) }));
         assert_eq!((batch.rows.len(), batch.skipped), (1, 10_000));
     }
 }

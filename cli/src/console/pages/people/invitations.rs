@@ -1,15 +1,16 @@
-//! Invitations. The nodes do not have their tokens, so a token appears only in the result of inviting.
+//! The page of invitations. The nodes do not store tokens, so a token is shown only once, when the invitation is
+//! created.
 
 use maud::{Markup, html};
 use unibus_proto::id::Handle;
 
-use super::shown::{SHOWN, same_invitation};
-use super::{ROWS_MAX, is_admin, me, user_link, view};
+use super::shown::{SHOWN_FIELD, same_invitation};
+use super::{ROWS_MAX, is_admin, signed_in_user, user_link, view};
 use crate::base::exit::{Failure, Result};
 use crate::base::parse;
 use crate::console::action::{Action, Field, Values};
 use crate::console::page::{Page, View};
-use crate::console::pages::paging::paged;
+use crate::console::pages::paging::paginate;
 use crate::console::ui::{self, Tone};
 use crate::operations::people::invitation::{self, EXPIRES_DEFAULT, Invite, Listed};
 use crate::operations::people::membership;
@@ -39,7 +40,9 @@ pub const INVITE: Action = Action {
     ],
     next: Some(|_| "invitations".into()),
     shows_bodies: true,
-    ..Action::running(|cx, values| Box::pin(async move { Ok(invitation::invite(cx, terms(values)?).await?.summary()) }))
+    ..Action::with_run(|cx, values| {
+        Box::pin(async move { Ok(invitation::invite(cx, parse_invite(values)?).await?.summary()) })
+    })
 };
 pub const WITHDRAW: Action = Action {
     name: "invitation-withdraw",
@@ -48,12 +51,12 @@ pub const WITHDRAW: Action = Action {
     words: &["user", "invitation", "withdraw"],
     fields: &[Field::argument("handle", "User")],
     verify: Some(same_invitation),
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move { invitation::withdraw(cx, &values.required("handle", str::parse::<Handle>)?).await })
     })
 };
 
-fn terms(values: &Values) -> Result<Invite> {
+fn parse_invite(values: &Values) -> Result<Invite> {
     Ok(Invite {
         handle: values.required("handle", str::parse)?,
         rooms: values.repeated("room", membership)?,
@@ -66,13 +69,13 @@ fn terms(values: &Values) -> Result<Invite> {
 }
 
 pub async fn invitations(page: Page) -> Result<View> {
-    if !is_admin(&me(&page).await?) {
+    if !is_admin(&signed_in_user(&page).await?) {
         let next = html! { "Ask an admin to run " (ui::command("unibusctl user invite NAME")) };
         return Ok(view(SUMMARY, ui::empty("Only admins of the cluster can invite users", next)));
     }
     let mut all = invitation::listed(page.client()).await?;
     all.sort_by_key(|listed| listed.accepted_ms.is_some());
-    let (shown, pager) = paged(&page, &all, ROWS_MAX)?;
+    let (shown, pager) = paginate(&page, &all, ROWS_MAX)?;
 
     let columns = ["User", "State", "Rooms", "Invited by", "Expires", "Actions"];
     let body = html! {
@@ -86,7 +89,7 @@ pub async fn invitations(page: Page) -> Result<View> {
         }
         (pager)
     };
-    Ok(view(SUMMARY, body).actions(INVITE.on(&page).primary()).command(&["user", "invitation", "list"]))
+    Ok(view(SUMMARY, body).actions(INVITE.form_for(&page).primary()).command(&["user", "invitation", "list"]))
 }
 
 fn row(page: &Page, listed: &Listed) -> Markup {
@@ -96,7 +99,7 @@ fn row(page: &Page, listed: &Listed) -> Markup {
         "used" => Tone::Good,
         _ => Tone::Neutral,
     };
-    let withdraw = WITHDRAW.on(page).with("handle", &invitation.user).with(SHOWN, invitation.expires_ms);
+    let withdraw = WITHDRAW.form_for(page).with("handle", &invitation.user).with(SHOWN_FIELD, invitation.expires_ms);
     html! {
         tr {
             td { @if accepted_ms.is_some() { (user_link(&invitation.user)) } @else { (ui::text(&invitation.user)) } }

@@ -1,4 +1,4 @@
-//! Users, their devices, invitations and rights.
+//! The pages for users, their devices, invitations and rights.
 
 mod invitations;
 mod rights;
@@ -12,13 +12,13 @@ use unibus_proto::v1::{User, UserRole};
 use crate::base::exit::Result;
 use crate::console::action::Action;
 use crate::console::page::{Page, View};
-use crate::console::route::{Routes, show};
+use crate::console::route::{Routes, page_handler};
 use crate::console::ui;
 use crate::session::During;
 
-/// Rows on a page of a list.
+/// Maximum number of rows on one page of a list.
 const ROWS_MAX: usize = 50;
-/// Calls that a page makes at once for its rows.
+/// Maximum number of concurrent requests with which a page fills its rows.
 const CONCURRENCY: usize = 8;
 
 /// The actions on users and their rights.
@@ -37,23 +37,23 @@ pub const ACTIONS: &[&Action] = &[
     &rights::FORBID_PLAINTEXT,
 ];
 
-/// The routes of the pages.
+/// Returns the routes of the pages for users, invitations and rights.
 pub fn routes() -> Routes {
     Routes::new()
-        .route("/people", show(users::users))
-        .route("/people/{handle}", show(user::user))
-        .route("/invitations", show(invitations::invitations))
-        .route("/rights", show(rights::rights))
+        .route("/people", page_handler(users::users))
+        .route("/people/{handle}", page_handler(user::user))
+        .route("/invitations", page_handler(invitations::invitations))
+        .route("/rights", page_handler(rights::rights))
 }
 
-/// A page with the tabs of this section.
+/// Wraps `body` in a view with the tabs Users, Invitations and Rights.
 fn view(summary: &str, body: Markup) -> View {
     let tabs = [("Users", "people"), ("Invitations", "invitations"), ("Rights", "rights")];
     View::new("People", body).summary(summary).tabs(tabs)
 }
 
-/// The user of the console.
-async fn me(page: &Page) -> Result<User> {
+/// Fetches the record of the user as whom the console is signed in.
+async fn signed_in_user(page: &Page) -> Result<User> {
     let handle = &page.client().identity().handle;
     page.client().user(handle).await.during(format!("user {handle}"))
 }

@@ -1,4 +1,4 @@
-//! Grants, the check of one right, and the policy for plaintext rooms.
+//! The Rights page, which lists grants, checks whether a user has a right, and shows the policy for plaintext rooms.
 
 use clap::ValueEnum;
 use maud::{Markup, html};
@@ -8,13 +8,13 @@ use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{ClusterPolicy, PrincipalGrants, User};
 
-use super::shown::{SHOWN, same_exceptions};
-use super::{ROWS_MAX, is_admin, me, user_link, view};
+use super::shown::{SHOWN_FIELD, same_exceptions};
+use super::{ROWS_MAX, is_admin, signed_in_user, user_link, view};
 use crate::base::exit::{Failure, Result};
 use crate::base::parse;
 use crate::console::action::{Action, Field, Values};
 use crate::console::page::{Page, View};
-use crate::console::pages::paging::paged;
+use crate::console::pages::paging::paginate;
 use crate::console::ui::{self, Tone};
 use crate::operations::cluster::policy;
 use crate::operations::people::grant::{self, RightArg};
@@ -37,7 +37,9 @@ pub const ADD: Action = Action {
            encrypted room.",
     words: &["grant", "add"],
     fields: GRANT,
-    ..Action::running(|cx, values| Box::pin(async move { Ok(grant::add(cx, change(values)?).await?.summary()) }))
+    ..Action::with_run(|cx, values| {
+        Box::pin(async move { Ok(grant::add(cx, parse_grant_change(values)?).await?.summary()) })
+    })
 };
 pub const REMOVE: Action = Action {
     name: "grant-remove",
@@ -45,14 +47,16 @@ pub const REMOVE: Action = Action {
     help: "Takes the rights away, and closes the open streams that depend on them.",
     words: &["grant", "remove"],
     fields: GRANT,
-    ..Action::running(|cx, values| Box::pin(async move { Ok(grant::remove(cx, change(values)?).await?.summary()) }))
+    ..Action::with_run(|cx, values| {
+        Box::pin(async move { Ok(grant::remove(cx, parse_grant_change(values)?).await?.summary()) })
+    })
 };
 pub const ALLOW_PLAINTEXT: Action = Action {
     name: "plaintext-allow",
     label: "Allow plaintext rooms",
     help: "Lets users create rooms whose messages the nodes can read.",
     words: &["policy", "plaintext", "allow"],
-    ..Action::running(|cx, _| Box::pin(async move { Ok(policy::set(cx, ClusterPolicy::default()).await?.summary()) }))
+    ..Action::with_run(|cx, _| Box::pin(async move { Ok(policy::set(cx, ClusterPolicy::default()).await?.summary()) }))
 };
 pub const FORBID_PLAINTEXT: Action = Action {
     name: "plaintext-forbid",
@@ -64,7 +68,7 @@ pub const FORBID_PLAINTEXT: Action = Action {
         .example("metrics.>")
         .help("One filter on each line. They replace all earlier exceptions.")],
     verify: Some(same_exceptions),
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let except = values.repeated("except", str::parse::<SubjectFilter>)?;
             Ok(policy::set(cx, policy::forbidding(&except)).await?.summary())
@@ -72,7 +76,7 @@ pub const FORBID_PLAINTEXT: Action = Action {
     })
 };
 
-fn change(values: &Values) -> Result<grant::Change> {
+fn parse_grant_change(values: &Values) -> Result<grant::Change> {
     Ok(grant::Change {
         principal: values.required("principal", str::parse)?,
         rights: values.required("rights", parse::list_of(parse::one_of))?,
@@ -82,7 +86,7 @@ fn change(values: &Values) -> Result<grant::Change> {
 
 pub async fn rights(page: Page) -> Result<View> {
     let client = page.client();
-    let me = me(&page).await?;
+    let me = signed_in_user(&page).await?;
     let may_manage = is_admin(&me);
     let found = match may_manage {
         true => client.list_grants(None).await.during("list grants")?,
@@ -92,18 +96,18 @@ pub async fn rights(page: Page) -> Result<View> {
         (table(&page, &found, |_| may_manage)?)
         @if !may_manage { p.help { "Only admins of the cluster can list the grants of other users." } }
     };
-    let answer = answer(&page).await.unwrap_or_else(|failure| ui::failure(&failure));
+    let answer = check_result(&page).await.unwrap_or_else(|failure| ui::failure(&failure));
     let plaintext = plaintext(&page, may_manage).await.unwrap_or_else(|failure| ui::failure(&failure));
 
     let body = html! {
-        (ui::card("Check a right", html! { (question(&page, may_manage)) (answer) }))
+        (ui::card("Check a right", html! { (check_form(&page, may_manage)) (answer) }))
         (ui::card("Grants", grants))
         (ui::card("Plaintext rooms", plaintext))
     };
     let view =
         view("Members of a room have the rights of their role there. Grants give rights on many rooms at once.", body);
     Ok(match may_manage {
-        true => view.actions(ADD.on(&page).primary()).command(&["grant", "list"]),
+        true => view.actions(ADD.form_for(&page).primary()).command(&["grant", "list"]),
         false => view.command(&["grant", "list", &me.handle]),
     })
 }
@@ -117,7 +121,7 @@ pub async fn grants_of(client: &Client, user: &User, handle: &Handle) -> Result<
     Ok(found)
 }
 
-/// A page of grants. Those of the principals that `may_remove` selects have a button.
+/// Renders one page of grants as a table. A grant has a Remove button if `may_remove` returns true for its principal.
 pub fn table(page: &Page, found: &[PrincipalGrants], may_remove: impl Fn(&str) -> bool) -> Result<Markup> {
     let all: Vec<_> = found.iter().flat_map(|of| of.grants.iter().map(|grant| (&of.principal, grant))).collect();
     if all.is_empty() {
@@ -126,11 +130,11 @@ pub fn table(page: &Page, found: &[PrincipalGrants], may_remove: impl Fn(&str) -
             html! { "Without a grant, a user's rights on a room come from membership." },
         ));
     }
-    let (shown, pager) = paged(page, &all, ROWS_MAX)?;
+    let (shown, pager) = paginate(page, &all, ROWS_MAX)?;
     let rows = html! {
         @for (principal, grant) in shown {
             @let rights = grant::names(grant);
-            @let remove = REMOVE.on(page).with("principal", principal).with("filter", &grant.filter);
+            @let remove = REMOVE.form_for(page).with("principal", principal).with("filter", &grant.filter);
             tr {
                 td { @if principal.starts_with('@') { (ui::text(principal)) } @else { (user_link(principal)) } }
                 td { @for right in &rights { (ui::badge(Tone::Neutral, right)) " " } }
@@ -144,7 +148,7 @@ pub fn table(page: &Page, found: &[PrincipalGrants], may_remove: impl Fn(&str) -
     Ok(html! { (ui::table("Grants", &["To", "Rights", "On rooms", "Actions"], rows)) (pager) })
 }
 
-fn question(page: &Page, may_manage: bool) -> Markup {
+fn check_form(page: &Page, may_manage: bool) -> Markup {
     html! {
         form.toolbar action="rights" {
             @if may_manage {
@@ -173,12 +177,12 @@ fn question(page: &Page, may_manage: bool) -> Markup {
     }
 }
 
-/// The verdict on the right that the query names, with the rule that decides.
-async fn answer(page: &Page) -> Result<Markup> {
-    let Some(subject) = page.parsed::<Subject>("subject")? else {
+/// Checks the right that the query parameters name, and renders the answer with the rule that decides it.
+async fn check_result(page: &Page) -> Result<Markup> {
+    let Some(subject) = page.parse_query::<Subject>("subject")? else {
         return Ok(html! { p.help { "The answer names the rule that decides. The room does not have to exist." } });
     };
-    let user: Option<Handle> = page.parsed("as")?;
+    let user: Option<Handle> = page.parse_query("as")?;
     let name = page.query("right").unwrap_or_default();
     let right = RightArg::from_str(name, false).map_err(|_| {
         Failure::usage(format!("found the right {name:?}, which does not exist")).remedy("choose one from the list")
@@ -197,8 +201,8 @@ async fn answer(page: &Page) -> Result<Markup> {
 
 async fn plaintext(page: &Page, may_manage: bool) -> Result<Markup> {
     let policy = page.client().policy().await.during("read the policy")?;
-    let forbid = FORBID_PLAINTEXT.on(page).suggest("except", policy.plaintext_exceptions.join("\n"));
-    let forbid = forbid.with(SHOWN, policy.plaintext_exceptions.join(" "));
+    let forbid = FORBID_PLAINTEXT.form_for(page).suggest("except", policy.plaintext_exceptions.join("\n"));
+    let forbid = forbid.with(SHOWN_FIELD, policy.plaintext_exceptions.join(" "));
     Ok(html! {
         p { "The policy: " strong { (ui::text(&policy::in_words(&policy))) } }
         p.help { "The nodes can read the messages and values of a plaintext room. The policy applies to new rooms." }
@@ -206,7 +210,7 @@ async fn plaintext(page: &Page, may_manage: bool) -> Result<Markup> {
             p.buttons {
                 @if policy.forbids_plaintext {
                     (forbid.button("Edit exceptions"))
-                    (ALLOW_PLAINTEXT.on(page).button(ALLOW_PLAINTEXT.label))
+                    (ALLOW_PLAINTEXT.form_for(page).button(ALLOW_PLAINTEXT.label))
                 } @else {
                     (forbid.button(FORBID_PLAINTEXT.label))
                 }

@@ -1,4 +1,4 @@
-//! One user: key, devices, rooms and grants.
+//! The page of one user, which shows the user's key, devices, rooms and grants.
 
 use futures::{StreamExt, stream};
 use maud::{Markup, html};
@@ -7,9 +7,9 @@ use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceEnd, Room, User, UserStatus};
 
-use super::shown::{SHOWN, same_key};
+use super::shown::{SHOWN_FIELD, same_key};
 use super::users::{role, state};
-use super::{CONCURRENCY, ROWS_MAX, is_admin, me, rights};
+use super::{CONCURRENCY, ROWS_MAX, is_admin, rights, signed_in_user};
 use crate::base::exit::Result;
 use crate::base::parse;
 use crate::console::action::{Action, Effect, Field};
@@ -31,7 +31,7 @@ pub const ROLE: Action = Action {
     words: &["user", "role"],
     fields: &[HANDLE, Field::argument("role", "Role").choice(&["member", "admin"])],
     verify: Some(same_key),
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let handle = values.required("handle", str::parse::<Handle>)?;
             Ok(set_role(cx, &handle, values.required("role", parse::one_of)?).await?.summary())
@@ -47,7 +47,7 @@ pub const REVOKE: Action = Action {
     fields: &[HANDLE],
     effect: Effect::Destroys,
     verify: Some(same_key),
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let handle = values.required("handle", str::parse::<Handle>)?;
             Ok(succession::revoke(cx, &handle).await?.summary())
@@ -61,7 +61,7 @@ pub const REINSTATE: Action = Action {
     words: &["user", "reinstate"],
     fields: &[HANDLE],
     verify: Some(same_key),
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let handle = values.required("handle", str::parse::<Handle>)?;
             Ok(succession::reinstate(cx, &handle).await?.summary())
@@ -78,7 +78,7 @@ pub const VERIFY_DEVICE: Action = Action {
         Field::argument("id", "Device id").help("The 32 digits that `unibusctl whoami` prints on the user's machine."),
         HANDLE,
     ],
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let id = values.required("id", str::parse::<DeviceId>)?;
             let handle = values.required("handle", str::parse::<Handle>)?;
@@ -93,7 +93,7 @@ pub const REVOKE_DEVICE: Action = Action {
     words: &["device", "revoke"],
     fields: &[Field::argument("id", "Device id")],
     effect: Effect::Destroys,
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let id = values.required("id", str::parse::<String>)?;
             Ok(device::end(cx, &id, DeviceEnd::Revoked).await?.summary())
@@ -106,7 +106,7 @@ pub async fn user(page: Page) -> Result<View> {
     let handle: Handle = page.parameter("handle")?;
     let user = client.user(&handle).await.during(format!("user {handle}"))?;
     let is_me = handle == client.identity().handle;
-    let may_manage = is_admin(&me(&page).await?);
+    let may_manage = is_admin(&signed_in_user(&page).await?);
 
     // A part that fails must not hide the button that revokes the user.
     let shown = |part: Result<Markup>| part.unwrap_or_else(|failure| ui::failure(&failure));
@@ -125,7 +125,8 @@ pub async fn user(page: Page) -> Result<View> {
         (ui::card("Devices", devices))
         div.columns { (ui::card("Rooms", rooms)) (ui::card("Grants", grants)) }
     };
-    let offer = |action: &'static Action| action.on(&page).with("handle", &handle).with(SHOWN, fingerprint(&user));
+    let offer =
+        |action: &'static Action| action.form_for(&page).with("handle", &handle).with(SHOWN_FIELD, fingerprint(&user));
     let actions = html! {
         @if may_manage {
             (offer(&ROLE).suggest("role", role_name(user.role())).button(ROLE.label))
@@ -137,7 +138,7 @@ pub async fn user(page: Page) -> Result<View> {
         }
     };
     let summary = html! { (role(&user)) " " (state(&user)) " Added " (ui::time(user.created_ms)) };
-    let view = View::new(handle.as_str(), body).below("People", "people").summary(summary);
+    let view = View::new(handle.as_str(), body).breadcrumb("People", "people").summary(summary);
     Ok(view.actions(actions).command(&["user", "info", handle.as_str()]))
 }
 
@@ -160,7 +161,7 @@ fn key(page: &Page, user: &User, trust: &Trust<'_>) -> Markup {
     html! {
         (ui::facts(&facts))
         @if tone != Tone::Good {
-            p.buttons { (VERIFY_DEVICE.on(page).with("handle", &user.handle).button(VERIFY_DEVICE.label)) }
+            p.buttons { (VERIFY_DEVICE.form_for(page).with("handle", &user.handle).button(VERIFY_DEVICE.label)) }
         }
     }
 }
@@ -192,7 +193,7 @@ fn devices_table(page: &Page, user: &User, devices: &[Device], is_me: bool) -> M
                     @if device.id == this_device {
                         (ui::badge(Tone::Accent, "this device"))
                     } @else if is_me && device.bundle.is_some() {
-                        (REVOKE_DEVICE.on(page).with("id", device.id).button("Revoke"))
+                        (REVOKE_DEVICE.form_for(page).with("id", device.id).button("Revoke"))
                     }
                 } }
             }
@@ -210,7 +211,8 @@ fn devices_table(page: &Page, user: &User, devices: &[Device], is_me: bool) -> M
     }
 }
 
-/// The user's memberships in one page of the rooms that the console's user may read.
+/// Renders the rooms of which `handle` is a member. Each request searches one page of the rooms that the signed-in user
+/// may read.
 async fn rooms(page: &Page, handle: &Handle) -> Result<Markup> {
     let client = page.client();
     let token = page.query("rooms").unwrap_or_default();
@@ -266,7 +268,7 @@ async fn grants(page: &Page, user: &User, handle: &Handle, may_manage: bool) -> 
         (rights::table(page, &found, |principal| may_manage && principal == handle.as_str())?)
         @if may_manage {
             p.buttons {
-                (rights::ADD.on(page).with("principal", handle).button(rights::ADD.label))
+                (rights::ADD.form_for(page).with("principal", handle).button(rights::ADD.label))
             }
         }
     })

@@ -7,7 +7,7 @@ use unibus_proto::id::Handle;
 use unibus_proto::v1::{User, UserStatus};
 
 use super::invitations::{INVITE, ROOMS};
-use super::{CONCURRENCY, ROWS_MAX, is_admin, me, user_link, view};
+use super::{CONCURRENCY, ROWS_MAX, is_admin, signed_in_user, user_link, view};
 use crate::base::exit::{Failure, Result};
 use crate::console::action::{Action, Field, Values};
 use crate::console::page::{Page, View};
@@ -18,7 +18,7 @@ use crate::operations::people::{device, membership};
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
-/// Digits of a fingerprint in the list; the page of a user has all of them.
+/// Number of digits of a fingerprint that the list shows. A user's own page shows the whole fingerprint.
 const FINGERPRINT_DIGITS: usize = 16;
 
 pub const NEW_SERVICE: Action = Action {
@@ -29,7 +29,7 @@ pub const NEW_SERVICE: Action = Action {
     words: &["service", "new", "--out", "-"],
     fields: &[Field::argument("name", "Name").example("billing"), ROOMS],
     shows_bodies: true,
-    ..Action::running(|cx, values| Box::pin(new_service(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(new_service(cx, values)))
 };
 
 async fn new_service(cx: &Context, values: &Values) -> Result<Summary> {
@@ -43,7 +43,7 @@ async fn new_service(cx: &Context, values: &Values) -> Result<Summary> {
 
 pub async fn users(page: Page) -> Result<View> {
     let client = page.client();
-    let me = me(&page).await?;
+    let me = signed_in_user(&page).await?;
     let may_manage = is_admin(&me);
     let token = page.query("page").unwrap_or_default();
     let (users, next) = match may_manage {
@@ -69,13 +69,13 @@ pub async fn users(page: Page) -> Result<View> {
     if !may_manage {
         return Ok(view.command(&["whoami"]));
     }
-    let actions = html! { (NEW_SERVICE.on(&page).button(NEW_SERVICE.label)) (INVITE.on(&page).primary()) };
+    let actions = html! { (NEW_SERVICE.form_for(&page).button(NEW_SERVICE.label)) (INVITE.form_for(&page).primary()) };
     Ok(view.actions(actions).command(&["user", "list"]))
 }
 
 async fn row(client: Client, user: User) -> Markup {
     let fingerprint = fingerprint(&user);
-    let (kinds, devices) = match live_kinds(&client, &user).await {
+    let (kinds, devices) = match live_device_kinds(&client, &user).await {
         Ok(kinds) if kinds.is_empty() => (html! { span.muted { "no device" } }, html! { "0" }),
         Ok(mut kinds) => {
             let devices = html! { (kinds.len()) };
@@ -102,19 +102,19 @@ async fn row(client: Client, user: User) -> Markup {
 }
 
 /// The kind of each device with which a user can sign in.
-async fn live_kinds(client: &Client, user: &User) -> Result<Vec<String>> {
+async fn live_device_kinds(client: &Client, user: &User) -> Result<Vec<String>> {
     let handle = user.handle.parse::<Handle>().map_err(|why| Failure::local(why.to_string()))?;
     let (devices, _) = device::devices(client, &handle, "list devices").await?;
     let live = devices.iter().filter(|device| device.is_live());
     Ok(live.filter_map(|device| device.bundle.as_ref()).map(device::kind).collect())
 }
 
-/// A user's role in the cluster.
+/// Renders a badge with the user's role in the cluster.
 pub fn role(user: &User) -> Markup {
     ui::badge(if is_admin(user) { Tone::Accent } else { Tone::Neutral }, role_name(user.role()))
 }
 
-/// The state of a user's access.
+/// Renders a badge with the user's status, such as active or revoked.
 pub fn state(user: &User) -> Markup {
     ui::badge(if user.status() == UserStatus::Active { Tone::Good } else { Tone::Bad }, status_name(user.status()))
 }

@@ -1,4 +1,4 @@
-//! The members of a room.
+//! The page that lists a room's members, and the actions that change them.
 
 use futures::{StreamExt, stream};
 use maud::{Markup, html};
@@ -12,15 +12,15 @@ use crate::base::exit::Result;
 use crate::base::output::{hex, thousands};
 use crate::console::action::{Action, Effect, Field, Values};
 use crate::console::page::{Page, View};
-use crate::console::pages::paging::paged;
+use crate::console::pages::paging::paginate;
 use crate::console::ui::{self, Tone};
 use crate::operations::rooms::member::{self, Member};
 use crate::operations::rooms::role_name;
 use crate::session::During;
 
-/// Members on a page.
+/// Number of members per page.
 const PAGE_SIZE: usize = 100;
-/// Users that are looked up at a time.
+/// Maximum number of users that are looked up concurrently.
 const CONCURRENCY: usize = 16;
 
 const USER: Field = Field::argument("user", "User");
@@ -37,10 +37,10 @@ pub(super) const ADD: Action = Action {
         USER.example("bob"),
         Field::option("role", "Role").choice(ROLES).required(true).help(ROLES_HELP),
     ],
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let role = values.optional("role", parse_role)?.unwrap_or(RoomRole::Member);
-            let added = member::add(cx, named(values)?, role).await?;
+            let added = member::add(cx, parse_member(values)?, role).await?;
             let summary = added.summary();
             added.history.inspect_err(|_| cx.talk(format!("{} was added to the room", added.member.user)))?;
             Ok(summary)
@@ -53,9 +53,9 @@ pub(super) const ROLE: Action = Action {
     help: "The new role applies at once, also to programs that are running.",
     words: &["room", "member", "role"],
     fields: &[SUBJECT, USER, Field::argument("role", "Role").choice(ROLES).help(ROLES_HELP)],
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
-            Ok(member::set_role(cx, named(values)?, values.required("role", parse_role)?).await?.summary())
+            Ok(member::set_role(cx, parse_member(values)?, values.required("role", parse_role)?).await?.summary())
         })
     })
 };
@@ -66,8 +66,8 @@ pub(super) const SHARE: Action = Action {
            that cannot decrypt them.",
     words: &["room", "member", "share"],
     fields: &[SUBJECT, USER],
-    ..Action::running(|cx, values| {
-        Box::pin(async move { Ok(member::share(cx, named(values)?, false).await?.summary()) })
+    ..Action::with_run(|cx, values| {
+        Box::pin(async move { Ok(member::share(cx, parse_member(values)?, false).await?.summary()) })
     })
 };
 pub(super) const REMOVE: Action = Action {
@@ -77,10 +77,12 @@ pub(super) const REMOVE: Action = Action {
     words: &["room", "member", "remove"],
     fields: &[SUBJECT, USER],
     effect: Effect::Destroys,
-    ..Action::running(|cx, values| Box::pin(async move { Ok(member::remove(cx, named(values)?).await?.summary()) }))
+    ..Action::with_run(|cx, values| {
+        Box::pin(async move { Ok(member::remove(cx, parse_member(values)?).await?.summary()) })
+    })
 };
 
-fn named(values: &Values) -> Result<Member> {
+fn parse_member(values: &Values) -> Result<Member> {
     Ok(Member { subject: values.required("subject", str::parse)?, user: values.required("user", str::parse)? })
 }
 
@@ -93,8 +95,8 @@ pub(super) async fn members(page: Page) -> Result<View> {
     let subject = page.subject()?;
     let found = page.bus().keys().room_with_members(&subject).await;
     let (room, members) = found.during(format!("members of room {subject}"))?;
-    let (shown, pager) = paged(&page, &members, PAGE_SIZE)?;
-    let marks: Vec<_> = shown.iter().map(|member| mark(page.client(), member)).collect();
+    let (shown, pager) = paginate(&page, &members, PAGE_SIZE)?;
+    let marks: Vec<_> = shown.iter().map(|member| status_badge(page.client(), member)).collect();
     let marks: Vec<Markup> = stream::iter(marks).buffered(CONCURRENCY).collect().await;
     let rows = html! { @for (member, mark) in shown.iter().zip(&marks) { (row(&page, &room, member, mark)) } };
 
@@ -105,12 +107,12 @@ pub(super) async fn members(page: Page) -> Result<View> {
         p.help { (ROLES_HELP) " A fingerprint is the SHA-256 of the user's key at the time when the user was added." }
     };
     let view = View::of_room(&subject, body).summary(badges(&room));
-    let add = ADD.on(&page).with("subject", &subject).primary();
+    let add = ADD.form_for(&page).with("subject", &subject).primary();
     Ok(view.actions(add).command(&["room", "member", "list", subject.as_str()]))
 }
 
-/// Marks a member who cannot use the membership, according to the nodes.
-async fn mark(client: &Client, member: &RoomMember) -> Markup {
+/// Renders a badge if the nodes report that the member is revoked or has a new key, or if the lookup fails.
+async fn status_badge(client: &Client, member: &RoomMember) -> Markup {
     let Ok(handle) = member.user.parse::<Handle>() else { return html! {} };
     match client.user(&handle).await {
         Ok(user) if user.status() == UserStatus::Revoked => ui::badge(Tone::Bad, "revoked"),
@@ -121,7 +123,8 @@ async fn mark(client: &Client, member: &RoomMember) -> Markup {
 }
 
 fn row(page: &Page, room: &Room, member: &RoomMember, mark: &Markup) -> Markup {
-    let form = |action: &'static Action| action.on(page).with("subject", &room.subject).with("user", &member.user);
+    let form =
+        |action: &'static Action| action.form_for(page).with("subject", &room.subject).with("user", &member.user);
     let role = role_name(member.role());
     let is_own = member.user == page.client().identity().handle.as_str();
     html! {

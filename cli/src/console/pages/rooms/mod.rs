@@ -9,21 +9,21 @@ use maud::{Markup, html};
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::Room;
 
-pub(super) use self::settings::pin_place;
+pub(super) use self::settings::make_position_absolute;
 use crate::base::exit::Result;
 use crate::base::output::{bytes, thousands};
 use crate::console::action::{Action, Field, Values};
 use crate::console::page::{Page, View, link};
-use crate::console::route::{Routes, failed, show};
+use crate::console::route::{Routes, error_page, page_handler};
 use crate::console::ui::{self, Tone};
 use crate::operations::rooms::own_rooms::is_own;
 use crate::operations::rooms::settings::{Create, create};
 use crate::operations::rooms::{self, RoomPage, retention_words, role_name};
 
-/// Rooms on a page.
+/// Number of rooms per page.
 const PAGE_SIZE: u32 = 50;
 
-/// The room of an action.
+/// The form field that names the room on which an action works.
 pub const SUBJECT: Field = Field::argument("subject", "Room");
 
 const CREATE: Action = Action {
@@ -49,8 +49,8 @@ const CREATE: Action = Action {
         Field::flag("plaintext", "Plaintext").help("The nodes can read the messages.").advanced(),
         Field::flag("sign", "Signed").help("The nodes cannot forge the messages of a plaintext room.").advanced(),
     ],
-    next: Some(|values| tab_of(values, "messages").unwrap_or_else(|| "rooms".into())),
-    ..Action::running(|cx, values| {
+    next: Some(|values| room_tab_link(values, "messages").unwrap_or_else(|| "rooms".into())),
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let input = Create {
                 subject: values.required("subject", str::parse)?,
@@ -61,7 +61,7 @@ const CREATE: Action = Action {
                 forward_secret: values.flag("forward-secret"),
                 guests: values.flag("guests"),
                 private: values.flag("private"),
-                retain: settings::retain(values)?,
+                retain: settings::parse_retention(values)?,
             };
             Ok(Box::pin(create(cx, input)).await?.summary())
         })
@@ -81,24 +81,24 @@ pub const ACTIONS: &[&Action] = &[
     &settings::REMOVE,
 ];
 
-/// The routes of the pages.
+/// Returns the routes of the room list, and of each room's Members and Settings pages.
 pub fn routes() -> Routes {
     Routes::new()
-        .route("/rooms", show(rooms))
-        .route("/rooms/{subject}", get(first_tab))
-        .route("/rooms/{subject}/members", show(members::members))
-        .route("/rooms/{subject}/settings", show(settings::settings))
+        .route("/rooms", page_handler(rooms))
+        .route("/rooms/{subject}", get(redirect_to_messages))
+        .route("/rooms/{subject}/members", page_handler(members::members))
+        .route("/rooms/{subject}/settings", page_handler(settings::settings))
 }
 
-/// The link to a tab of the room that an action names; `None` if it names a filter.
-pub fn tab_of(values: &Values, tab: &str) -> Option<String> {
+/// Returns the link to a tab of the room in the form's subject field, or `None` if the field holds a filter.
+pub fn room_tab_link(values: &Values, tab: &str) -> Option<String> {
     values.get(SUBJECT.name).parse::<Subject>().ok().map(|subject| format!("rooms/{subject}/{tab}"))
 }
 
-async fn first_tab(page: Page) -> Response {
+async fn redirect_to_messages(page: Page) -> Response {
     match page.subject() {
         Ok(subject) => Redirect::to(&format!("{}/rooms/{subject}/messages", page.console.guard.root())).into_response(),
-        Err(failure) => failed(&page, &failure),
+        Err(failure) => error_page(&page, &failure),
     }
 }
 
@@ -107,10 +107,10 @@ async fn rooms(page: Page) -> Result<View> {
     command.extend(page.query("filter"));
     command.push("--all");
 
-    let list = match page.parsed::<SubjectFilter>("filter") {
+    let list = match page.parse_query::<SubjectFilter>("filter") {
         Ok(filter) => {
             let after = page.query("after").unwrap_or_default().to_owned();
-            // Leaving out the rooms of a large benchmark would take thousands of requests for one page.
+            // Test rooms are listed too: skipping those of a large benchmark would take thousands of requests per page.
             match rooms::page(page.client(), filter.as_ref(), after, PAGE_SIZE, true).await {
                 Ok(found) => list(&page, filter.as_ref(), &found),
                 // The token of a page names a room, which may have been removed since.
@@ -134,7 +134,7 @@ async fn rooms(page: Page) -> Result<View> {
         }
         (list)
     };
-    let actions = html! { a.button href="organization" { "Export and apply" } (CREATE.on(&page).primary()) };
+    let actions = html! { a.button href="organization" { "Export and apply" } (CREATE.form_for(&page).primary()) };
     let view = View::new("Rooms", body).summary("A room holds messages in order, for its members.");
     Ok(view.actions(actions).command(&command))
 }
@@ -159,7 +159,7 @@ fn list(page: &Page, filter: Option<&SubjectFilter>, found: &RoomPage) -> Markup
         } @else {
             (ui::empty("No rooms yet", html! {
                 p { "Create a room, or ask the admin of a room to add you." }
-                p.buttons { (CREATE.on(page).primary()) }
+                p.buttons { (CREATE.form_for(page).primary()) }
             }))
         }
         (ui::pager(&[("First page", first), ("Next", next)]))
@@ -181,7 +181,7 @@ fn row(room: &Room) -> Markup {
     }
 }
 
-/// The kind of a room.
+/// Renders badges for a room's properties, such as encrypted, ephemeral or work queue.
 pub fn badges(room: &Room) -> Markup {
     let policy = room.policy.unwrap_or_default();
     let traits = [

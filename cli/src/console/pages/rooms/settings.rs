@@ -1,4 +1,4 @@
-//! The facts and settings of a room, and the deletion of its messages.
+//! The Settings page of a room, with the actions that change its settings, purge its messages or remove it.
 
 use maud::{Markup, html};
 use unibus_proto::v1::Room;
@@ -34,7 +34,7 @@ pub(super) const RETENTION: Action = Action {
     help: "An empty field keeps its limit, and the word none removes a limit. The oldest messages are deleted first.",
     words: &["room", "update"],
     fields: &[SUBJECT, RETAIN.example("unchanged"), RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES],
-    check: Some(|values| retain(values).map(drop)),
+    check: Some(|values| parse_retention(values).map(drop)),
     confirm: Some(|values| {
         let name = values.get("subject").to_owned();
         Question {
@@ -42,9 +42,9 @@ pub(super) const RETENTION: Action = Action {
             name,
         }
     }),
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
-            let input = Update { retain: retain(values)?, ..Update::default() };
+            let input = Update { retain: parse_retention(values)?, ..Update::default() };
             Ok(update(cx, &values.required("subject", str::parse)?, input).await?.summary())
         })
     })
@@ -64,7 +64,7 @@ pub(super) const ACCESS: Action = Action {
             .help("A member's identity file is enough to read the room. This gives up forward secrecy."),
         Field::flag("forward-secret", "Switch to forward secrecy").help(FORWARD_SECRET_HELP),
     ],
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let input = Update {
                 share_history: values.optional("share-history", str::parse)?,
@@ -89,9 +89,9 @@ pub(super) const PURGE: Action = Action {
             .example("7d")
             .help("A sequence number, a time such as 14:00 or 7d (7 days ago), or latest for all messages."),
     ],
-    pin: Some(|values, room| pin_place(values, "before", room)),
+    pin: Some(|values, room| make_position_absolute(values, "before", room)),
     effect: Effect::Destroys,
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let subject = values.required("subject", str::parse)?;
             Ok(delete::purge(cx, &subject, values.required("before", place::any)?).await?.summary())
@@ -106,15 +106,15 @@ pub(super) const REMOVE: Action = Action {
     fields: &[SUBJECT],
     effect: Effect::Destroys,
     next: Some(|_| "rooms".into()),
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(
             async move { Ok(delete::remove(cx, &values.required("subject", str::parse)?, false).await?.summary()) },
         )
     })
 };
 
-/// The retention that a form asks for.
-pub(super) fn retain(values: &Values) -> Result<Retain> {
+/// Parses the retention fields of a form.
+pub(super) fn parse_retention(values: &Values) -> Result<Retain> {
     Ok(Retain {
         work: values.optional(RETAIN.name, parse::retain_work)?,
         age_ms: values.optional(RETAIN_AGE.name, parse::retain_age)?,
@@ -123,8 +123,9 @@ pub(super) fn retain(values: &Values) -> Result<Retain> {
     })
 }
 
-/// Turns `latest` into a sequence, and a relative time into an absolute one.
-pub fn pin_place(values: &mut Values, field: &str, room: &Room) {
+/// Rewrites the form's `field` so that its meaning cannot change: `latest` becomes a sequence, and a relative time
+/// becomes an absolute one.
+pub fn make_position_absolute(values: &mut Values, field: &str, room: &Room) {
     let pinned = match place::any(values.get(field)) {
         Ok(Place::Latest) => (room.head + 1).to_string(),
         Ok(Place::Time(moment)) => match moment.resolve(now_ms(), Twice::First) {
@@ -140,7 +141,7 @@ pub(super) async fn settings(page: Page) -> Result<View> {
     let subject = page.subject()?;
     let room = page.client().room(&subject).await.during(format!("room {subject}"))?;
     let policy = room.policy.unwrap_or_default();
-    let form = |action: &'static Action| action.on(&page).with("subject", &subject);
+    let form = |action: &'static Action| action.form_for(&page).with("subject", &subject);
     let unused_switch = if room.keyrings { "keyrings" } else { "forward-secret" };
 
     let body = html! {

@@ -1,4 +1,5 @@
-//! One key: its value and history, and changes that hold only for the revision that is shown.
+//! The page of one key, with its value and history. Its actions succeed only if the key still has the displayed
+//! revision.
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -6,7 +7,7 @@ use unibus_client::state::{Change, Entry, History, RoomState, StateKind};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::STATE_VALUE_BYTES_MAX;
 
-use super::listing::{due, unreadable};
+use super::listing::{expiry, unreadable};
 use super::{SUBJECT, subject_of};
 use crate::base::exit::{Failure, Result};
 use crate::base::input::{assigned_name, has_stray_newline};
@@ -22,9 +23,9 @@ use crate::operations::state::{Conditions, Source, failure, keys, state_of};
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
-/// Number of changes that are shown.
+/// Maximum number of changes that a key's history shows.
 const CHANGES_MAX: usize = 20;
-/// Characters of an earlier value that are shown.
+/// Maximum number of characters shown of each earlier value in a key's history.
 const EARLIER_CHARACTERS_MAX: usize = 2_000;
 
 pub const KEY: Field = Field::argument("key", "Key").example("db/password");
@@ -39,7 +40,7 @@ pub const EDIT: Action = Action {
     help: "Replaces the value, unless somebody else has changed the key since its page was loaded.",
     words: &["kv", "put"],
     fields: &[SUBJECT, KEY, VALUE, TTL, REVISION],
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move { put(cx, values, values.required("if-revision", parse::number)?).await })
     })
 };
@@ -63,10 +64,10 @@ pub const DELETE: Action = Action {
         name: values.get("key").trim().into(),
     }),
     next: Some(|values| format!("rooms/{}/keys", values.get("subject"))),
-    ..Action::running(|cx, values| Box::pin(delete(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(delete(cx, values)))
 };
 
-/// Puts the value of a form, if the key has this revision.
+/// Stores the form's value if the key is at `revision`. Revision 0 means that the key must not exist.
 pub async fn put(cx: &Context, values: &Values, revision: u64) -> Result<Summary> {
     let subject = subject_of(values)?;
     let put = keys::Put {
@@ -97,15 +98,15 @@ pub fn link_to(subject: &str, name: &str) -> String {
 }
 
 /// The key that the query parameter `name` selects.
-struct Key<'a> {
+struct ViewedKey<'a> {
     page: &'a Page,
     state: RoomState,
     name: &'a str,
-    /// `None` if the key is absent.
+    /// The key's current entry, or `None` if the key does not exist.
     entry: Option<Entry>,
 }
 
-impl<'a> Key<'a> {
+impl<'a> ViewedKey<'a> {
     async fn read(page: &'a Page) -> Result<Self> {
         let subject = page.subject()?;
         let name = page.query("name").unwrap_or_default();
@@ -114,10 +115,11 @@ impl<'a> Key<'a> {
         Ok(Self { page, state, name, entry })
     }
 
-    /// Offers a change that holds only for the present revision, and keeps the time to live unless the user edits it.
-    fn offer(&self, action: &'static Action) -> Form<'a> {
+    /// Creates the form of `action` for this key. The action is conditional on the current revision, and the form
+    /// suggests the current time to live.
+    fn conditional_form(&self, action: &'static Action) -> Form<'a> {
         let revision = self.entry.as_ref().map_or(0, |entry| entry.revision);
-        let form = action.on(self.page).with("subject", self.state.subject()).with("key", self.name);
+        let form = action.form_for(self.page).with("subject", self.state.subject()).with("key", self.name);
         let form = form.with("if-revision", revision);
         match self.entry.as_ref().and_then(ttl) {
             Some(ttl) => form.suggest("ttl", ttl),
@@ -125,7 +127,7 @@ impl<'a> Key<'a> {
         }
     }
 
-    fn present(&self, entry: &Entry) -> Markup {
+    fn value_cards(&self, entry: &Entry) -> Markup {
         let page = self.page;
         let value = match entry.value() {
             Ok(value) => html! {
@@ -144,7 +146,7 @@ impl<'a> Key<'a> {
         let mut facts = vec![
             ("Revision", html! { span.mono { (entry.revision) } }),
             ("Written", html! { (ui::time(entry.time_ms)) " by " (ui::text(&entry.user)) }),
-            ("Expires", html! { (due(entry)) @if let Some(ttl) = ttl(entry) { ", with a time to live of " (ttl) } }),
+            ("Expires", html! { (expiry(entry)) @if let Some(ttl) = ttl(entry) { ", with a time to live of " (ttl) } }),
             ("Nodes can read", html! { (readable) }),
         ];
         facts.extend(entry.value().ok().map(|value| ("Size", html! { (bytes(value.len() as u64)) })));
@@ -160,39 +162,43 @@ impl<'a> Key<'a> {
         let text = match entry.value() {
             _ if self.page.console.hides_bodies => Err("Values are hidden, so this one can only be replaced."),
             Err(_) => Err("This device cannot read the value, so it can only be replaced."),
-            Ok(value) => editable(value).ok_or(
+            Ok(value) => editable_text(value).ok_or(
                 "A text box would change this value, because it has binary data, carriage returns or other control \
                  characters. Download it, edit the file, and upload that.",
             ),
         };
         match text {
-            Ok(text) => html! { p.muted { (EDIT.help) } (self.offer(&EDIT).suggest("value", text).inline()) },
-            Err(why) => html! { p.muted { (why) } p.buttons { (self.offer(&EDIT).button("Replace with text")) } },
+            Ok(text) => {
+                html! { p.muted { (EDIT.help) } (self.conditional_form(&EDIT).suggest("value", text).inline()) }
+            }
+            Err(why) => {
+                html! { p.muted { (why) } p.buttons { (self.conditional_form(&EDIT).button("Replace with text")) } }
+            }
         }
     }
 
-    fn absent(&self) -> Markup {
+    fn absent_notice(&self) -> Markup {
         let next = html! {
             "It was deleted, has expired, or was never written."
-            p.buttons { (self.offer(&EDIT).button("Create it")) }
+            p.buttons { (self.conditional_form(&EDIT).button("Create it")) }
         };
         ui::empty("This key does not exist", next)
     }
 }
 
 pub async fn key(page: Page) -> Result<View> {
-    let key = Key::read(&page).await?;
+    let key = ViewedKey::read(&page).await?;
     let subject = key.state.subject();
     let history = key.state.history(key.name, CHANGES_MAX).await.during("read the history of the key");
     let history = history.map_or_else(|failure| ui::failure(&failure), |history| changes(&page, &history));
     let body = html! {
         h2.key { (ui::text(key.name)) }
-        @if let Some(entry) = &key.entry { (key.present(entry)) } @else { (key.absent()) }
+        @if let Some(entry) = &key.entry { (key.value_cards(entry)) } @else { (key.absent_notice()) }
         (ui::card("History", history))
     };
     let actions = html! {
-        (key.offer(&UPLOAD).button(UPLOAD.label))
-        @if key.entry.is_some() { (key.offer(&DELETE).button(DELETE.label)) }
+        (key.conditional_form(&UPLOAD).button(UPLOAD.label))
+        @if key.entry.is_some() { (key.conditional_form(&DELETE).button(DELETE.label)) }
     };
 
     let mut words = vec!["kv", "get", subject.as_str()];
@@ -203,7 +209,7 @@ pub async fn key(page: Page) -> Result<View> {
 
 /// Answers with the exact bytes of a value, as a file that browsers save and do not run.
 pub async fn download(page: Page) -> Response {
-    value_file(&page).await.unwrap_or_else(|failure| route::failed(&page, &failure))
+    value_file(&page).await.unwrap_or_else(|failure| route::error_page(&page, &failure))
 }
 
 async fn value_file(page: &Page) -> Result<Response> {
@@ -212,18 +218,18 @@ async fn value_file(page: &Page) -> Result<Response> {
             Failure::of_code(ErrorCode::Forbidden, "download a value: the console was started with --no-bodies");
         return Err(refusal.remedy("unibusctl kv get SUBJECT KEY"));
     }
-    let Key { name, entry, .. } = Key::read(page).await?;
+    let ViewedKey { name, entry, .. } = ViewedKey::read(page).await?;
     let entry = entry.ok_or_else(|| Failure::named("KEY_NOT_FOUND", format!("key {name:?} does not exist")))?;
     let value = entry.value().map_err(|unreadable| failure(unreadable.into()))?.clone();
     Ok(attachment::of_bytes(name.rsplit('/').next().unwrap_or(name), value))
 }
 
-/// The value as text, if it comes back from a text area byte for byte.
-fn editable(value: &[u8]) -> Option<&str> {
+/// Returns the value as text if an HTML text area would preserve it byte for byte.
+fn editable_text(value: &[u8]) -> Option<&str> {
     std::str::from_utf8(value).ok().filter(|text| text.chars().all(|c| !c.is_control() || c == '\n' || c == '\t'))
 }
 
-/// The time to live as `--ttl` takes it.
+/// Formats the entry's time to live in the syntax of `--ttl`.
 fn ttl(entry: &Entry) -> Option<String> {
     entry.ttl().map(|ttl| age_words(ttl.as_millis() as u64))
 }

@@ -5,7 +5,7 @@ use unibus_client::state::StateKind;
 
 use super::SUBJECT;
 use super::key::{KEY, TTL, VALUE, link_to, put};
-use super::listing::{Listing, due, unreadable};
+use super::listing::{Listing, expiry, unreadable};
 use crate::base::exit::Result;
 use crate::base::output::bytes;
 use crate::console::action::Action;
@@ -20,7 +20,7 @@ pub const CREATE: Action = Action {
     words: &["kv", "put", "--if-absent"],
     fields: &[SUBJECT, KEY, VALUE, TTL],
     next: Some(|values| link_to(values.get("subject"), values.get("key"))),
-    ..Action::running(|cx, values| Box::pin(put(cx, values, 0)))
+    ..Action::with_run(|cx, values| Box::pin(put(cx, values, 0)))
 };
 
 pub async fn keys(page: Page) -> Result<View> {
@@ -33,7 +33,7 @@ pub async fn keys(page: Page) -> Result<View> {
                 td.number { @if let Ok(value) = key.value() { (bytes(value.len() as u64)) } (unreadable(key)) }
                 td { (ui::ago(key.time_ms)) }
                 td { (ui::text(&key.user)) }
-                td { (due(key)) }
+                td { (expiry(key)) }
                 td.number.muted { (key.revision) }
             }
         }
@@ -44,6 +44,6 @@ pub async fn keys(page: Page) -> Result<View> {
     };
     let first_step = html! { "A key holds a current value, such as a setting or a password. Create the first one." };
 
-    let create = html! { @if listing.is_stored { (CREATE.on(&page).with("subject", subject).primary()) } };
+    let create = html! { @if listing.is_stored { (CREATE.form_for(&page).with("subject", subject).primary()) } };
     Ok(listing.view(["kv", "list"], table, first_step).actions(create))
 }

@@ -10,16 +10,16 @@ use crate::console::ui::{self, Tone};
 use crate::operations::state::state_of;
 use crate::session::During;
 
-/// Entries on a page.
+/// Maximum number of keys, locks or schedules per page.
 const ENTRIES_MAX: usize = 100;
-/// Characters of a value in a row.
+/// Maximum number of characters of a value that a table row shows.
 const PREVIEW_CHARACTERS: usize = 80;
 
-/// A page of one kind of entries, as the query parameters `prefix` and `after` select it.
+/// One page of a room's keys, locks or schedules, selected by the query parameters `prefix` and `after`.
 pub struct Listing<'a> {
     page: &'a Page,
     kind: StateKind,
-    /// The room.
+    /// The subject of the listed room.
     pub subject: Subject,
     /// False for an ephemeral room, which cannot have entries.
     pub is_stored: bool,
@@ -51,7 +51,8 @@ impl<'a> Listing<'a> {
         self.page.query("prefix").unwrap_or_default()
     }
 
-    /// The page around the `table` of the entries, which `command` lists. A room without any shows `first_step`.
+    /// Builds the page around `table`, with a prefix filter and a pager. `command` is the equivalent `unibusctl`
+    /// command, and `first_step` is the advice shown if the room has no entries.
     pub fn view(&self, command: [&str; 2], table: Markup, first_step: Markup) -> View {
         let Self { page, subject, .. } = self;
         let noun = self.kind.noun();
@@ -107,7 +108,7 @@ pub fn unreadable(entry: &Entry) -> Markup {
     }
 }
 
-/// The time at which an entry is due, or `never`.
-pub fn due(entry: &Entry) -> Markup {
+/// Renders when a key or lock expires, relative to now, or `never`.
+pub fn expiry(entry: &Entry) -> Markup {
     entry.due_ms.map_or_else(|| html! { span.muted { "never" } }, ui::ago)
 }

@@ -1,9 +1,9 @@
-//! The locks of a room that are held.
+//! The page that lists the currently held locks of a room.
 
 use maud::html;
 use unibus_client::state::StateKind;
 
-use super::listing::{Listing, due, preview};
+use super::listing::{Listing, expiry, preview};
 use crate::base::exit::Result;
 use crate::base::parse;
 use crate::console::action::{Action, Effect, Field};
@@ -18,7 +18,7 @@ pub const BREAK: Action = Action {
     words: &["lock", "break"],
     fields: &[Field::argument("lock", "Lock"), Field::option("if-revision", "Fencing token")],
     effect: Effect::Destroys,
-    ..Action::running(|cx, values| {
+    ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let place = values.required("lock", parse_place)?;
             Ok(break_lock(cx, place, values.optional("if-revision", parse::number)?).await?.summary())
@@ -31,13 +31,13 @@ pub async fn locks(page: Page) -> Result<View> {
     let subject = &listing.subject;
     let rows = html! {
         @for lock in &listing.entries {
-            @let form = BREAK.on(&page).with("lock", format!("{subject}/{}", lock.name));
+            @let form = BREAK.form_for(&page).with("lock", format!("{subject}/{}", lock.name));
             tr {
                 td.name.mono { (ui::text(&lock.name)) }
                 td { (ui::text(&lock.user)) }
                 td.name { (preview(&page, lock)) }
                 td { (ui::ago(lock.time_ms)) }
-                td { (due(lock)) }
+                td { (expiry(lock)) }
                 td.number { (lock.revision) }
                 td { div.buttons { (form.with("if-revision", lock.revision).button("Break")) } }
             }

@@ -1,4 +1,4 @@
-//! The keys, locks and schedules of rooms.
+//! The pages for the keys, locks and schedules of rooms.
 
 mod key;
 mod keys;
@@ -12,7 +12,7 @@ use unibus_proto::subject::Subject;
 
 use crate::base::exit::Result;
 use crate::console::action::{Action, Field, Values};
-use crate::console::route::{Routes, show};
+use crate::console::route::{Routes, page_handler};
 
 const SUBJECT: Field = Field::argument("subject", "Room");
 
@@ -32,13 +32,13 @@ fn subject_of(values: &Values) -> Result<Subject> {
     values.required("subject", str::parse::<Subject>)
 }
 
-/// The routes of the pages.
+/// Returns the routes of the pages for keys, locks and schedules.
 pub fn routes() -> Routes {
     Routes::new()
-        .route("/state", show(rooms::rooms))
-        .route("/rooms/{subject}/keys", show(keys::keys))
-        .route("/rooms/{subject}/key", show(key::key))
+        .route("/state", page_handler(rooms::rooms))
+        .route("/rooms/{subject}/keys", page_handler(keys::keys))
+        .route("/rooms/{subject}/key", page_handler(key::key))
         .route("/rooms/{subject}/key/value", get(key::download))
-        .route("/rooms/{subject}/locks", show(locks::locks))
-        .route("/rooms/{subject}/schedules", show(schedules::schedules))
+        .route("/rooms/{subject}/locks", page_handler(locks::locks))
+        .route("/rooms/{subject}/schedules", page_handler(schedules::schedules))
 }

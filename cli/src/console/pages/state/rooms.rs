@@ -15,19 +15,20 @@ use crate::console::ui::{self, Tone};
 use crate::operations::rooms::own_rooms::is_own;
 use crate::session::During;
 
-/// Rooms on a page. Each takes three calls.
+/// Number of rooms per page. Each room takes three requests.
 const ROOMS_MAX: u32 = 50;
-/// Rooms that are counted at once. Each answer may have 2 MiB.
+/// Maximum number of rooms whose entries are counted concurrently. Each response can be 2 MiB.
 const CONCURRENCY: usize = 8;
 const KINDS: [StateKind; 3] = [StateKind::Key, StateKind::Lock, StateKind::Schedule];
 
-/// A room with the number of entries of each kind, and whether it has more than that.
-struct Counted {
+/// A room with its numbers of keys, locks and schedules. The flag beside each number says whether it is only a lower
+/// bound.
+struct RoomCounts {
     room: Room,
     counts: std::result::Result<Vec<(usize, bool)>, Error>,
 }
 
-impl Counted {
+impl RoomCounts {
     async fn of(client: Client, room: Room) -> Self {
         let counts = async {
             let mut counts = Vec::new();
@@ -46,14 +47,14 @@ impl Counted {
 
 pub async fn rooms(page: Page) -> Result<View> {
     let client = page.client();
-    let filter: Option<SubjectFilter> = page.parsed("filter")?;
+    let filter: Option<SubjectFilter> = page.parse_query("filter")?;
     let token = page.query("page").unwrap_or_default();
     let (mut rooms, next) = client.list_rooms_page(filter.as_ref(), ROOMS_MAX, token).await.during("list rooms")?;
     rooms.retain(|room| room.policy.is_some_and(|policy| policy.persist) && !is_own(&room.subject));
 
-    let counting: Vec<_> = rooms.into_iter().map(|room| Counted::of(client.clone(), room)).collect();
-    let mut rooms: Vec<Counted> = stream::iter(counting).buffered(CONCURRENCY).collect().await;
-    rooms.sort_by_key(Counted::is_empty);
+    let counting: Vec<_> = rooms.into_iter().map(|room| RoomCounts::of(client.clone(), room)).collect();
+    let mut rooms: Vec<RoomCounts> = stream::iter(counting).buffered(CONCURRENCY).collect().await;
+    rooms.sort_by_key(RoomCounts::is_empty);
 
     let body = html! {
         form.toolbar action="state" {
@@ -86,7 +87,7 @@ pub async fn rooms(page: Page) -> Result<View> {
     ))
 }
 
-fn row(Counted { room, counts }: &Counted) -> Markup {
+fn row(RoomCounts { room, counts }: &RoomCounts) -> Markup {
     let tab = |kind: StateKind| format!("rooms/{}/{}s", room.subject, kind.noun());
     html! {
         tr {

@@ -1,4 +1,4 @@
-//! The schedules of a room.
+//! The page that lists a room's schedules, and the actions that put, resume and remove them.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -11,7 +11,7 @@ use super::{SUBJECT, subject_of};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::thousands;
 use crate::base::parse;
-use crate::console::action::{Action, Effect, Field, Question, Values, outdated};
+use crate::console::action::{Action, Effect, Field, Question, Values, outdated_form_error};
 use crate::console::page::{Page, View};
 use crate::console::ui::{self, Tone};
 use crate::operations::people::succession::{check_none_left, handover_summary};
@@ -20,10 +20,10 @@ use crate::operations::state::times::{OPTIONS, Timing, parse_moment, times_in_wo
 use crate::operations::state::{self, Conditions, Source};
 use crate::operations::{Context, Summary};
 
-/// Characters of a header's value in a row.
+/// Maximum number of characters of a header value that a table row shows.
 const HEADER_CHARACTERS_MAX: usize = 40;
-/// The fixed value with the revision that the page has shown.
-const REVISION: &str = "_revision";
+/// Name of the fixed form value that holds the schedule's revision at the time the page was loaded.
+const REVISION_FIELD: &str = "_revision";
 const NAME: Field = Field::argument("name", "Name").example("nightly");
 
 pub const PUT: Action = Action {
@@ -48,7 +48,7 @@ pub const PUT: Action = Action {
             .advanced(),
     ],
     check: Some(check_name),
-    ..Action::running(|cx, values| Box::pin(put(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(put(cx, values)))
 };
 pub const RESUME: Action = Action {
     name: "schedule-resume",
@@ -57,7 +57,7 @@ pub const RESUME: Action = Action {
     words: &["schedule", "resume"],
     fields: &[SUBJECT, NAME],
     verify: Some(same_revision),
-    ..Action::running(|cx, values| Box::pin(resume(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(resume(cx, values)))
 };
 pub const REMOVE: Action = Action {
     name: "schedule-remove",
@@ -74,7 +74,7 @@ pub const REMOVE: Action = Action {
         ),
         name: values.get("name").trim().into(),
     }),
-    ..Action::running(|cx, values| Box::pin(remove(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(remove(cx, values)))
 };
 
 fn name_of(values: &Values) -> Result<String> {
@@ -115,15 +115,16 @@ fn same_revision<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result
         let Ok(subject) = values.get("subject").parse::<Subject>() else { return Ok(()) };
         let name = values.get("name");
         let found = state::get(Source::Direct(page.client(), &subject), StateKind::Schedule, name).await?;
-        match found.is_some_and(|schedule| schedule.revision.to_string() == values.get(REVISION)) {
+        match found.is_some_and(|schedule| schedule.revision.to_string() == values.get(REVISION_FIELD)) {
             true => Ok(()),
-            false => Err(outdated(&format!("schedule {name:?} was changed"))),
+            false => Err(outdated_form_error(&format!("schedule {name:?} was changed"))),
         }
     };
     compare.boxed()
 }
 
-/// A name that looks like an option needs `--` before it, and `schedule put` then cannot read its body from its input.
+/// Rejects a schedule name that starts with a dash. Such a name needs `--` before it, and `schedule put` then cannot
+/// read the body from standard input.
 fn check_name(values: &Values) -> Result<()> {
     let name = values.get("name");
     if !name.starts_with('-') {
@@ -144,15 +145,21 @@ pub async fn schedules(page: Page) -> Result<View> {
     let first_step =
         html! { "A schedule has the cluster publish a message later, once or repeatedly. Put the first one." };
 
-    let put = html! { @if listing.is_stored { (PUT.on(&page).with("subject", subject).primary()) } };
+    let put = html! { @if listing.is_stored { (PUT.form_for(&page).with("subject", subject).primary()) } };
     Ok(listing.view(["schedule", "list"], table, first_step).actions(put).live())
 }
 
 fn row(page: &Page, subject: &str, schedule: &Entry) -> Markup {
-    let resume =
-        RESUME.on(page).with("subject", subject).with("name", &schedule.name).with(REVISION, schedule.revision);
-    let remove =
-        REMOVE.on(page).with("subject", subject).with("name", &schedule.name).with("if-revision", schedule.revision);
+    let resume = RESUME
+        .form_for(page)
+        .with("subject", subject)
+        .with("name", &schedule.name)
+        .with(REVISION_FIELD, schedule.revision);
+    let remove = REMOVE
+        .form_for(page)
+        .with("subject", subject)
+        .with("name", &schedule.name)
+        .with("if-revision", schedule.revision);
     html! {
         tr {
             td.name.mono { (ui::text(&schedule.name)) }
