@@ -1,4 +1,4 @@
-//! The terminal's side of a running operation: messages on standard error, and prompts.
+//! Connects a running operation to the terminal: its messages go to standard error, and its questions become prompts.
 
 use std::io::{self, BufRead, IsTerminal};
 use std::sync::Arc;
@@ -9,18 +9,18 @@ use crate::base::output::Output;
 use crate::operations::{Context, Dialog};
 use crate::session::{Global, Session};
 
-struct Terminal {
+struct TerminalDialog {
     global: Global,
     out: Output,
 }
 
 /// Opens a session for the operations of a command. Nothing is sent yet.
 pub fn context(global: &Global, out: Output) -> Result<Context> {
-    let terminal = Terminal { global: global.clone(), out };
+    let terminal = TerminalDialog { global: global.clone(), out };
     Ok(Context::new(Session::open(global, out)?, global.clone(), Arc::new(terminal)))
 }
 
-impl Dialog for Terminal {
+impl Dialog for TerminalDialog {
     fn talk(&self, text: &str) {
         self.out.talk(text);
     }
@@ -35,8 +35,8 @@ impl Dialog for Terminal {
     }
 }
 
-/// Asks the user on a terminal to type the name of the object that is about to be destroyed; elsewhere the command
-/// itself is the answer.
+/// Asks the user to type `name` to confirm a destructive action. Succeeds without asking if `--yes` is given or there
+/// is no terminal.
 fn confirm(global: &Global, out: Output, consequence: &str, name: &str) -> Result<()> {
     if global.yes || !out.err_tty || !io::stdin().is_terminal() {
         return Ok(());
@@ -54,7 +54,8 @@ fn confirm(global: &Global, out: Output, consequence: &str, name: &str) -> Resul
     .remedy("add --yes to confirm without a prompt"))
 }
 
-/// Like [`confirm`], for messages that nobody can bring back: without a terminal to ask on, it needs `--yes`.
+/// Asks the user to type `name` to confirm an action that cannot be undone. Unlike [`confirm`], it fails if there is no
+/// terminal to ask on, unless `--yes` is given.
 pub fn confirm_loss(global: &Global, out: Output, consequence: &str, name: &str) -> Result<()> {
     let can_ask = out.err_tty && io::stdin().is_terminal();
     if !can_ask && !global.yes {

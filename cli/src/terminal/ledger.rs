@@ -1,79 +1,80 @@
-//! Counts of the messages that a check sent and received. Does no I/O, so that the verdict can be tested.
+//! Tracks which messages a check has sent and received. It does no I/O, so that the verdict can be tested.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The state of one message.
+/// When one message of a check was sent, whether it was acknowledged, and how often it was received.
 #[derive(Clone, Copy, Debug, Default)]
-struct Fate {
+struct MessageState {
     sent: Option<Duration>,
     acked: bool,
     received: u32,
 }
 
-/// The messages of one run, by number. Settled ones are removed, so a long run needs little memory.
+/// Tracks the messages of one run of a check by their numbers. A message is forgotten once it is acknowledged and
+/// received, so a long run needs little memory.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    open: BTreeMap<u64, Fate>,
-    /// All lower numbers are settled: sent, acknowledged and received.
+    unsettled: BTreeMap<u64, MessageState>,
+    /// All messages with lower numbers have been sent, acknowledged and received.
     settled_below: u64,
     last_received: Option<u64>,
     counts: Counts,
     last_ack: Duration,
 }
 
-/// Counts of the messages, by state.
+/// The statistics of a check: its numbers of messages in each state, and its worst delays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Handed to the SDK.
+    /// Number of messages handed to the SDK for publishing.
     pub sent: u64,
-    /// Acknowledged.
+    /// Number of messages that the cluster has acknowledged.
     pub acked: u64,
-    /// Refused or given up: not stored, or unknown.
+    /// Number of messages whose publish failed. They were not stored, or their outcome is unknown.
     pub failed: u64,
-    /// Received at least once.
+    /// Number of messages that were received at least once.
     pub received: u64,
-    /// Received again.
+    /// Number of times that a message was received again.
     pub duplicates: u64,
-    /// Received after a later message.
+    /// Number of messages that were received after a later one.
     pub out_of_order: u64,
     /// Longest time without an acknowledgement while one was due.
     pub longest_gap: Duration,
-    /// Slowest message from send to receipt.
+    /// Longest time from sending a message to receiving it.
     pub slowest: Duration,
 }
 
 impl Ledger {
     /// Records that message `number` is sent.
     pub fn sent(&mut self, number: u64, now: Duration) {
-        // A gap is measured only while a message waits; idle time is none.
+        // A gap counts only while a message awaits its acknowledgement, so idle time is excluded.
         if self.counts.sent == self.counts.acked + self.counts.failed {
             self.last_ack = now;
         }
         self.counts.sent += 1;
-        self.open.entry(number).or_default().sent = Some(now);
+        self.unsettled.entry(number).or_default().sent = Some(now);
     }
 
-    /// Records that message `number` is stored.
+    /// Records that message `number` was acknowledged.
     pub fn acked(&mut self, number: u64, now: Duration) {
-        self.answered(now);
+        self.end_gap(now);
         self.counts.acked += 1;
-        self.open.entry(number).or_default().acked = true;
-        self.settle();
+        self.unsettled.entry(number).or_default().acked = true;
+        self.forget_settled();
     }
 
-    /// Records that message `number` was given up.
+    /// Records that publishing a message has failed.
     pub fn failed(&mut self, _number: u64) {
         self.counts.failed += 1;
     }
 
-    /// Records that message `number` was received. Returns its latency, the first time.
+    /// Records that message `number` was received. Returns its latency, or `None` for a duplicate.
     pub fn received(&mut self, number: u64, now: Duration) -> Option<Duration> {
         if number < self.settled_below {
             self.counts.duplicates += 1;
             return None;
         }
-        let fate = self.open.entry(number).or_default();
+        let fate = self.unsettled.entry(number).or_default();
         fate.received += 1;
         if fate.received > 1 {
             self.counts.duplicates += 1;
@@ -84,34 +85,35 @@ impl Ledger {
         self.counts.out_of_order += u64::from(self.last_received.is_some_and(|last| number < last));
         self.last_received = self.last_received.max(Some(number));
         self.counts.slowest = self.counts.slowest.max(took.unwrap_or_default());
-        self.settle();
+        self.forget_settled();
         took
     }
 
-    /// Updates the longest gap while no acknowledgement arrives.
+    /// Extends the longest gap up to `now` if a message is still waiting for its acknowledgement.
     pub fn tick(&mut self, now: Duration) {
         if self.counts.sent > self.counts.acked + self.counts.failed {
             self.counts.longest_gap = self.counts.longest_gap.max(now.saturating_sub(self.last_ack));
         }
     }
 
-    /// The counts.
+    /// Returns the statistics so far.
     pub fn counts(&self) -> Counts {
         self.counts
     }
 
-    /// Acknowledged messages that were not received: once the stream has ended, they are lost.
+    /// Returns the numbers of the messages that were acknowledged but not received. Once the subscription has ended,
+    /// they are lost.
     pub fn missing(&self) -> Vec<u64> {
-        self.open.iter().filter(|(_, fate)| fate.acked && fate.received == 0).map(|(&number, _)| number).collect()
+        self.unsettled.iter().filter(|(_, fate)| fate.acked && fate.received == 0).map(|(&number, _)| number).collect()
     }
 
-    fn answered(&mut self, now: Duration) {
+    fn end_gap(&mut self, now: Duration) {
         self.tick(now);
         self.last_ack = now;
     }
 
-    fn settle(&mut self) {
-        while let Some(first) = self.open.first_entry() {
+    fn forget_settled(&mut self) {
+        while let Some(first) = self.unsettled.first_entry() {
             let done = first.get().acked && first.get().received > 0;
             if !done || *first.key() != self.settled_below {
                 return;
@@ -147,7 +149,7 @@ mod tests {
         assert_eq!((counts.sent, counts.acked, counts.received), (100, 100, 100));
         assert_eq!((counts.duplicates, counts.out_of_order), (0, 0));
         assert_eq!((counts.longest_gap, counts.slowest), (ms(2), ms(3)));
-        assert!(ledger.open.is_empty() && ledger.missing().is_empty());
+        assert!(ledger.unsettled.is_empty() && ledger.missing().is_empty());
     }
 
     #[test]

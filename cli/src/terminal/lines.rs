@@ -9,32 +9,32 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, ReadBuf};
 use unibus_proto::input::text::Decoder;
 
-/// Bytes up to which a line that is too long is counted.
+/// The size of an overlong line is counted only up to this many bytes.
 const COUNTED_BYTES_MAX: u64 = 1 << 30;
-/// Bytes that are read at a time to find such lines.
-const LOOK_BYTES: usize = 1 << 20;
+/// Number of bytes that are read at a time when a file is scanned for overlong lines.
+const SCAN_CHUNK_BYTES: usize = 1 << 20;
 /// Bytes of UTF-16 that are decoded at a time.
-const DECODED_BYTES: usize = 8 << 10;
+const DECODE_CHUNK_BYTES: usize = 8 << 10;
 
-/// A stream of text as UTF-8: without a byte-order mark, and decoded if it is UTF-16 with one. All other bytes pass
-/// unchanged.
-pub struct Decoded<R> {
+/// A reader that yields its inner stream as UTF-8. It removes a byte-order mark, and converts UTF-16 that starts with
+/// one. All other bytes pass unchanged.
+pub struct Utf8Reader<R> {
     inner: R,
     decoder: Decoder,
-    /// Decoded bytes; those from `taken` on were not read yet.
+    /// Decoded bytes. Those from index `taken` on have not been read yet.
     ready: Vec<u8>,
     taken: usize,
     is_ended: bool,
 }
 
-impl<R> Decoded<R> {
-    /// The text of a stream.
+impl<R> Utf8Reader<R> {
+    /// Wraps the stream `inner`, whose encoding is detected from its first bytes.
     pub fn new(inner: R) -> Self {
         Self { inner, decoder: Decoder::default(), ready: Vec::new(), taken: 0, is_ended: false }
     }
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for Decoded<R> {
+impl<R: AsyncRead + Unpin> AsyncRead for Utf8Reader<R> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         loop {
@@ -48,7 +48,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for Decoded<R> {
             if this.decoder.passes() {
                 return Pin::new(&mut this.inner).poll_read(cx, buffer);
             }
-            let mut bytes = [0; DECODED_BYTES];
+            let mut bytes = [0; DECODE_CHUNK_BYTES];
             let mut piece = ReadBuf::new(&mut bytes);
             ready!(Pin::new(&mut this.inner).poll_read(cx, &mut piece))?;
             (this.taken, this.is_ended) = (0, piece.filled().is_empty());
@@ -61,35 +61,35 @@ impl<R: AsyncRead + Unpin> AsyncRead for Decoded<R> {
     }
 }
 
-/// The reason why there is no next line.
+/// An error while reading the next line.
 #[derive(Debug)]
 pub enum LineError {
     /// A line does not fit into a message.
     TooLong {
-        /// Its number, from 1.
+        /// The line's number, counting from 1.
         line: u64,
-        /// Its size in bytes, terminator included; the line may be longer if it was not counted to its end.
+        /// The line's size in bytes, including its terminator. For a huge line this is only a lower bound.
         bytes: u64,
     },
     /// The stream failed.
     Io(io::Error),
 }
 
-/// The lines of a stream.
+/// Reads a stream line by line, with a limit on the length of a line.
 pub struct Lines<R> {
     reader: R,
     limit: usize,
     number: u64,
-    /// The beginning of a line that has not ended yet.
-    begun: Vec<u8>,
-    /// The rest of the current line is skipped.
+    /// The part of the current line that has been read so far.
+    partial_line: Vec<u8>,
+    /// Whether the current line exceeds the limit, so that its rest must be skipped.
     is_too_long: bool,
 }
 
 impl<R: AsyncBufRead + Unpin> Lines<R> {
-    /// Lines of at most `limit` bytes, terminator included.
+    /// Creates a reader of lines of at most `limit` bytes, including the terminator.
     pub fn new(reader: R, limit: usize) -> Self {
-        Self { reader, limit, number: 0, begun: Vec::new(), is_too_long: false }
+        Self { reader, limit, number: 0, partial_line: Vec::new(), is_too_long: false }
     }
 
     /// The number of the line that was read last, from 1.
@@ -97,40 +97,40 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         self.number
     }
 
-    /// The next line with its terminator; a last line without one is returned without. `None` at the end. Cancel
-    /// safe: the next call continues. After a line that is too long it returns the next one.
+    /// Returns the next line with its terminator, if it has one, or `None` at the end of the stream. After an error for
+    /// an overlong line, the next call returns the line after it. Cancel safe.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, LineError> {
         while self.is_too_long {
-            self.pass_over().await.map_err(LineError::Io)?;
+            self.skip_buffered().await.map_err(LineError::Io)?;
         }
         loop {
             let chunk = self.reader.fill_buf().await.map_err(LineError::Io)?;
             if chunk.is_empty() {
-                let last = std::mem::take(&mut self.begun);
+                let last = std::mem::take(&mut self.partial_line);
                 self.number += u64::from(!last.is_empty());
                 return Ok((!last.is_empty()).then_some(last));
             }
             let end = chunk.iter().position(|&byte| byte == b'\n').map(|at| at + 1);
             let taken = end.unwrap_or(chunk.len());
-            if self.begun.len() + taken > self.limit {
+            if self.partial_line.len() + taken > self.limit {
                 self.number += 1;
                 self.is_too_long = true;
-                let begun = std::mem::take(&mut self.begun).len() as u64;
-                return Err(self.too_long(begun).await);
+                let partial_line = std::mem::take(&mut self.partial_line).len() as u64;
+                return Err(self.measure_overlong_line(partial_line).await);
             }
-            self.begun.extend_from_slice(&chunk[..taken]);
+            self.partial_line.extend_from_slice(&chunk[..taken]);
             self.reader.consume(taken);
             if end.is_some() {
                 self.number += 1;
-                return Ok(Some(std::mem::take(&mut self.begun)));
+                return Ok(Some(std::mem::take(&mut self.partial_line)));
             }
         }
     }
 
-    /// Reads the rest of the line without keeping it, to find out its size.
-    async fn too_long(&mut self, mut bytes: u64) -> LineError {
+    /// Skips the rest of an overlong line to measure it, and returns the error for it. `bytes` is the size read so far.
+    async fn measure_overlong_line(&mut self, mut bytes: u64) -> LineError {
         while self.is_too_long && bytes < COUNTED_BYTES_MAX {
-            match self.pass_over().await {
+            match self.skip_buffered().await {
                 Ok(passed) => bytes += passed,
                 Err(error) => return LineError::Io(error),
             }
@@ -138,8 +138,8 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         LineError::TooLong { line: self.number, bytes }
     }
 
-    /// Skips the buffered part of a line that is too long; returns its size.
-    async fn pass_over(&mut self) -> io::Result<u64> {
+    /// Skips the buffered part of an overlong line, and returns the number of bytes skipped.
+    async fn skip_buffered(&mut self) -> io::Result<u64> {
         let chunk = self.reader.fill_buf().await?;
         let end = chunk.iter().position(|&byte| byte == b'\n').map(|at| at + 1);
         let taken = end.unwrap_or(chunk.len());
@@ -153,7 +153,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
 /// counted from the file's position, which does not change; those before `from` are ignored.
 pub fn find_too_long(mut file: &File, limit: usize, from: u64) -> io::Result<Option<(u64, u64)>> {
     let (mut at, mut line, mut size) = (file.stream_position()?, 1, 0);
-    let (mut chunk, mut decoder, mut decoded) = (vec![0; LOOK_BYTES], Decoder::default(), Vec::new());
+    let (mut chunk, mut decoder, mut decoded) = (vec![0; SCAN_CHUNK_BYTES], Decoder::default(), Vec::new());
     loop {
         let read = file.read_at(&mut chunk, at)?;
         decoded.clear();
@@ -258,7 +258,7 @@ mod tests {
         let bytes = b"\xff\x00\xfe\nb\r\n".to_vec();
         for (input, expected) in [(utf16(text), text.as_bytes()), (marked, text.as_bytes()), (bytes.clone(), &bytes)] {
             for buffer in [1, 3, 64] {
-                let decoded = BufReader::with_capacity(buffer, Decoded::new(&input[..]));
+                let decoded = BufReader::with_capacity(buffer, Utf8Reader::new(&input[..]));
                 let (mut lines, mut all) = (Lines::new(decoded, 64), Vec::new());
                 while let Some(line) = lines.next().await.unwrap() {
                     all.push(line);
@@ -273,7 +273,7 @@ mod tests {
             assert!(find_too_long(&file, 2, 1).unwrap().is_some());
         }
         let broken = [&utf16("a")[..], b"x"].concat();
-        let mut lines = Lines::new(BufReader::new(Decoded::new(&broken[..])), 64);
+        let mut lines = Lines::new(BufReader::new(Utf8Reader::new(&broken[..])), 64);
         assert!(matches!(lines.next().await, Err(LineError::Io(_))));
     }
 
@@ -281,7 +281,7 @@ mod tests {
     fn a_file_is_searched_from_where_it_stands_and_stays_there() {
         use std::io::{Read, SeekFrom, Write};
         let mut file = tempfile::tempfile().unwrap();
-        let long = "y".repeat(2 * LOOK_BYTES);
+        let long = "y".repeat(2 * SCAN_CHUNK_BYTES);
         write!(file, "12345678\nok\n{long}\nlast").unwrap();
         let mut find_after = |start, limit, from| {
             file.seek(SeekFrom::Start(start)).unwrap();

@@ -1,10 +1,10 @@
-//! A steady rate: message n is due at start + n / rate, so a pause is made up for, and the rate holds over the whole
-//! run.
+//! Paces messages at a steady rate. Message n is due at start + n / rate, so the sender catches up after a pause, and
+//! the rate holds over the whole run.
 
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
-/// A steady rate.
+/// A rate limiter that spaces messages evenly, at a fixed number per second.
 pub struct Pace {
     started: Instant,
     per_second: NonZeroU32,
@@ -12,7 +12,7 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Starts now.
+    /// Creates a rate limiter whose first message is due now.
     pub fn new(per_second: NonZeroU32) -> Self {
         Self { started: Instant::now(), per_second, sent: 0 }
     }
@@ -33,7 +33,7 @@ impl Pace {
     }
 }
 
-/// The time after the start at which message `sent` is due.
+/// Returns how long after the start the message with index `sent` is due, at `per_second` messages per second.
 pub fn due_after(sent: u64, per_second: NonZeroU32) -> Duration {
     let rate = u64::from(per_second.get());
     Duration::from_secs(sent / rate) + Duration::from_nanos(sent % rate * 1_000_000_000 / rate)

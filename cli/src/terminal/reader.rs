@@ -1,4 +1,5 @@
-//! The reader of standard output, where that is a pipe: whether it still exists, and whether it has taken the output.
+//! Watches the program that reads standard output through a pipe: whether it still exists, and whether it has read the
+//! output.
 
 use std::fs::File;
 use std::future::pending;
@@ -10,69 +11,71 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::io::ioctl_fionread;
 
-/// Time for which the pipe is polled: a waiting reader takes its input by then, and longer polling costs more than a
-/// pause.
-const SPIN: Duration = Duration::from_micros(200);
-/// Longest pause; pauses grow with the time that a reader has taken already.
+/// Time for which a pipe is busy-polled before sleeping. A waiting reader has read its input by then, and polling for
+/// longer costs more than sleeping.
+const SPIN_DURATION: Duration = Duration::from_micros(200);
+/// Longest sleep between two checks whether the pipe is empty. The sleep grows with the time already waited.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// Interval for checking an idle pipe: a user may wait at a prompt for the command to end.
-const LOOK: Duration = Duration::from_millis(100);
+/// Interval between checks whether a pipe's reader has exited. It is short because a user may be waiting for the
+/// command to end.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The other end of a pipe that is written to.
+/// Watches the reading end of a pipe to which this process writes.
 pub struct Reader {
     pipe: OwnedFd,
-    /// Bytes that an empty pipe takes without blocking.
-    room: usize,
+    /// The pipe's capacity: the number of bytes that can be written to the empty pipe without blocking.
+    capacity: usize,
 }
 
 impl Reader {
-    /// The reader of standard output; `None` if that is no pipe, a pipe without a reader from the start, or
-    /// one that this system cannot watch.
+    /// Starts watching the reader of standard output. Returns `None` if standard output is not a pipe, already has no
+    /// reader, or cannot be watched on this system.
     pub fn of_stdout() -> Option<Self> {
         Self::of(io::stdout().as_fd().try_clone_to_owned().ok()?)
     }
 
     fn of(pipe: OwnedFd) -> Option<Self> {
         let kind = FileType::from_raw_mode(fstat(&pipe).ok()?.st_mode);
-        if kind != FileType::Fifo || is_unread(&pipe) {
+        if kind != FileType::Fifo || has_no_reader(&pipe) {
             return None;
         }
-        let room = crate::base::os::pipe_capacity(&pipe)?;
-        Some(Self { pipe, room })
+        let capacity = crate::base::os::pipe_capacity(&pipe)?;
+        Some(Self { pipe, capacity })
     }
 
-    /// Returns whether the reader is gone.
+    /// Returns whether the reader has closed the pipe.
     pub fn is_gone(&self) -> bool {
-        is_unread(&self.pipe)
+        has_no_reader(&self.pipe)
     }
 
-    /// Completes when the reader is gone. Cancel safe.
+    /// Completes when the reader has closed the pipe. Cancel safe.
     pub async fn gone(&self) {
         while !self.is_gone() {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
     }
 
-    /// Writes bytes and waits until they are taken; returns false if the reader left before. Not cancel safe.
-    pub async fn hand_over(&self, output: &mut File, bytes: &[u8]) -> io::Result<bool> {
+    /// Writes `bytes` to the pipe, and waits until the reader has read them. Returns false if the reader closes the
+    /// pipe first. Not cancel safe.
+    pub async fn write_and_wait(&self, output: &mut File, bytes: &[u8]) -> io::Result<bool> {
         // An empty pipe takes a piece without blocking.
-        for piece in bytes.chunks(self.room) {
+        for piece in bytes.chunks(self.capacity) {
             match output.write_all(piece) {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(false),
                 written => written?,
             }
-            if !self.has_taken().await? {
+            if !self.wait_until_drained().await? {
                 return Ok(false);
             }
         }
         Ok(!bytes.is_empty() || !self.is_gone())
     }
 
-    /// Waits until the pipe is empty; returns false if its reader left before.
-    async fn has_taken(&self) -> io::Result<bool> {
+    /// Waits until the pipe is empty. Returns false if the reader closes it first.
+    async fn wait_until_drained(&self) -> io::Result<bool> {
         let begun = Instant::now();
         loop {
-            // In this order: bytes that the last reader took before it left count as taken.
+            // Check this first, so that bytes that the reader read just before it exited count as read.
             let is_gone = self.is_gone();
             if ioctl_fionread(&self.pipe)? == 0 {
                 return Ok(true);
@@ -81,7 +84,7 @@ impl Reader {
                 return Ok(false);
             }
             let waited = begun.elapsed();
-            if waited < SPIN {
+            if waited < SPIN_DURATION {
                 std::thread::yield_now();
             } else {
                 tokio::time::sleep((waited / 8).min(PAUSE_MAX)).await;
@@ -90,7 +93,7 @@ impl Reader {
     }
 }
 
-/// Completes when the reader of standard output is gone; never if that is no pipe.
+/// Completes when `reader` has closed its pipe. Never completes if `reader` is `None`.
 pub async fn gone(reader: Option<&Reader>) {
     match reader {
         Some(reader) => reader.gone().await,
@@ -98,7 +101,7 @@ pub async fn gone(reader: Option<&Reader>) {
     }
 }
 
-fn is_unread(pipe: &OwnedFd) -> bool {
+fn has_no_reader(pipe: &OwnedFd) -> bool {
     let mut polled = [PollFd::new(pipe, PollFlags::empty())];
     let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut polled, Some(&at_once)).is_ok() && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
@@ -127,10 +130,10 @@ mod tests {
             std::thread::sleep(Duration::from_millis(50));
             taken
         });
-        assert!(reader.hand_over(&mut output, b"first").await.unwrap());
-        assert!(!reader.hand_over(&mut output, b"second").await.unwrap());
-        assert!(!reader.hand_over(&mut output, b"third").await.unwrap());
-        assert!(!reader.hand_over(&mut output, b"").await.unwrap());
+        assert!(reader.write_and_wait(&mut output, b"first").await.unwrap());
+        assert!(!reader.write_and_wait(&mut output, b"second").await.unwrap());
+        assert!(!reader.write_and_wait(&mut output, b"third").await.unwrap());
+        assert!(!reader.write_and_wait(&mut output, b"").await.unwrap());
         assert_eq!(&reading.join().unwrap(), b"first");
     }
 
@@ -142,7 +145,7 @@ mod tests {
             input.read_to_end(&mut taken).unwrap();
             taken.len()
         });
-        assert!(reader.hand_over(&mut output, &vec![7; 1 << 20]).await.unwrap());
+        assert!(reader.write_and_wait(&mut output, &vec![7; 1 << 20]).await.unwrap());
         drop((output, reader));
         assert_eq!(reading.join().unwrap(), 1 << 20);
     }

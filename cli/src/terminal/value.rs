@@ -17,15 +17,16 @@ use crate::base::output::Output;
 use crate::terminal::args::{KvPutArgs, PubArgs, Reading, RequestArgs, SchedulePutArgs};
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// Bytes that are read beyond the limit: more than the mark and the line endings that `--trim` usually removes.
+/// Number of bytes that `--trim` reads beyond the size limit. It exceeds the byte-order mark and line endings that
+/// trimming usually removes.
 const EXCESS_BYTES: usize = 16;
 
-/// A value as a command line gives it.
-pub struct Given<'a> {
+/// A message body or a key's value as the command line specifies it: where to read it from, and its size limit.
+pub struct ValueInput<'a> {
     source: Source<'a>,
     reading: Reading,
     limit: Limit,
-    /// The key that gets the value.
+    /// The name of the key that gets the value, for `kv put`.
     key: Option<&'a str>,
 }
 
@@ -33,15 +34,15 @@ pub struct Given<'a> {
 enum Source<'a> {
     Argument(&'a str),
     File(&'a Path),
-    /// The argument is `-`.
+    /// Standard input, because the argument is `-`.
     Stdin,
-    /// There is no argument, so a pipe must have the value.
+    /// Standard input, because there is no argument. It must not be a terminal or empty.
     Pipe,
     /// There is no argument, and the value is empty by default.
     Empty,
 }
 
-impl<'a> Given<'a> {
+impl<'a> ValueInput<'a> {
     fn new(argument: Option<&'a str>, fallback: Source<'a>, reading: Reading, limit: Limit) -> Self {
         let source = match argument {
             Some("-") if !reading.is_literal => Source::Stdin,
@@ -52,7 +53,7 @@ impl<'a> Given<'a> {
     }
 }
 
-impl<'a> From<&'a PubArgs> for Given<'a> {
+impl<'a> From<&'a PubArgs> for ValueInput<'a> {
     fn from(args: &'a PubArgs) -> Self {
         let is_later = args.once.delay.is_some() || args.once.at.is_some();
         let limit = if is_later { Limit::SCHEDULED } else { Limit::MESSAGE };
@@ -60,35 +61,35 @@ impl<'a> From<&'a PubArgs> for Given<'a> {
     }
 }
 
-impl<'a> From<&'a RequestArgs> for Given<'a> {
+impl<'a> From<&'a RequestArgs> for ValueInput<'a> {
     fn from(args: &'a RequestArgs) -> Self {
         Self::new(args.body.as_deref(), Source::Pipe, args.reading, Limit::MESSAGE)
     }
 }
 
-impl<'a> From<&'a KvPutArgs> for Given<'a> {
+impl<'a> From<&'a KvPutArgs> for ValueInput<'a> {
     fn from(args: &'a KvPutArgs) -> Self {
         let fallback = args.file.as_deref().map_or(Source::Pipe, Source::File);
         Self { key: Some(&args.key), ..Self::new(args.value.as_deref(), fallback, args.reading, Limit::VALUE) }
     }
 }
 
-impl<'a> From<&'a SchedulePutArgs> for Given<'a> {
+impl<'a> From<&'a SchedulePutArgs> for ValueInput<'a> {
     fn from(args: &'a SchedulePutArgs) -> Self {
         Self::new(args.body.as_deref(), Source::Empty, args.reading, Limit::SCHEDULED)
     }
 }
 
-/// The text of a command that has no `--trim`, or `-`.
-impl<'a> From<&'a str> for Given<'a> {
+/// Takes the text from `argument`, or from standard input if it is `-`, for a command that has no `--trim`.
+impl<'a> From<&'a str> for ValueInput<'a> {
     fn from(argument: &'a str) -> Self {
         Self::new(Some(argument), Source::Pipe, Reading { no_trim: true, ..Reading::default() }, Limit::MESSAGE)
     }
 }
 
 /// Reads a value, and warns of probable mistakes. Fails if the value is missing or exceeds its limit.
-pub async fn read<'a>(given: impl Into<Given<'a>>, out: Output) -> Result<Vec<u8>> {
-    let given: Given<'a> = given.into();
+pub async fn read<'a>(given: impl Into<ValueInput<'a>>, out: Output) -> Result<Vec<u8>> {
+    let given: ValueInput<'a> = given.into();
     let noun = given.limit.noun;
     let value = match given.source {
         Source::Argument(text) => given.read_from(text.as_bytes()).await?,
@@ -117,7 +118,7 @@ pub async fn read<'a>(given: impl Into<Given<'a>>, out: Output) -> Result<Vec<u8
     Ok(value)
 }
 
-impl Given<'_> {
+impl ValueInput<'_> {
     async fn read_from(&self, source: impl AsyncRead + Unpin) -> Result<Vec<u8>> {
         let bytes_max = self.limit.bytes + if self.reading.trim { EXCESS_BYTES } else { 1 };
         let mut value = Vec::new();
@@ -173,7 +174,7 @@ fn unreadable(error: io::Error) -> Failure {
     Failure::local(error.to_string())
 }
 
-/// Returns whether standard input has data that is meant for this command, and not for a loop around it.
+/// Returns whether standard input has data that is meant for this command, and not for a shell loop around it.
 fn has_unread_input() -> bool {
     let Ok(mut stdin) = stdin_file() else { return false };
     let is_own = stdin.stream_position().map_or_else(|_| os::has_own_stdin(), |position| position == 0);
@@ -190,7 +191,7 @@ pub fn is_piped() -> bool {
     !stdin.is_dir()
 }
 
-/// Standard input as a file that shares its position.
+/// Returns a duplicate of standard input as a `File`, which shares its read position.
 pub fn stdin_file() -> io::Result<File> {
     io::stdin().as_fd().try_clone_to_owned().map(File::from)
 }

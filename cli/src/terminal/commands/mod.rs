@@ -20,7 +20,7 @@ use rooms::room;
 use state::{kv, lock, schedule};
 use tools::{bench, profile, support_bundle};
 
-/// Runs the command; the number is the exit code.
+/// Runs the command that the command line names, and returns the exit code.
 pub async fn run(cli: &Cli, out: Output) -> Result<u8> {
     let global = &cli.global;
     match &cli.command {

@@ -21,44 +21,45 @@ use tokio::net::UnixStream;
 /// Size of the control message for the four descriptors of [`Streams`].
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(4));
 
-/// A message to the watchdog.
+/// A command that `unibusctl` sends to the watchdog of a user's program.
 #[derive(Serialize, Deserialize)]
-pub enum Order {
+pub enum WatchdogCommand {
     /// Starts the program. The command is not among the watchdog's arguments, so that `pgrep -f` finds it only once.
     /// The variables are for the program alone.
     Start { name: String, arguments: Vec<String>, variables: BTreeMap<String, Vec<u8>> },
-    /// The program's input is complete.
+    /// Closes the program's standard input, because all input has been written.
     EndInput,
     /// Sends a signal to the program, or after its end to the processes that it has left behind.
     Signal { number: i32 },
     /// Sends SIGTERM to the program and to the processes that it has started, and kills those that are left after
-    /// `grace`. A repeated order can only shorten that time.
+    /// `grace`. Repeating this message can only shorten that time.
     Stop { grace: Duration },
-    /// Kills all of them after this time, unless another such order arrives before.
+    /// Kills the program and the processes that it has started after `time`, unless a later `KillAfter` replaces the
+    /// deadline.
     KillAfter { time: Duration },
 }
 
-/// A message from the watchdog.
+/// An event that the watchdog reports to `unibusctl`.
 #[derive(Serialize, Deserialize)]
-pub enum Report {
-    /// The program runs.
+pub enum WatchdogEvent {
+    /// The program has started, with this process id.
     Started { pid: i32 },
     /// The system refuses to execute the program.
     NotStarted { reason: String },
-    /// The program has ended, with this status of `wait`.
+    /// The program has ended. `status` is the raw status from `wait`.
     Ended { status: i32 },
-    /// The time of [`Order::KillAfter`] is over, and the program was killed.
+    /// The time of [`WatchdogCommand::KillAfter`] is over, and the program was killed.
     Overdue,
-    /// The grace period of [`Order::Stop`] is over, and the remaining processes were killed.
+    /// The grace period of [`WatchdogCommand::Stop`] is over, and the remaining processes were killed.
     Killed,
 }
 
 /// The standard streams of a program.
 pub struct Streams {
-    /// The reading end of the input's pipe.
+    /// The read end of the pipe that is the program's standard input.
     pub stdin: OwnedFd,
-    /// The writing end. The watchdog holds it until [`Order::EndInput`], so that the program cannot take the death of
-    /// `unibusctl` for the end of its input.
+    /// The write end of the input's pipe. The watchdog keeps it open until [`WatchdogCommand::EndInput`], so that the
+    /// program cannot mistake the death of `unibusctl` for the end of its input.
     pub stdin_writer: OwnedFd,
     /// Standard output.
     pub stdout: OwnedFd,
@@ -66,7 +67,7 @@ pub struct Streams {
     pub stderr: OwnedFd,
 }
 
-/// One end of the socket.
+/// One end of the Unix socket between `unibusctl` and a watchdog.
 pub struct Channel(Lines<BufReader<UnixStream>>);
 
 impl Channel {
@@ -105,16 +106,16 @@ impl Channel {
         Ok(Self(BufReader::new(UnixStream::from_std(socket)?).lines()))
     }
 
-    /// Sends a message.
+    /// Sends a message as one line of JSON.
     pub async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
         let mut line = serde_json::to_vec(message)?;
         line.push(b'\n');
         self.0.get_mut().write_all(&line).await
     }
 
-    /// Sends a short order without waiting, so that its caller can be cancel safe. The socket takes it whole, unless the
-    /// watchdog has ended or has long stopped reading.
-    pub fn post(&mut self, order: &Order) {
+    /// Sends a short message to the watchdog without waiting, so that the caller can be cancel safe. The socket accepts
+    /// the whole message, unless the watchdog has ended or has long stopped reading.
+    pub fn send_nowait(&mut self, order: &WatchdogCommand) {
         let line = serde_json::to_string(order).expect("an order is plain data") + "\n";
         rustix::io::write(self.0.get_mut().get_ref(), line.as_bytes()).ok();
     }

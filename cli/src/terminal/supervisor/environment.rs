@@ -7,17 +7,18 @@ use serde_json::{Value, json};
 use unibus_client::Received;
 use unibus_proto::v1::Header;
 
-/// Prefix of the variable of each header. It keeps publishers from setting variables such as `PATH`.
+/// Prefix of the environment variables that hold message headers. It keeps publishers from setting variables such as
+/// `PATH`.
 const HEADER_PREFIX: &str = "UNIBUS_HEADER_";
-/// Variables that only some messages have, besides those of headers.
-const OPTIONAL: [&str; 5] =
+/// The environment variables that only some messages set, apart from those for headers.
+const OPTIONAL_VARIABLES: [&str; 5] =
     ["UNIBUS_SEQUENCE", "UNIBUS_POSITION", "UNIBUS_DELIVERIES", "UNIBUS_FILE", "UNIBUS_RETRY_FILE"];
 
-/// The variables of one message.
+/// The environment variables that describe one message to the program that handles it.
 pub struct Environment(BTreeMap<String, String>);
 
 impl Environment {
-    /// The subject, author and headers of a message.
+    /// Creates the variables for the subject, the author and the headers of `message`.
     pub fn of(message: &Received) -> Self {
         let headers = message.headers.iter().map(|header| json!({ "name": header.name, "value": header.value }));
         let mut environment = Self(header_variables(&message.headers));
@@ -32,11 +33,11 @@ impl Environment {
         self.0.insert(name.into(), value.to_string());
     }
 
-    /// Gives a command the variables. It inherits none that describe another message, as in a worker that was itself
-    /// started for a message.
+    /// Sets the variables on `command`, and removes inherited ones that describe another message. Those exist if this
+    /// worker was itself started for a message.
     pub fn apply(&self, command: &mut Command) {
         for (name, _) in std::env::vars_os() {
-            if name.to_str().is_some_and(|name| name.starts_with(HEADER_PREFIX) || OPTIONAL.contains(&name)) {
+            if name.to_str().is_some_and(|name| name.starts_with(HEADER_PREFIX) || OPTIONAL_VARIABLES.contains(&name)) {
                 command.env_remove(name);
             }
         }
@@ -44,8 +45,9 @@ impl Environment {
     }
 }
 
-/// One variable for each header, with the last value if the header is repeated. There is none for a value with NUL,
-/// which a variable cannot hold, or for different names that map to one variable, because one could pose as the other.
+/// Maps each header to an environment variable. For a repeated header, the last value wins. A header is left out if its
+/// value contains NUL, which a variable cannot hold, or if another header name maps to the same variable and could pose
+/// as it.
 fn header_variables(headers: &[Header]) -> BTreeMap<String, String> {
     let last_values: BTreeMap<_, _> = headers.iter().map(|header| (&header.name, &header.value)).collect();
     let mut candidates = BTreeMap::<_, Vec<_>>::new();
@@ -61,7 +63,8 @@ fn header_variables(headers: &[Header]) -> BTreeMap<String, String> {
     candidates.into_iter().filter_map(unambiguous).collect()
 }
 
-/// The variable of a header: `trace-id` becomes `UNIBUS_HEADER_TRACE_ID`. `None` if the name is not ASCII.
+/// Returns the name of a header's environment variable: `trace-id` becomes `UNIBUS_HEADER_TRACE_ID`. Returns `None` if
+/// the header's name is not ASCII.
 fn variable_of(header: &str) -> Option<String> {
     let mapped = header.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' });
     header.is_ascii().then(|| HEADER_PREFIX.chars().chain(mapped).collect())

@@ -1,5 +1,5 @@
-//! A command of the user that takes the place of `unibusctl` for its caller: it has the same standard streams, gets the
-//! same signals, and decides the exit code. Like every program, it runs below a [`watchdog`](super::watchdog).
+//! Runs a user's command in the foreground: it shares the standard streams of `unibusctl`, receives its signals, and
+//! decides its exit code. Like every supervised program, it is the child of a [`watchdog`](super::watchdog).
 
 use std::fs::File;
 use std::future::poll_fn;
@@ -12,29 +12,30 @@ use futures::FutureExt;
 use rustix::process::{Pid, Signal, WaitOptions, getpgrp, kill_process, waitpid};
 use tokio::signal::unix::{self, SignalKind};
 
-use super::channel::{Order, Streams};
-use super::{Ended, Process, Variables, watchdog_command};
+use super::channel::{Streams, WatchdogCommand};
+use super::{CommandEnd, Process, Variables, watchdog_command};
 use crate::base::exit::{Failure, Result};
 use crate::base::os;
 use crate::base::output::Output;
 use crate::base::time::human;
 
 /// The signals that are passed on to the command.
-const FORWARDED: [Signal; 6] = [Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP, Signal::USR1, Signal::USR2];
+const FORWARDED_SIGNALS: [Signal; 6] =
+    [Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP, Signal::USR1, Signal::USR2];
 
-/// The handlers of the signals that are passed on.
-pub struct Forwarded {
+/// Listens for the signals that are forwarded to the user's command.
+pub struct ForwardedSignals {
     handlers: Vec<(Signal, unix::Signal)>,
-    is_end_wanted: bool,
+    is_stop_requested: bool,
     has_hangup: bool,
 }
 
-impl Forwarded {
+impl ForwardedSignals {
     /// Installs the handlers. A signal that this process was started to ignore, as by `nohup`, stays ignored.
     pub fn listen() -> Self {
-        let wanted = FORWARDED.into_iter().filter(|signal| !os::ignores_signal(signal.as_raw()));
+        let wanted = FORWARDED_SIGNALS.into_iter().filter(|signal| !os::ignores_signal(signal.as_raw()));
         let handlers = wanted.filter_map(|it| Some((it, unix::signal(SignalKind::from_raw(it.as_raw())).ok()?)));
-        Self { handlers: handlers.collect(), is_end_wanted: false, has_hangup: false }
+        Self { handlers: handlers.collect(), is_stop_requested: false, has_hangup: false }
     }
 
     /// Returns the next signal. Cancel safe.
@@ -46,61 +47,62 @@ impl Forwarded {
             arrived.map_or(Poll::Pending, Poll::Ready)
         })
         .await;
-        self.is_end_wanted |= [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal);
+        self.is_stop_requested |= [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal);
         self.has_hangup |= signal == Signal::HUP;
         signal
     }
 
-    /// Takes the signals that have arrived while no command was running.
+    /// Consumes the signals that have arrived while no command was running, and remembers what they ask for.
     pub fn drain(&mut self) {
         while self.next().now_or_never().is_some() {}
     }
 
-    /// Returns whether a SIGHUP was taken since the last call.
+    /// Returns whether a SIGHUP was received since the last call.
     pub fn take_hangup(&mut self) -> bool {
         std::mem::take(&mut self.has_hangup)
     }
 
-    /// Returns whether one of the signals that were taken asks the command to end.
-    pub fn is_end_wanted(&self) -> bool {
-        self.is_end_wanted
+    /// Returns whether SIGTERM, SIGINT or SIGQUIT has been received, which ask the command to end.
+    pub fn is_stop_requested(&self) -> bool {
+        self.is_stop_requested
     }
 }
 
 /// A running command. Dropping it kills the command and everything that the command has started.
-pub struct Foreground {
+pub struct ForegroundCommand {
     process: Process,
     /// Time between SIGTERM and SIGKILL for the processes that the command leaves behind.
     grace: Duration,
-    /// The children that this process had before, which are not the command's. `None` if it cannot adopt orphans.
-    strangers: Option<Vec<Pid>>,
+    /// The child processes that this process already had before the command started. `None` if this process cannot
+    /// adopt orphans.
+    earlier_children: Option<Vec<Pid>>,
 }
 
-impl Foreground {
+impl ForegroundCommand {
     /// Starts a program with its arguments.
     pub async fn start(command: &[String], variables: &Variables, grace: Duration) -> Result<Self> {
-        let strangers = os::adopt_orphans().then(os::children);
+        let earlier_children = os::adopt_orphans().then(os::children);
         let started = async { Process::start(watchdog_command()?, command, variables.clone(), &own_streams()?).await };
         let process = started.await.map_err(|error| Failure::local(error.describe(&command[0])))?;
-        Ok(Self { process, grace, strangers })
+        Ok(Self { process, grace, earlier_children })
     }
 
     /// Waits for the end of the command, and then stops the processes that it has left behind. Signals are passed on
     /// until no process is left. Cancel safe, so the caller can follow a lock or values meanwhile.
-    pub async fn wait(&mut self, signals: &mut Forwarded) -> Ended {
+    pub async fn wait(&mut self, signals: &mut ForwardedSignals) -> CommandEnd {
         while !self.has_ended() {
             tokio::select! {
-                _ = self.process.ended() => self.process.stop(self.grace),
+                _ = self.process.wait_for_exit() => self.process.stop(self.grace),
                 signal = signals.next() => self.forward(signal),
             }
         }
         let ended = loop {
             tokio::select! {
-                ended = self.process.gone() => break ended,
+                ended = self.process.wait_for_all() => break ended,
                 signal = signals.next() => self.forward(signal),
             }
         };
-        self.strangers.as_deref().into_iter().for_each(kill_orphans);
+        self.earlier_children.as_deref().into_iter().for_each(kill_orphans);
         ended
     }
 
@@ -109,7 +111,7 @@ impl Foreground {
         self.process.ended.is_some()
     }
 
-    /// Returns whether processes were killed because their time was over.
+    /// Returns whether the watchdog has killed processes because a grace period or a deadline had expired.
     pub fn was_killed(&self) -> bool {
         self.process.was_killed
     }
@@ -134,23 +136,25 @@ impl Foreground {
 
     /// Sends a signal to the command, or after its end to the processes that it has left behind.
     pub fn signal(&mut self, signal: Signal) {
-        self.process.channel.post(&Order::Signal { number: signal.as_raw() });
+        self.process.channel.send_nowait(&WatchdogCommand::Signal { number: signal.as_raw() });
     }
 
-    /// Has the watchdog kill all processes after this time, even if this process is stopped. A later call replaces it.
+    /// Tells the watchdog to kill all of the command's processes after `time`, even if this process is suspended. A
+    /// later call replaces the deadline.
     pub fn kill_after(&mut self, time: Duration) {
-        self.process.channel.post(&Order::KillAfter { time });
+        self.process.channel.send_nowait(&WatchdogCommand::KillAfter { time });
     }
 
-    /// Sends SIGTERM to all processes of the command, and has those killed that are left after `grace`.
+    /// Sends SIGTERM to all processes of the command. The watchdog kills those that are left after `grace`.
     pub fn stop(&mut self, grace: Duration) {
         self.process.stop(grace);
     }
 }
 
-/// Kills the processes that a killed watchdog has left to this one, one generation after another.
-fn kill_orphans(strangers: &[Pid]) {
-    while let Some(orphan) = os::children().into_iter().find(|child| !strangers.contains(child)) {
+/// Kills the orphans that this process has adopted after a watchdog was killed, one generation after another. The
+/// processes in `earlier_children` are spared.
+fn kill_orphans(earlier_children: &[Pid]) {
+    while let Some(orphan) = os::children().into_iter().find(|child| !earlier_children.contains(child)) {
         if kill_process(orphan, Signal::KILL).is_err() {
             return;
         }

@@ -1,4 +1,4 @@
-//! A command of the user that is run for each message, which it gets on standard input.
+//! Runs a user's command once for each message, which the command gets on standard input.
 #![allow(clippy::disallowed_types, reason = "the CLI is not simulated")]
 
 use std::io;
@@ -14,15 +14,15 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use unibus_client::{Error, FileReader};
 
-use super::channel::{Order, Streams};
+use super::channel::{Streams, WatchdogCommand};
 use super::environment::Environment;
-use super::{Ended, NotStarted, Process, Variables, watchdog_command};
+use super::{CommandEnd, Process, StartError, Variables, watchdog_command};
 
-/// The standard input of a program.
+/// The data that a handler program receives on standard input.
 pub enum Input {
     /// The body of a message.
     Body(Bytes),
-    /// The file that a message names.
+    /// The content of the file that a message refers to.
     File(FileReader),
 }
 
@@ -35,7 +35,7 @@ impl Input {
     }
 }
 
-/// The standard output and standard error of a program. `None` shares the stream of this process.
+/// Where a program's standard output and standard error go. With `None`, it shares the stream of this process.
 #[derive(Default)]
 pub struct Outputs {
     /// Standard output.
@@ -44,18 +44,19 @@ pub struct Outputs {
     pub stderr: Option<OwnedFd>,
 }
 
-/// Creates a pipe for an output of a program, and returns the end of this process and the end of the program.
+/// Creates a pipe for a program's output. Returns the read end for this process, and the write end for the program.
 pub fn output_pipe() -> io::Result<(pipe::Receiver, OwnedFd)> {
     let (reader, writer) = io::pipe()?;
     Ok((pipe::Receiver::from_owned_fd(reader.into())?, writer.into()))
 }
 
-/// The command of a worker or a replier.
+/// The external command that `consume` or `reply` runs for each message.
 pub struct Handler {
     command: Vec<String>,
     /// Time between SIGTERM and SIGKILL. If it is zero, no SIGTERM is sent.
     grace: Duration,
-    /// Each run that has left processes behind holds a receiver.
+    /// Tells the background processes of finished runs to stop. Each run that has left processes behind holds a
+    /// receiver.
     is_ending: watch::Sender<bool>,
 }
 
@@ -71,7 +72,7 @@ impl Handler {
     }
 
     /// Starts the command for one message. Cancel safe.
-    pub async fn start(&self, environment: &Environment, outputs: Outputs) -> Result<Run<'_>, NotStarted> {
+    pub async fn start(&self, environment: &Environment, outputs: Outputs) -> Result<HandlerRun<'_>, StartError> {
         let (stdin_reader, stdin_writer) = io::pipe()?;
         let streams = Streams {
             stdin: stdin_reader.into(),
@@ -84,7 +85,7 @@ impl Handler {
         let mut launcher = watchdog_command()?;
         environment.apply(launcher.as_std_mut());
         let process = Process::start(launcher, &self.command, Variables::new(), &streams).await?;
-        Ok(Run { handler: self, process, stdin })
+        Ok(HandlerRun { handler: self, process, stdin })
     }
 
     /// Stops the processes that finished runs have left in the background.
@@ -94,16 +95,17 @@ impl Handler {
     }
 }
 
-/// The command for one message. Dropping it kills the command and everything that the command has started.
-pub struct Run<'a> {
+/// A running handler command for one message. Dropping it kills the command and every process that it has started.
+pub struct HandlerRun<'a> {
     handler: &'a Handler,
     process: Process,
     stdin: pipe::Sender,
 }
 
-impl Run<'_> {
-    /// Feeds the command and waits until it ends, or stops it after `time_limit`. If the input breaks off, the command is
-    /// killed before it could mistake a part for the whole. An error is the reason why there is no result.
+impl HandlerRun<'_> {
+    /// Writes `input` to the command, and waits until it exits, or stops it after `time_limit`. If reading the input
+    /// fails, the command is killed before it can mistake a part for the whole. An error says why there is no exit
+    /// status.
     ///
     /// Processes that the command leaves in the background keep running until the handler ends.
     pub async fn finish(self, input: Input, time_limit: Duration) -> Result<ExitStatus, String> {
@@ -116,12 +118,12 @@ impl Run<'_> {
                 return Err("the handler timed out".into());
             }
         };
-        let Ended::Status(status) = ended else { return Err("its watchdog process was killed".into()) };
+        let CommandEnd::Status(status) = ended else { return Err("its watchdog process was killed".into()) };
 
         let mut is_ending = handler.is_ending.subscribe();
         tokio::spawn(async move {
             tokio::select! {
-                _ = process.gone() => {}
+                _ = process.wait_for_all() => {}
                 _ = is_ending.changed() => stop(process, grace).await,
             }
         });
@@ -129,7 +131,11 @@ impl Run<'_> {
     }
 }
 
-async fn feed_until_end(process: &mut Process, mut stdin: pipe::Sender, mut input: Input) -> Result<Ended, String> {
+async fn feed_until_end(
+    process: &mut Process,
+    mut stdin: pipe::Sender,
+    mut input: Input,
+) -> Result<CommandEnd, String> {
     let feed = async move {
         while let Some(piece) = input.next().await? {
             // A program that does not need its input closes it.
@@ -140,25 +146,26 @@ async fn feed_until_end(process: &mut Process, mut stdin: pipe::Sender, mut inpu
         Ok::<_, Error>(())
     };
     tokio::select! {
-        ended = process.ended() => Ok(ended),
+        ended = process.wait_for_exit() => Ok(ended),
         fed = feed => {
             fed.map_err(|error| format!("its input broke off: {}", error.message))?;
-            process.channel.post(&Order::EndInput);
-            Ok(process.ended().await)
+            process.channel.send_nowait(&WatchdogCommand::EndInput);
+            Ok(process.wait_for_exit().await)
         }
     }
 }
 
-/// Waits no longer than `grace`, because a process of another user cannot be killed.
+/// Sends SIGTERM to the processes, waits at most `grace`, and then kills them. It does not wait for the kill, because a
+/// process of another user cannot be killed.
 async fn stop(mut process: Process, grace: Duration) {
     if !grace.is_zero() {
         process.stop(grace);
-        timeout(grace, process.gone()).await.ok();
+        timeout(grace, process.wait_for_all()).await.ok();
     }
 }
 
 /// An exit status in words: `exit 3`, `signal 9`.
-pub fn words(status: ExitStatus) -> String {
+pub fn exit_status_text(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit {code}"),
         (None, Some(signal)) => format!("signal {signal}"),

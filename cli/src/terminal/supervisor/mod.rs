@@ -1,5 +1,6 @@
-//! The supervisor of the user's commands. Each command is a [`Process`] below a [`watchdog`], which stops it with a grace
-//! period, and kills it and everything that it has started when this process ends.
+//! Supervises the commands that users give to `unibusctl`. Each command is a [`Process`] whose parent is a
+//! [`watchdog`]. The watchdog stops the command with a grace period, and kills it with all its descendants when this
+//! process ends.
 //!
 //! - [`handler`] runs a command for each message, as `consume` and `reply` do. [`environment`] describes the message to
 //!   it, and [`relay`] keeps the outputs of parallel commands apart.
@@ -22,28 +23,28 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
-use self::channel::{Channel, Order, Report, Streams};
+use self::channel::{Channel, Streams, WatchdogCommand, WatchdogEvent};
 use crate::base::exit::Failure;
 
-/// Environment variables by name, besides those of this process.
+/// Environment variables by name, which a command gets in addition to those of this process.
 pub type Variables = BTreeMap<String, Vec<u8>>;
 
 /// The reason why a program was not started.
 #[derive(Debug)]
-pub enum NotStarted {
+pub enum StartError {
     /// The system refuses to execute the program.
     Program(String),
-    /// Its pipes or its watchdog cannot be set up.
+    /// The program's pipes or its watchdog could not be set up.
     Setup(io::Error),
 }
 
-impl From<io::Error> for NotStarted {
+impl From<io::Error> for StartError {
     fn from(error: io::Error) -> Self {
         Self::Setup(error)
     }
 }
 
-impl NotStarted {
+impl StartError {
     /// The error message for the program `name`.
     pub fn describe(&self, name: &str) -> String {
         match self {
@@ -53,24 +54,26 @@ impl NotStarted {
     }
 }
 
-/// The way in which a command has ended.
+/// How a supervised command has ended.
 #[derive(Clone, Copy, Debug)]
-pub enum Ended {
-    /// It has exited, or has died of a signal.
+pub enum CommandEnd {
+    /// The command has exited, or was killed by a signal.
     Status(ExitStatus),
-    /// It was stopped because its time was over.
+    /// The command was stopped because its deadline had passed.
     Overdue,
-    /// It was killed because its watchdog had died.
-    Unwatched,
+    /// The command was killed because its watchdog had died.
+    WatchdogDied,
 }
 
-impl Ended {
+impl CommandEnd {
     /// The exit code as a shell reports it: 128 plus the number of a fatal signal.
     pub fn exit_code(self) -> Result<u8, Failure> {
         match self {
             Self::Status(status) => Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)) as u8),
             Self::Overdue => Err(Failure::local("the command was stopped, because its time was over")),
-            Self::Unwatched => Err(Failure::local("the command was killed, because its watchdog process was killed")),
+            Self::WatchdogDied => {
+                Err(Failure::local("the command was killed, because its watchdog process was killed"))
+            }
         }
     }
 }
@@ -79,10 +82,10 @@ impl Ended {
 struct Process {
     watchdog: Child,
     channel: Channel,
-    /// The id of the command, if the watchdog has lived to tell it.
+    /// The command's process id. `None` if the watchdog died before reporting it.
     pid: Option<Pid>,
-    ended: Option<Ended>,
-    /// The watchdog has killed processes whose time was over.
+    ended: Option<CommandEnd>,
+    /// Whether the watchdog has killed processes because a grace period or a deadline had expired.
     was_killed: bool,
 }
 
@@ -93,18 +96,18 @@ impl Process {
         command: &[String],
         variables: Variables,
         streams: &Streams,
-    ) -> Result<Self, NotStarted> {
+    ) -> Result<Self, StartError> {
         let (name, arguments) = command.split_first().expect("clap requires a command");
         let (mut channel, far_end) = Channel::open(streams)?;
         let mut watchdog = launcher.stdin(far_end).spawn()?;
         // The launcher holds the far end, which would keep the channel open after the watchdog's death.
         drop(launcher);
 
-        channel.send(&Order::Start { name: name.clone(), arguments: arguments.into(), variables }).await?;
+        channel.send(&WatchdogCommand::Start { name: name.clone(), arguments: arguments.into(), variables }).await?;
         // macOS may discard descriptors that only a socket holds, so `streams` stays open until the answer.
         let pid = match channel.receive().await {
-            Some(Report::Started { pid }) => Pid::from_raw(pid),
-            Some(Report::NotStarted { reason }) => return Err(NotStarted::Program(reason)),
+            Some(WatchdogEvent::Started { pid }) => Pid::from_raw(pid),
+            Some(WatchdogEvent::NotStarted { reason }) => return Err(StartError::Program(reason)),
             // The program may run already, so the caller must clean up as after any other death of a watchdog.
             None if watchdog.wait().await?.signal().is_some() => None,
             _ => return Err(io::Error::other("its watchdog process has ended early").into()),
@@ -112,37 +115,37 @@ impl Process {
         Ok(Self { watchdog, channel, pid, ended: None, was_killed: false })
     }
 
-    /// Sends SIGTERM to all processes, and has those killed that are left after `grace`. A later call can only shorten
-    /// that time.
+    /// Sends SIGTERM to all processes of the command. The watchdog kills those that are left after `grace`. A later
+    /// call can only shorten that time.
     fn stop(&mut self, grace: Duration) {
-        self.channel.post(&Order::Stop { grace });
+        self.channel.send_nowait(&WatchdogCommand::Stop { grace });
     }
 
     /// Waits for the end of the command. Processes that it has started may still run. Cancel safe.
-    async fn ended(&mut self) -> Ended {
+    async fn wait_for_exit(&mut self) -> CommandEnd {
         if let Some(ended) = self.ended {
             return ended;
         }
         let report = self.channel.receive().await;
-        self.was_killed = matches!(report, Some(Report::Killed | Report::Overdue));
+        self.was_killed = matches!(report, Some(WatchdogEvent::Killed | WatchdogEvent::Overdue));
         let ended = match report {
-            Some(Report::Ended { status }) => Ended::Status(ExitStatus::from_raw(status)),
-            Some(Report::Killed) => Ended::Status(ExitStatus::from_raw(Signal::KILL.as_raw())),
-            Some(Report::Overdue) => Ended::Overdue,
+            Some(WatchdogEvent::Ended { status }) => CommandEnd::Status(ExitStatus::from_raw(status)),
+            Some(WatchdogEvent::Killed) => CommandEnd::Status(ExitStatus::from_raw(Signal::KILL.as_raw())),
+            Some(WatchdogEvent::Overdue) => CommandEnd::Overdue,
             _ => {
                 if let Some(pid) = self.pid {
                     kill_process(pid, Signal::KILL).ok();
                 }
-                Ended::Unwatched
+                CommandEnd::WatchdogDied
             }
         };
         *self.ended.insert(ended)
     }
 
-    /// Waits until the watchdog has ended, which it does after the last process. Cancel safe.
-    async fn gone(&mut self) -> Ended {
-        let ended = self.ended().await;
-        while let Some(Report::Killed | Report::Overdue) = self.channel.receive().await {
+    /// Waits until all of the command's processes and its watchdog have exited. Cancel safe.
+    async fn wait_for_all(&mut self) -> CommandEnd {
+        let ended = self.wait_for_exit().await;
+        while let Some(WatchdogEvent::Killed | WatchdogEvent::Overdue) = self.channel.receive().await {
             self.was_killed = true;
         }
         self.watchdog.wait().await.ok();
@@ -150,7 +153,7 @@ impl Process {
     }
 }
 
-/// The command that runs this executable as a watchdog, whose environment the program inherits.
+/// Builds the command that runs this executable as a watchdog. The user's program inherits the watchdog's environment.
 fn watchdog_command() -> io::Result<Command> {
     let mut command = Command::new(crate::base::os::own_executable()?);
     // The readers of this process's outputs must not wait for the watchdog.

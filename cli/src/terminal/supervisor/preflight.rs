@@ -17,9 +17,10 @@ use crate::base::{os, output};
 
 /// The directories that the C library searches without `PATH`.
 const DEFAULT_PATH: &str = "/usr/local/bin:/bin:/usr/bin";
-/// Bytes of a script in which Linux looks for the name of its interpreter.
+/// Number of bytes at the start of a script that Linux searches for the name of the interpreter.
 const SHEBANG_BYTES: u64 = 256;
-/// Space for the paths of the program and its interpreter, and for the variables that a shell adds.
+/// Bytes of the system's limit on arguments and variables that are reserved for the paths of the program and its
+/// interpreter, and for variables that a shell adds.
 const RESERVE_BYTES: usize = 8 << 10;
 
 /// Fails if the program or its interpreter is missing, if the program is incomplete, or if the variables are too large.
@@ -30,7 +31,7 @@ pub fn check(command: &[String], variables: &Variables) -> Result<()> {
 }
 
 fn check_program(name: &str, variables: &Variables) -> Result<()> {
-    let program = find(name, variables)?;
+    let program = find_executable(name, variables)?;
     let mut head = Vec::new();
     File::open(&program).and_then(|file| file.take(SHEBANG_BYTES).read_to_end(&mut head)).ok();
     if program.metadata().is_ok_and(|file| file.len() < elf_bytes_min(&head).unwrap_or(1)) {
@@ -39,10 +40,11 @@ fn check_program(name: &str, variables: &Variables) -> Result<()> {
     if is_being_written(&program) {
         return Err(Failure::local("the file is open for writing"));
     }
-    interpreters(&head).iter().try_for_each(|interpreter| find(interpreter, variables).map(drop))
+    interpreters(&head).iter().try_for_each(|interpreter| find_executable(interpreter, variables).map(drop))
 }
 
-/// The offset of the section table, which is the last part of a 64-bit little-endian ELF file.
+/// Returns the minimum size of a complete 64-bit little-endian ELF file that starts with `head`: the offset of its
+/// section table, which comes last. Returns `None` for other formats.
 fn elf_bytes_min(head: &[u8]) -> Option<u64> {
     const E_SHOFF: usize = 0x28;
     let offset = head.get(E_SHOFF..).and_then(|rest| rest.first_chunk::<8>());
@@ -61,7 +63,7 @@ fn is_being_written(program: &Path) -> bool {
 }
 
 /// Looks for an executable file as `execvp` does.
-fn find(name: &str, variables: &Variables) -> Result<PathBuf> {
+fn find_executable(name: &str, variables: &Variables) -> Result<PathBuf> {
     let is_executable = |path: &PathBuf| path.is_file() && access(path, Access::EXEC_OK).is_ok();
     let missing = |place: &str| Failure::local(format!("found no executable file {name:?}{place}"));
     if name.contains('/') {
@@ -78,7 +80,7 @@ fn find(name: &str, variables: &Variables) -> Result<PathBuf> {
     search(&path).ok_or_else(|| missing(" in PATH"))
 }
 
-/// The programs in the first line of a script, of which `#!/usr/bin/env python3` has two.
+/// Returns the programs that a script's `#!` line names. `#!/usr/bin/env python3` names two.
 fn interpreters(head: &[u8]) -> Vec<String> {
     let head = String::from_utf8_lossy(head);
     let line = head.strip_prefix("#!").and_then(|rest| rest.split_once('\n')).map_or("", |(line, _)| line);
@@ -89,8 +91,9 @@ fn interpreters(head: &[u8]) -> Vec<String> {
     }
 }
 
-/// Asks the system, whose limit depends on its kind and on `ulimit -s`. Arguments and variables share that limit, so this
-/// executable is started with filler arguments of the same sizes, and sees none of the values.
+/// Checks that the arguments and variables fit the system's size limit, which depends on the system and on `ulimit -s`.
+/// Both share that limit, so the check starts this executable with filler arguments of the same sizes, which reveal no
+/// values.
 fn check_size(command: &[String], variables: &Variables) -> Result<()> {
     let sizes = || variables.iter().map(|(name, value)| name.len() + 1 + value.len());
     let fillers = sizes().chain(command.iter().map(String::len)).chain([RESERVE_BYTES]).map(|size| "x".repeat(size));

@@ -1,5 +1,5 @@
-//! The outputs of programs that run in parallel. A program's standard output is held back and printed in one piece when
-//! the program ends. Its standard error is passed on at once, in whole lines.
+//! Keeps the outputs of parallel programs from mixing. A program's standard output is buffered, and printed in one
+//! piece when the program ends. Its standard error is passed on at once, in whole lines.
 
 use std::io::{self, Seek, Write};
 use std::os::fd::OwnedFd;
@@ -14,27 +14,28 @@ use tokio::task::block_in_place;
 
 use super::handler::{Outputs, output_pipe};
 
-/// Bytes of standard output that are held in memory, as much as the largest message. More goes to an unnamed temporary
-/// file.
+/// Maximum number of bytes of a program's standard output that are buffered in memory, which equals the largest
+/// message. More goes to an unnamed temporary file.
 const MEMORY_BYTES_MAX: usize = 1 << 20;
-/// Length from which a line is passed on in parts, so that output without line ends takes no more memory.
+/// A line of standard error that grows beyond this many bytes is passed on in parts, which bounds the memory for output
+/// without line ends.
 const LINE_BYTES_MAX: usize = 1 << 20;
-/// Bytes per read: the usual capacity of a pipe.
+/// Number of bytes read from a pipe at a time, which is a pipe's usual capacity.
 const READ_BYTES: usize = 64 << 10;
 
-/// Creates the relays of programs, and knows whether any has output left to print.
+/// Creates an output relay for each program, and tracks whether any relay still has output to print.
 #[derive(Default)]
 pub struct Relays {
     /// Each stream holds a read lock until its program's output is printed.
     unprinted: Arc<RwLock<()>>,
 }
 
-/// The outputs of one program. Dropping the relay prints them in the background, so that the output of a killed program
-/// is not lost.
-pub struct Relay([Stream; 2]);
+/// Collects and prints the standard output and standard error of one program. Dropping the relay prints them in the
+/// background, so that the output of a killed program is not lost.
+pub struct Relay([RelayedStream; 2]);
 
-struct Stream {
-    /// Dropped when the program has ended.
+struct RelayedStream {
+    /// Dropping this sender tells the relay's task that the program has ended.
     running: oneshot::Sender<()>,
     printed: oneshot::Receiver<io::Result<()>>,
 }
@@ -42,17 +43,17 @@ struct Stream {
 impl Relays {
     /// Returns a relay, and the outputs to start its program with.
     pub async fn open(&self) -> io::Result<(Relay, Outputs)> {
-        let (out, stdout) = self.open_stream(Held::Whole(SpooledTempFile::new(MEMORY_BYTES_MAX))).await?;
-        let (err, stderr) = self.open_stream(Held::Line(Vec::new())).await?;
+        let (out, stdout) = self.open_stream(OutputBuffer::Stdout(SpooledTempFile::new(MEMORY_BYTES_MAX))).await?;
+        let (err, stderr) = self.open_stream(OutputBuffer::StderrLine(Vec::new())).await?;
         Ok((Relay([out, err]), Outputs { stdout: Some(stdout), stderr: Some(stderr) }))
     }
 
-    async fn open_stream(&self, held: Held) -> io::Result<(Stream, OwnedFd)> {
+    async fn open_stream(&self, held: OutputBuffer) -> io::Result<(RelayedStream, OwnedFd)> {
         let (pipe, far_end) = output_pipe()?;
         let (running, ended) = oneshot::channel();
         let (report, printed) = oneshot::channel();
         tokio::spawn(relay(pipe, held, ended, report, self.unprinted.clone().read_owned().await));
-        Ok((Stream { running, printed }, far_end))
+        Ok((RelayedStream { running, printed }, far_end))
     }
 
     /// Waits until the outputs of all finished and dropped relays are printed.
@@ -64,7 +65,7 @@ impl Relays {
 impl Relay {
     /// Prints what the program has written. Call it when the program has ended.
     pub async fn finish(self) -> io::Result<()> {
-        for Stream { running, printed } in self.0 {
+        for RelayedStream { running, printed } in self.0 {
             drop(running);
             printed.await.map_err(io::Error::other)??;
         }
@@ -72,10 +73,11 @@ impl Relay {
     }
 }
 
-/// Passes on one stream of a program, and afterwards that of the processes which it has left in the background.
+/// Relays one output stream of a program until `ended` fires, and sends the result to `report`. It then keeps relaying
+/// for the processes that the program has left in the background.
 async fn relay(
     mut pipe: pipe::Receiver,
-    mut held: Held,
+    mut held: OutputBuffer,
     ended: oneshot::Receiver<()>,
     report: oneshot::Sender<io::Result<()>>,
     unprinted: OwnedRwLockReadGuard<()>,
@@ -90,7 +92,7 @@ async fn relay(
 }
 
 /// Reads a pipe until it is closed, or until `ended` completes and the pipe's content is read. Then prints the rest.
-async fn copy_until(pipe: &mut pipe::Receiver, held: &mut Held, ended: impl Future) -> io::Result<()> {
+async fn copy_until(pipe: &mut pipe::Receiver, held: &mut OutputBuffer, ended: impl Future) -> io::Result<()> {
     let mut ended = std::pin::pin!(ended);
     let mut piece = vec![0; READ_BYTES];
     loop {
@@ -112,24 +114,24 @@ async fn copy_until(pipe: &mut pipe::Receiver, held: &mut Held, ended: impl Futu
     block_in_place(|| held.print())
 }
 
-/// Output that is not printed yet.
-enum Held {
-    /// All of standard output.
-    Whole(SpooledTempFile),
+/// A program's output that is buffered and not yet printed.
+enum OutputBuffer {
+    /// Everything that the program has written to standard output.
+    Stdout(SpooledTempFile),
     /// The incomplete last line of standard error.
-    Line(Vec<u8>),
+    StderrLine(Vec<u8>),
 }
 
-impl Held {
+impl OutputBuffer {
     fn push(&mut self, piece: &[u8]) -> io::Result<()> {
         match self {
-            Self::Whole(spool) => spool.write_all(piece).map_err(|error| {
+            Self::Stdout(spool) => spool.write_all(piece).map_err(|error| {
                 io::Error::other(format!(
                     "hold the command's output in a temporary file: {error}; set TMPDIR to a writable folder with \
                      free space"
                 ))
             }),
-            Self::Line(line) => {
+            Self::StderrLine(line) => {
                 line.extend_from_slice(piece);
                 let complete = line.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
                 let length = if line.len() - complete > LINE_BYTES_MAX { line.len() } else { complete };
@@ -141,7 +143,7 @@ impl Held {
 
     fn print(&mut self) -> io::Result<()> {
         match self {
-            Self::Whole(spool) => {
+            Self::Stdout(spool) => {
                 if spool.stream_position()? == 0 {
                     return Ok(());
                 }
@@ -153,7 +155,7 @@ impl Held {
                 io::copy(&mut spool, &mut stdout)?;
                 stdout.flush()
             }
-            Self::Line(line) => {
+            Self::StderrLine(line) => {
                 if !line.is_empty() {
                     line.push(b'\n');
                     print_to_stderr(&std::mem::take(line));

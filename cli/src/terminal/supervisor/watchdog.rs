@@ -18,16 +18,16 @@ use rustix::process::{
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::channel::{Channel, Order, Report, Streams};
+use super::channel::{Channel, Streams, WatchdogCommand, WatchdogEvent};
 use crate::base::os;
 use crate::base::stop::Signals;
 
 /// The name of the process. It differs from `unibusctl`, so that `killall -9 unibusctl` spares the watchdogs.
 pub const NAME: &str = "unibus-watchdog";
-/// The only argument of a watchdog.
+/// The only command-line argument of a watchdog, which makes this executable run as one.
 pub const ARGUMENT: &str = "--internal-watchdog";
-/// Interval for checking whether a process group is empty, for which there is no signal. It is far shorter than the
-/// time in which the system would use the group's id again.
+/// Interval between checks whether a process group is empty, because no signal reports that. It is far shorter than the
+/// time after which the system would reuse the group's id.
 const GROUP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs this process as a watchdog.
@@ -46,63 +46,63 @@ async fn watch() -> io::Result<()> {
     let mut stop_signals = Signals::listen();
     let mut child_signals = signal(SignalKind::child())?;
     let (mut channel, Streams { stdin, stdin_writer, stdout, stderr }) = Channel::accept()?;
-    let Some(Order::Start { name, arguments, variables }) = channel.receive().await else { return Ok(()) };
+    let Some(WatchdogCommand::Start { name, arguments, variables }) = channel.receive().await else { return Ok(()) };
 
     let mut command = Command::new(name);
     command.args(arguments).stdin(stdin).stdout(stdout).stderr(stderr);
     command.envs(variables.into_iter().map(|(name, value)| (name, OsString::from_vec(value))));
-    // Declared before the family, so that the input stays open until the family is killed.
+    // Declared before the process tree, so that the input stays open until the processes are killed.
     let mut stdin_writer = Some(stdin_writer);
-    let mut family = match Family::start(command) {
-        Ok(family) => family,
-        Err(error) => return channel.send(&Report::NotStarted { reason: error.to_string() }).await,
+    let mut tree = match ProcessTree::start(command) {
+        Ok(tree) => tree,
+        Err(error) => return channel.send(&WatchdogEvent::NotStarted { reason: error.to_string() }).await,
     };
     // From here on, a signal to the process group of `unibusctl` does not reach the watchdog. A group of its own would
     // not do: under a service manager, the program's end would then orphan the group of `unibusctl` anew, and the system
     // sends SIGHUP to such a group if one of its processes is stopped.
     setsid()?;
-    channel.send(&Report::Started { pid: family.program.as_raw_pid() }).await?;
+    channel.send(&WatchdogEvent::Started { pid: tree.program.as_raw_pid() }).await?;
 
     let mut deadline = None;
     let mut grace_end: Option<Instant> = None;
     loop {
-        if let Some(status) = family.reap() {
+        if let Some(status) = tree.reap() {
             // The program may have signalled just before its end. Yielding lets the runtime notice that.
             tokio::task::yield_now().await;
             if stop_signals.next().now_or_never().is_some() {
                 ask_to_stop(parent);
             }
-            channel.send(&Report::Ended { status }).await?;
+            channel.send(&WatchdogEvent::Ended { status }).await?;
         }
-        if family.has_ended {
+        if tree.has_ended {
             return Ok(());
         }
         tokio::select! {
             order = channel.receive() => match order {
-                Some(Order::EndInput) => drop(stdin_writer.take()),
-                Some(Order::Signal { number }) => family.signal(number),
-                Some(Order::Stop { grace }) => {
+                Some(WatchdogCommand::EndInput) => drop(stdin_writer.take()),
+                Some(WatchdogCommand::Signal { number }) => tree.signal(number),
+                Some(WatchdogCommand::Stop { grace }) => {
                     if grace_end.is_none() {
-                        family.signal_all(Signal::TERM);
+                        tree.signal_all(Signal::TERM);
                     }
                     // Unlike an addition, this cannot overflow.
                     let end = sleep(grace).deadline();
                     grace_end = Some(grace_end.map_or(end, |earlier| earlier.min(end)));
                 }
-                Some(Order::KillAfter { time }) => deadline = Some(Instant::now() + time),
+                Some(WatchdogCommand::KillAfter { time }) => deadline = Some(Instant::now() + time),
                 _ => return Ok(()),
             },
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                drop(family);
-                return channel.send(&Report::Overdue).await;
+                drop(tree);
+                return channel.send(&WatchdogEvent::Overdue).await;
             }
             () = sleep_until(grace_end.unwrap_or_else(Instant::now)), if grace_end.is_some() => {
-                drop(family);
-                return channel.send(&Report::Killed).await;
+                drop(tree);
+                return channel.send(&WatchdogEvent::Killed).await;
             }
             _ = child_signals.recv() => {}
-            () = sleep(GROUP_CHECK_INTERVAL), if family.reach == Reach::Group => {}
-            // A program that signals its parent means `unibusctl`.
+            () = sleep(GROUP_CHECK_INTERVAL), if tree.scope == KillScope::Group => {}
+            // A program that signals its parent intends the signal for `unibusctl`.
             () = stop_signals.next() => ask_to_stop(parent),
         }
     }
@@ -115,40 +115,40 @@ fn ask_to_stop(parent: u32) {
     }
 }
 
-/// The processes that a watchdog can find.
+/// Which of a program's processes the watchdog can find and signal.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reach {
+enum KillScope {
     /// All descendants, even daemons, because the watchdog adopts orphans. The program stays in the process group of
     /// `unibusctl`, so it can use the terminal, and gets Ctrl-C and Ctrl-Z.
     Descendants,
-    /// The program's own process group.
+    /// The processes in the program's own process group.
     Group,
     /// Only the program: in a process group of its own, it could not read from the terminal.
     Program,
 }
 
-/// A program and the processes that it has started. Dropping the family kills them.
-struct Family {
+/// A program and the processes that it has started. Dropping this value kills them.
+struct ProcessTree {
     program: Pid,
-    reach: Reach,
-    /// The program was waited for, so its id may belong to another process.
+    scope: KillScope,
+    /// Whether the program has been reaped. Its process id may then belong to another process.
     is_reaped: bool,
-    /// No process is left.
+    /// Whether the program and all processes that the watchdog can find have ended.
     has_ended: bool,
 }
 
-impl Family {
+impl ProcessTree {
     fn start(mut command: Command) -> io::Result<Self> {
-        let reach = if os::adopt_orphans() {
-            Reach::Descendants
+        let scope = if os::adopt_orphans() {
+            KillScope::Descendants
         } else if File::open("/dev/tty").is_ok() {
-            Reach::Program
+            KillScope::Program
         } else {
             command.process_group(0);
-            Reach::Group
+            KillScope::Group
         };
         let program = Pid::from_child(&command.spawn()?);
-        Ok(Self { program, reach, is_reaped: false, has_ended: false })
+        Ok(Self { program, scope, is_reaped: false, has_ended: false })
     }
 
     /// Sends a signal to the program, or after its end to all other processes.
@@ -160,21 +160,21 @@ impl Family {
         }
     }
 
-    /// Sends a signal to all processes within reach.
+    /// Sends a signal to all of the program's processes that the watchdog can find.
     fn signal_all(&self, signal: Signal) {
-        match self.reach {
-            Reach::Descendants => {
+        match self.scope {
+            KillScope::Descendants => {
                 for descendant in os::descendants() {
                     kill_process(descendant, signal).ok();
                 }
             }
-            Reach::Group => drop(kill_process_group(self.program, signal)),
-            Reach::Program if self.is_reaped => {}
-            Reach::Program => drop(kill_process(self.program, signal)),
+            KillScope::Group => drop(kill_process_group(self.program, signal)),
+            KillScope::Program if self.is_reaped => {}
+            KillScope::Program => drop(kill_process(self.program, signal)),
         }
     }
 
-    /// Collects the children that have ended. Returns the program's status of `wait` if it is among them.
+    /// Reaps the children that have ended. Returns the program's raw `wait` status if the program is among them.
     fn reap(&mut self) -> Option<i32> {
         let mut program_status = None;
         loop {
@@ -186,7 +186,7 @@ impl Family {
                 Ok(Some(_)) | Err(Errno::INTR) => {}
                 Ok(None) => return program_status,
                 Err(_) => {
-                    self.has_ended = self.reach != Reach::Group || test_kill_process_group(self.program).is_err();
+                    self.has_ended = self.scope != KillScope::Group || test_kill_process_group(self.program).is_err();
                     return program_status;
                 }
             }
@@ -206,15 +206,15 @@ impl Family {
     }
 }
 
-impl Drop for Family {
+impl Drop for ProcessTree {
     fn drop(&mut self) {
         if !self.is_reaped {
             kill_process(self.program, Signal::KILL).ok();
         }
-        match self.reach {
-            Reach::Descendants => self.kill_descendants(),
-            Reach::Group if !self.has_ended => drop(kill_process_group(self.program, Signal::KILL)),
-            Reach::Group | Reach::Program => {}
+        match self.scope {
+            KillScope::Descendants => self.kill_descendants(),
+            KillScope::Group if !self.has_ended => drop(kill_process_group(self.program, Signal::KILL)),
+            KillScope::Group | KillScope::Program => {}
         }
     }
 }

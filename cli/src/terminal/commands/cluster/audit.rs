@@ -1,4 +1,4 @@
-//! `audit`.
+//! The `audit` commands, which print and verify the audit log.
 
 use std::io;
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::terminal::args::{AuditCommand, Global};
 use crate::terminal::reader::{self, Reader};
 
 /// Interval at which `--follow` asks for new entries.
-const POLL: Duration = Duration::from_secs(1);
-const HEAD: [Column<'_>; 7] =
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const COLUMNS: [Column<'_>; 7] =
     [("entry", 3), ("time", 1), ("who", 0), ("did", 0), ("to", 0), ("result", 2), ("through", 4)];
 
 /// Runs a command of `audit`.
@@ -57,7 +57,7 @@ async fn follow(client: &Client, count: u32, out: Output) -> Result<()> {
     let out = Output { out_tty: false, ..out };
     let mut last = tail(client, count, out).await?;
     loop {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let entries = match client.audit(last.as_ref().map_or(0, |last| last.sequence), PAGE_MAX).await {
             Err(error) if error.is_transient() => continue,
             page => page.during("follow the audit log")?.entries,
@@ -76,17 +76,17 @@ async fn follow(client: &Client, count: u32, out: Output) -> Result<()> {
 
 fn print(entries: &[AuditEntry], out: Output) -> Result<()> {
     if out.json {
-        return out.object("audit", json!({ "entries": entries.iter().map(describe).collect::<Vec<_>>() }));
+        return out.object("audit", json!({ "entries": entries.iter().map(entry_json).collect::<Vec<_>>() }));
     }
     let row = |entry: &AuditEntry| {
         let AuditEntry { sequence, time_ms, actor, verb, object, result, origin, .. } = entry.clone();
         vec![sequence.to_string(), rfc3339(time_ms), actor, verb, object, result, origin]
     };
     let rows: Vec<_> = entries.iter().map(row).collect();
-    out.table(&HEAD, &rows)
+    out.table(&COLUMNS, &rows)
 }
 
-fn describe(entry: &AuditEntry) -> Value {
+fn entry_json(entry: &AuditEntry) -> Value {
     json!({
         "sequence": entry.sequence,
         "time": rfc3339(entry.time_ms),

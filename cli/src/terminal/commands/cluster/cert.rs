@@ -1,4 +1,4 @@
-//! `cert`.
+//! The `cert` commands, which show and renew the nodes' TLS certificates.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -23,13 +23,14 @@ use crate::session::profile::Store;
 use crate::session::{During, Session, uses_environment};
 use crate::terminal::args::{CertCommand, CertRotateArgs, Global};
 
-/// Days in which a certificate should be renewed, with time to notice that it was forgotten.
-const SOON_DAYS: u64 = 21;
-/// Longest wait for a node to use new files, which it looks for every two seconds.
-const PATIENCE: Duration = Duration::from_secs(15);
-const LOOK: Duration = Duration::from_millis(200);
+/// `cert status` asks for a renewal once a certificate has fewer days left than this. That leaves time to notice a
+/// forgotten renewal.
+const RENEWAL_DAYS: u64 = 21;
+/// Maximum time to wait for a node to load its new certificates. A node checks for new files every two seconds.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs a command of `cert`; the number is the exit code.
+/// Runs a `cert` command, and returns the exit code.
 pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<u8> {
     if let CertCommand::SignRestore(args) = command {
         return super::restore_notice::sign(args, global, out).await.map(|()| Exit::Done.number());
@@ -53,9 +54,12 @@ pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<
     }
     let nodes = Session::open(global, out)?.client.status(None).await.during("cert status")?.nodes;
     let all = nodes.iter().flat_map(|node| node.certificates.iter().map(move |certificate| (node, certificate)));
-    let soon = all.clone().any(|(_, certificate)| days_left(certificate) < SOON_DAYS);
+    let soon = all.clone().any(|(_, certificate)| days_left(certificate) < RENEWAL_DAYS);
     if out.json {
-        out.object("cert_status", json!({ "certificates": all.map(describe).collect::<Vec<_>>(), "renew": soon }))?;
+        out.object(
+            "cert_status",
+            json!({ "certificates": all.map(certificate_json).collect::<Vec<_>>(), "renew": soon }),
+        )?;
     } else {
         let rows: Vec<_> = all.map(row).collect();
         out.table(&[("node", 0), ("port", 0), ("ends", 1), ("days left", 0), ("fingerprint", 2)], &rows)?;
@@ -68,7 +72,7 @@ pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<
     }
     if soon {
         out.talk(format!(
-            "a certificate expires in less than {SOON_DAYS} days\nnext: run `unibusctl cert rotate` on the machine \
+            "a certificate expires in less than {RENEWAL_DAYS} days\nnext: run `unibusctl cert rotate` on the machine \
              that has the folder from `unibus-node plan`; if the nodes run from a bundle, run `unibus-node plan --out \
              plan --renew certificates --bundle FILE` there, and deploy the bundle"
         ));
@@ -76,7 +80,8 @@ pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<
     Ok(if soon { Exit::Failed } else { Exit::Done }.number())
 }
 
-/// Renews one node after another; a failure of one does not stop the others.
+/// Renews the certificates of one node after another, and returns the exit code. If a node fails, the others are still
+/// renewed.
 async fn rotate(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u8> {
     let nodes = client.list_nodes().await.during("cert rotate")?.nodes;
     let present: Vec<&str> = nodes.iter().filter(|node| is_member(node)).map(|node| node.name.as_str()).collect();
@@ -113,9 +118,9 @@ async fn rotate(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u
     }
 }
 
-/// Refuses a plan from before a node has moved, whose certificates would lock clients out of that node.
+/// Fails if the plan has an outdated host for a node. Certificates for that host would lock clients out of the node.
 fn check_hosts<'a>(plan: &Path, nodes: impl Iterator<Item = &'a NodeInfo>) -> Result<()> {
-    let planned = signer::ledger(plan)?.nodes;
+    let planned = signer::read_inventory(plan)?.nodes;
     let host = |address| address::split(address).map(|(host, _)| host);
     for node in nodes {
         let Some(planned) = planned.iter().find(|planned| planned.has_id(node.node_id)) else { continue };
@@ -135,8 +140,8 @@ fn check_hosts<'a>(plan: &Path, nodes: impl Iterator<Item = &'a NodeInfo>) -> Re
     Ok(())
 }
 
-/// Adds the authorities of a plan to the CA file that has one of them already: the nodes' new certificates may come
-/// from any of them, and this program would otherwise be locked out.
+/// Adds the plan's certificate authorities to the file `ca`, provided that it already trusts one of them. The nodes'
+/// new certificates may come from any of them, so this program would otherwise be locked out.
 fn trust_new_authorities(plan: &Path, ca: &Path, out: Output) -> Result<()> {
     let trusted = read_pem(ca)?;
     let (known, new): (Vec<String>, Vec<String>) =
@@ -145,7 +150,7 @@ fn trust_new_authorities(plan: &Path, ca: &Path, out: Output) -> Result<()> {
         return Ok(());
     }
     rewrite(ca, format!("{trusted}{}", new.concat()).as_bytes(), PUBLIC_MODE).map_err(|error| {
-        failed(ca, error).remedy(
+        file_error(ca, error).remedy(
             "the plan's new certificate authorities must be added to this file; run this command as the file's owner",
         )
     })?;
@@ -153,8 +158,8 @@ fn trust_new_authorities(plan: &Path, ca: &Path, out: Output) -> Result<()> {
     Ok(())
 }
 
-/// Removes the cluster's authorities that the plan has retired from a CA file, which new bundles and invitations copy.
-/// Other certificates stay.
+/// Removes the cluster's certificate authorities that the plan has retired from the file `ca`, which new bundles and
+/// invitations copy. Other certificates in the file stay.
 fn drop_retired_authorities(plan: &Path, ca: &Path, cluster: ClusterId, out: Output) -> Result<()> {
     let decode = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).ok();
     let current: Vec<_> = authorities(plan)?.iter().filter_map(|pem| decode(pem)).collect();
@@ -169,7 +174,7 @@ fn drop_retired_authorities(plan: &Path, ca: &Path, cluster: ClusterId, out: Out
         return Ok(());
     }
     rewrite(ca, kept.concat().trim_start().as_bytes(), PUBLIC_MODE).map_err(|error| {
-        failed(ca, error)
+        file_error(ca, error)
             .remedy("this file still trusts a retired certificate authority; run this command as its owner")
     })?;
     out.talk(format!(
@@ -183,7 +188,7 @@ fn drop_retired_authorities(plan: &Path, ca: &Path, cluster: ClusterId, out: Out
 /// The certificates of a plan's client authorities, in PEM.
 fn authorities(plan: &Path) -> Result<Vec<String>> {
     let dir = plan.join("ca");
-    let names = fs::read_dir(&dir).map_err(|error| failed(&dir, error))?;
+    let names = fs::read_dir(&dir).map_err(|error| file_error(&dir, error))?;
     let is_authority = |name: &str| name.starts_with("client-ca.") && name.ends_with(".crt");
     let mut files: Vec<PathBuf> = names.filter_map(|entry| Some(entry.ok()?.path())).collect();
     files.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(is_authority));
@@ -192,18 +197,19 @@ fn authorities(plan: &Path) -> Result<Vec<String>> {
 }
 
 fn read_pem(path: &Path) -> Result<String> {
-    let text = fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)).map_err(|error| failed(path, error))?;
+    let text = fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)).map_err(|error| file_error(path, error))?;
     Ok(text::pem(&text).to_string())
 }
 
-fn failed(path: &Path, error: io::Error) -> Failure {
+fn file_error(path: &Path, error: io::Error) -> Failure {
     Failure::local(format!("{}: {error}", path.display()))
 }
 
-/// Certifies new keys of a node, and waits until the node uses the new certificates.
+/// Renews the certificates of the node `name`, with new keys unless `--keep-keys` is set. Waits until the node uses the
+/// new certificates, and returns them.
 async fn renew(name: &str, args: &CertRotateArgs, client: &Client, out: Output) -> Result<Vec<NodeCertificate>> {
     let step = format!("renew the certificates of {name}");
-    let old = in_use(name, client).await?;
+    let old = current_certificates(name, client).await?;
     let send = |files| async move {
         if args.keep_keys { client.renew_certificates(name, files).await } else { client.renew_keys(name, files).await }
     };
@@ -218,20 +224,20 @@ async fn renew(name: &str, args: &CertRotateArgs, client: &Client, out: Output) 
     }
     let begun = Instant::now();
     loop {
-        let new = in_use(name, client).await?;
+        let new = current_certificates(name, client).await?;
         if new.iter().all(|certificate| !old.contains(certificate)) {
             return Ok(new);
         }
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > RELOAD_TIMEOUT {
             return Err(Failure::local(format!(
                 "{step}: the node received the certificates but is not using them; see the node's log for the reason"
             )));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn in_use(name: &str, client: &Client) -> Result<Vec<NodeCertificate>> {
+async fn current_certificates(name: &str, client: &Client) -> Result<Vec<NodeCertificate>> {
     let status = client.status(Some(name)).await.during(format!("ask {name} for its certificates"))?;
     let own = status.nodes.into_iter().find(|node| node.name == name);
     Ok(own.map(|node| node.certificates).unwrap_or_default())
@@ -242,7 +248,7 @@ fn row((node, certificate): (&NodeStatus, &NodeCertificate)) -> Vec<String> {
     vec![node.name.clone(), certificate.port.clone(), ends, left, hex(&certificate.fingerprint)]
 }
 
-fn describe((node, certificate): (&NodeStatus, &NodeCertificate)) -> Value {
+fn certificate_json((node, certificate): (&NodeStatus, &NodeCertificate)) -> Value {
     json!({
         "node": node.name,
         "port": certificate.port,

@@ -1,5 +1,5 @@
-//! `check`: tests the whole client path, once with the latency of each step, or repeatedly while nodes stop and start
-//! (`check_loop`).
+//! The command `check`, which tests the whole path from publisher to subscriber once, and reports each step's latency.
+//! The module `check_loop` repeats the test while nodes stop and start.
 
 use std::time::{Duration, Instant};
 
@@ -17,24 +17,24 @@ use crate::operations::rooms::own_rooms::{self, CheckRoom, bound_earlier, is_unb
 use crate::session::{During, Session, bus, publisher};
 use crate::terminal::args::{CheckArgs, Global};
 
-/// Default threshold of a warning; on a healthy cluster a message takes milliseconds.
-pub const WARN_ONCE: Duration = Duration::from_secs(1);
+/// Default latency above which a single check warns. On a healthy cluster, a message takes milliseconds.
+pub const DEFAULT_WARNING_LATENCY: Duration = Duration::from_secs(1);
 
-/// The exit codes of `check`, as Nagios expects them.
+/// The result of a check. Its number is the exit code that Nagios expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// Everything works.
+    /// The check has passed.
     Ok = 0,
-    /// It works, but slowly.
+    /// The checked thing works, but is slow or needs attention.
     Warning = 1,
-    /// It does not work.
+    /// The checked thing does not work, or exceeds its critical threshold.
     Critical = 2,
     /// The check itself could not run.
     Unknown = 3,
 }
 
 impl Verdict {
-    /// The verdict on a duration.
+    /// Rates the duration `found` against a warning threshold and a critical threshold.
     pub fn of(found: Duration, warn: Duration, critical: Duration) -> Self {
         match found {
             found if found > critical => Self::Critical,
@@ -43,14 +43,14 @@ impl Verdict {
         }
     }
 
-    /// The verdict on a failure: the cluster's fault is critical, while this machine's fault or a quota is unknown.
+    /// Rates a failed check: `Critical` if the cluster is at fault, and `Unknown` if this machine or a quota is.
     fn of_failure(failure: &Failure) -> Self {
         let here = ["LOCAL", "USAGE", "INTERRUPTED"].contains(&failure.code.as_str());
         let is_quota = Reason::TooManyRooms.is_in(&failure.message) || Reason::RoomFull.is_in(&failure.message);
         if here || is_quota { Self::Unknown } else { Self::Critical }
     }
 
-    /// The verdict for people.
+    /// Returns the verdict in capitals, such as `OK`, for text output.
     pub fn word(self) -> &'static str {
         match self {
             Self::Ok => "OK",
@@ -60,16 +60,17 @@ impl Verdict {
         }
     }
 
-    /// The verdict for programs.
+    /// Returns the verdict as a lower-case JSON string.
     pub fn json(self) -> Value {
         self.word().to_lowercase().into()
     }
 }
 
-/// Times that a check begins again because another one of this device has removed their room.
+/// Maximum number of times that a check starts over because a concurrent check of this device has removed their shared
+/// room.
 const RESTARTS_MAX: u32 = 8;
 
-/// Runs `check`; the number is the exit code.
+/// Runs `check`, and returns the exit code.
 pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
     let checked = if let Some(probe) = &args.probe {
         match args.misplaced() {
@@ -86,7 +87,7 @@ pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
         super::check_loop::run(args, global, out).await
     } else {
         tokio::select! {
-            checked = once(args, global, out) => checked,
+            checked = check_once(args, global, out) => checked,
             () = interrupted() => Err(Failure::interrupted()),
         }
     };
@@ -95,7 +96,8 @@ pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
         Err(failure) if failure.silent => failure.exit.number(),
         Err(failure) => {
             let verdict = Verdict::of_failure(&failure);
-            // A probe reads the first line of standard output; its absence does not change the verdict.
+            // Monitoring systems read the first line of standard output. A failure to write it does not change the
+            // verdict.
             let _ = out.either(
                 args.probe.as_ref().map_or("check", probe::schema),
                 || json!({ "status": verdict.json(), "message": failure.message }),
@@ -109,11 +111,11 @@ pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
 
 /// The finished steps of a check, with their durations.
 #[derive(Default)]
-struct Steps {
+struct StepTimings {
     done: Vec<(&'static str, Duration)>,
 }
 
-impl Steps {
+impl StepTimings {
     async fn time<T>(&mut self, name: &'static str, step: impl Future<Output = Result<T>>) -> Result<T> {
         let started = Instant::now();
         let value = step.await.map_err(|failure| failure.during(format!("check, step {name}")))?;
@@ -122,16 +124,16 @@ impl Steps {
     }
 }
 
-async fn once(args: &CheckArgs, global: &Global, out: Output) -> Result<Verdict> {
-    let mut steps = Steps::default();
+async fn check_once(args: &CheckArgs, global: &Global, out: Output) -> Result<Verdict> {
+    let mut steps = StepTimings::default();
     let walk = Box::pin(async {
         for _ in 0..RESTARTS_MAX {
-            match walk(args, global, out, &mut steps).await {
-                Err(failure) if is_gone(&failure) => steps.done.clear(),
+            match run_steps(args, global, out, &mut steps).await {
+                Err(failure) if is_room_removed(&failure) => steps.done.clear(),
                 walked => return walked,
             }
         }
-        walk(args, global, out, &mut steps).await
+        run_steps(args, global, out, &mut steps).await
     });
     let walked = tokio::time::timeout(global.timeout, walk).await;
     let Ok(latencies) = walked else {
@@ -144,17 +146,17 @@ async fn once(args: &CheckArgs, global: &Global, out: Output) -> Result<Verdict>
     };
     let latencies = latencies?;
     let slowest = latencies.iter().max().copied().unwrap_or_default();
-    let verdict = Verdict::of(slowest, args.warn.unwrap_or(WARN_ONCE), args.critical);
+    let verdict = Verdict::of(slowest, args.warn.unwrap_or(DEFAULT_WARNING_LATENCY), args.critical);
     report(&steps, &latencies, slowest, verdict, out)?;
     Ok(verdict)
 }
 
 /// Returns whether the room of the check was removed.
-fn is_gone(failure: &Failure) -> bool {
+fn is_room_removed(failure: &Failure) -> bool {
     [ErrorCode::RoomClosed, ErrorCode::RoomNotFound].iter().any(|code| failure.code == code.as_str())
 }
 
-async fn walk(args: &CheckArgs, global: &Global, out: Output, steps: &mut Steps) -> Result<Vec<Duration>> {
+async fn run_steps(args: &CheckArgs, global: &Global, out: Output, steps: &mut StepTimings) -> Result<Vec<Duration>> {
     let client = Session::open(global, out)?.client;
     steps.time("connect and sign in", async { client.who_am_i().await.during("sign in") }).await?;
     let room = CheckRoom { is_encrypted: args.encrypted, is_loop: false };
@@ -171,7 +173,7 @@ async fn walk(args: &CheckArgs, global: &Global, out: Output, steps: &mut Steps)
         let step = format!("check, message {number}");
         publisher.send(body(&run, number)).await.during(&step)?;
         let acked = started.elapsed();
-        expect(&mut messages, &run, number).await?;
+        wait_for_message(&mut messages, &run, number).await?;
         let back = started.elapsed();
         (stored, received) = (stored.max(acked), received.max(back));
         latencies.push(back);
@@ -184,9 +186,10 @@ async fn walk(args: &CheckArgs, global: &Global, out: Output, steps: &mut Steps)
     Ok(latencies)
 }
 
-/// Returns the room of this device's checks: the wanted kind, or an encrypted one if the cluster forbids plaintext.
+/// Finds or creates this device's test room, and returns its subject and kind. The room is of the `wanted` kind, or
+/// encrypted if the cluster forbids plaintext.
 pub async fn ensure_room(client: &Client, wanted: CheckRoom) -> Result<(Subject, CheckRoom)> {
-    let failure = match create_or_bound(client, wanted).await {
+    let failure = match create_or_limit_room(client, wanted).await {
         Ok(subject) => return Ok((subject, wanted)),
         Err(failure) => failure,
     };
@@ -196,11 +199,11 @@ pub async fn ensure_room(client: &Client, wanted: CheckRoom) -> Result<(Subject,
         return Err(failure);
     }
     let encrypted = CheckRoom { is_encrypted: true, ..wanted };
-    Ok((create_or_bound(client, encrypted).await?, encrypted))
+    Ok((create_or_limit_room(client, encrypted).await?, encrypted))
 }
 
-/// Creates the room of this device's checks on the first run, and limits an existing one that keeps everything.
-async fn create_or_bound(client: &Client, room: CheckRoom) -> Result<Subject> {
+/// Creates this device's test room if it is missing. If it exists without retention limits, sets them.
+async fn create_or_limit_room(client: &Client, room: CheckRoom) -> Result<Subject> {
     let subject = room.subject(client.identity().device_id());
     let settings = RoomSettings::new(room.policy()).private(true);
     match client.room(&subject).await {
@@ -233,18 +236,18 @@ pub async fn subscribe(bus: &Unibus, subject: &Subject) -> Result<Messages> {
     }
 }
 
-/// The body of message `number` of a run.
+/// Returns the body of test message `number`. `run` identifies this run of the check.
 pub fn body(run: &str, number: u64) -> String {
     format!("unibus check {run} {number}\n")
 }
 
-/// The number of a message, if it is of this run.
+/// Parses the number from the body of a test message. Returns `None` unless the message belongs to the check run `run`.
 pub fn number_of(body: &[u8], run: &str) -> Option<u64> {
     let text = std::str::from_utf8(body).ok()?.strip_prefix("unibus check ")?;
     text.strip_prefix(run)?.strip_prefix(' ')?.strip_suffix('\n')?.parse().ok()
 }
 
-async fn expect(messages: &mut Messages, run: &str, number: u64) -> Result<()> {
+async fn wait_for_message(messages: &mut Messages, run: &str, number: u64) -> Result<()> {
     loop {
         match next(messages).await {
             Some(Ok(Item::Message(message))) => match number_of(&message.body, run) {
@@ -263,7 +266,7 @@ async fn expect(messages: &mut Messages, run: &str, number: u64) -> Result<()> {
     }
 }
 
-/// The next item, opened if it was sealed. One that cannot be read is an error.
+/// Returns the subscription's next item, decrypted if necessary. An unreadable message is returned as an error.
 pub async fn next(messages: &mut Messages) -> Option<std::result::Result<Item, Error>> {
     Some(messages.next_item().await?.and_then(|opened| match opened {
         (item, None) => Ok(item),
@@ -272,7 +275,7 @@ pub async fn next(messages: &mut Messages) -> Option<std::result::Result<Item, E
     }))
 }
 
-fn report(steps: &Steps, latencies: &[Duration], slowest: Duration, verdict: Verdict, out: Output) -> Result<()> {
+fn report(steps: &StepTimings, latencies: &[Duration], slowest: Duration, verdict: Verdict, out: Output) -> Result<()> {
     let count = latencies.len();
     if out.json {
         let list: Vec<_> = steps

@@ -1,4 +1,4 @@
-//! `check --loop`: publishes on a timer and keeps receiving while nodes stop and start.
+//! The command `check --loop`, which publishes on a timer and keeps receiving while nodes stop and start.
 
 use std::time::{Duration, Instant};
 
@@ -20,56 +20,57 @@ use crate::session::{During, Session, bus, failover, publisher};
 use crate::terminal::args::{CheckArgs, Global};
 use crate::terminal::ledger::{Counts, Ledger};
 
-/// Default threshold of a warning: publishing continues within 3 s when a node dies (P11).
-const WARN_GAP: Duration = Duration::from_secs(3);
-/// Length from which on a gap is reported when it ends.
-const TOLD_GAP: Duration = Duration::from_secs(1);
+/// Default gap between acknowledgements above which the check warns. Publishing should resume within 3 s when a node
+/// dies.
+const DEFAULT_WARNING_GAP: Duration = Duration::from_secs(3);
+/// A gap between acknowledgements that is longer than this is reported as soon as it ends.
+const REPORTED_GAP_MIN: Duration = Duration::from_secs(1);
 /// Interval of the progress lines.
-const TOLD_EVERY: Duration = Duration::from_secs(5);
-/// Capacity of the queue from the subscription to this loop.
-const INBOX: usize = 1_024;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// Capacity of the channel that carries received message numbers from the subscription's task to the main loop.
+const INBOX_CAPACITY: usize = 1_024;
 
-type Numbered = (u64, std::result::Result<Ack, Error>);
+type NumberedAck = (u64, std::result::Result<Ack, Error>);
 
 /// Runs until `--for` has passed or Ctrl-C, then waits for outstanding messages.
 pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> Result<Verdict> {
     let session = Session::prepare(global)?;
-    let mut watch = Watch::start(session.client, args.encrypted, global.timeout, out).await?;
+    let mut watch = LoopCheck::start(session.client, args.encrypted, global.timeout, out).await?;
     let mut stop = std::pin::pin!(interrupted());
     let ends = args.duration.map(|duration| Instant::now() + duration);
     let mut publish = tokio::time::interval(args.every);
     publish.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut told = tokio::time::interval_at(tokio::time::Instant::now() + TOLD_EVERY, TOLD_EVERY);
+    let mut told = tokio::time::interval_at(tokio::time::Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
     loop {
         tokio::select! {
             biased;
             () = &mut stop => break,
-            () = until(ends) => break,
-            event = watch.events.recv() => watch.note(event)?,
-            item = watch.inbox.recv() => watch.received(item)?,
-            Some(answer) = watch.answers.next() => watch.answered(answer)?,
-            _ = told.tick() => watch.tell_progress()?,
+            () = sleep_until_or_forever(ends) => break,
+            event = watch.events.recv() => watch.on_client_event(event)?,
+            item = watch.inbox.recv() => watch.on_received(item)?,
+            Some(answer) = watch.pending_acks.next() => watch.on_ack(answer)?,
+            _ = told.tick() => watch.print_progress()?,
             _ = publish.tick() => watch.publish().await?,
         }
     }
     watch.drain(global.timeout).await?;
-    watch.conclude(args)
+    watch.report_verdict(args)
 }
 
-async fn until(end: Option<Instant>) {
+async fn sleep_until_or_forever(end: Option<Instant>) {
     match end {
         Some(end) => tokio::time::sleep_until(end.into()).await,
         None => std::future::pending().await,
     }
 }
 
-struct Watch {
+struct LoopCheck {
     bus: Unibus,
     subject: Subject,
     publisher: Option<RoomPublisher>,
     run: String,
-    next: u64,
-    answers: FuturesUnordered<BoxFuture<'static, Numbered>>,
+    next_number: u64,
+    pending_acks: FuturesUnordered<BoxFuture<'static, NumberedAck>>,
     inbox: mpsc::Receiver<std::result::Result<u64, Error>>,
     events: mpsc::Receiver<ClientEvent>,
     ledger: Ledger,
@@ -79,23 +80,23 @@ struct Watch {
     out: Output,
 }
 
-impl Watch {
-    async fn start(client: Client, encrypted: bool, patience: Duration, out: Output) -> Result<Self> {
+impl LoopCheck {
+    async fn start(client: Client, encrypted: bool, timeout: Duration, out: Output) -> Result<Self> {
         let events = client.events();
         let (subject, _) = ensure_room(&client, CheckRoom { is_encrypted: encrypted, is_loop: true }).await?;
-        let publisher = publisher(&client, &subject, |publisher| publisher.patience(patience)).await?;
+        let publisher = publisher(&client, &subject, |publisher| publisher.patience(timeout)).await?;
         let run = publisher.resume_point().producer().to_string();
         let bus = bus(client)?;
         let messages = subscribe(&bus, &subject).await?;
-        let (sender, inbox) = mpsc::channel(INBOX);
+        let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
         tokio::spawn(receive(messages, run.clone(), sender));
         Ok(Self {
             bus,
             subject,
             publisher: Some(publisher),
             run,
-            next: 0,
-            answers: FuturesUnordered::new(),
+            next_number: 0,
+            pending_acks: FuturesUnordered::new(),
             inbox,
             events,
             ledger: Ledger::default(),
@@ -111,7 +112,7 @@ impl Watch {
     }
 
     /// Prints a line on standard error, or an object on standard output under `--json`.
-    fn tell(&self, event: &str, text: impl FnOnce() -> String, value: impl FnOnce() -> Value) -> Result<()> {
+    fn print_event(&self, event: &str, text: impl FnOnce() -> String, value: impl FnOnce() -> Value) -> Result<()> {
         if !self.out.json {
             self.out.talk(format!("{:>8}  {}", human(self.now()), text()));
             return Ok(());
@@ -124,19 +125,19 @@ impl Watch {
 
     async fn publish(&mut self) -> Result<()> {
         self.ledger.tick(self.now());
-        let number = self.next;
-        self.next += 1;
+        let number = self.next_number;
+        self.next_number += 1;
         self.ledger.sent(number, self.now());
         match self.enqueue(number).await {
             Ok(answer) => {
-                self.answers.push(answer);
+                self.pending_acks.push(answer);
                 Ok(())
             }
-            Err(error) => self.answered((number, Err(error))),
+            Err(error) => self.on_ack((number, Err(error))),
         }
     }
 
-    async fn enqueue(&mut self, number: u64) -> std::result::Result<BoxFuture<'static, Numbered>, Error> {
+    async fn enqueue(&mut self, number: u64) -> std::result::Result<BoxFuture<'static, NumberedAck>, Error> {
         let publisher = match self.publisher.take() {
             Some(publisher) => publisher,
             None => self.bus.publisher(self.subject.as_str()).await?,
@@ -146,15 +147,15 @@ impl Watch {
         Ok(answer.map(move |answer| (number, answer)).boxed())
     }
 
-    fn answered(&mut self, (number, answer): Numbered) -> Result<()> {
+    fn on_ack(&mut self, (number, answer): NumberedAck) -> Result<()> {
         let now = self.now();
         match answer {
             Ok(_) => {
                 let gap = now.saturating_sub(self.last_ack);
                 self.last_ack = now;
                 self.ledger.acked(number, now);
-                if gap > TOLD_GAP && number > 0 {
-                    self.tell(
+                if gap > REPORTED_GAP_MIN && number > 0 {
+                    self.print_event(
                         "gap",
                         || format!("acknowledged again after {}", human(gap)),
                         || json!({ "gap_ms": gap.as_millis() as u64 }),
@@ -166,7 +167,7 @@ impl Watch {
                 // The publisher failed with it; the next message opens another one.
                 self.publisher = None;
                 self.ledger.failed(number);
-                self.tell(
+                self.print_event(
                     "failed",
                     || format!("message {number} failed: {} [{}]", error.message, error.code),
                     || json!({ "number": number, "code": error.code.as_str(), "message": error.message }),
@@ -175,7 +176,7 @@ impl Watch {
         }
     }
 
-    fn received(&mut self, item: Option<std::result::Result<u64, Error>>) -> Result<()> {
+    fn on_received(&mut self, item: Option<std::result::Result<u64, Error>>) -> Result<()> {
         match item {
             Some(Ok(number)) => {
                 let now = self.now();
@@ -187,19 +188,19 @@ impl Watch {
         }
     }
 
-    fn note(&mut self, event: Option<ClientEvent>) -> Result<()> {
+    fn on_client_event(&mut self, event: Option<ClientEvent>) -> Result<()> {
         let Some(ClientEvent::FailedOver { from, to, why }) = event else { return Ok(()) };
         self.failovers += 1;
-        self.tell(
+        self.print_event(
             "failover",
             || failover(self.bus.client(), &from, &to, &why),
             || json!({ "from": from, "to": to, "code": why.code.as_str(), "message": why.message }),
         )
     }
 
-    fn tell_progress(&mut self) -> Result<()> {
+    fn print_progress(&mut self) -> Result<()> {
         let Counts { sent, acked, received, duplicates, .. } = self.ledger.counts();
-        self.tell(
+        self.print_event(
             "progress",
             || format!("published {sent}, acknowledged {acked}, received {received}, duplicates {duplicates}"),
             || json!({ "published": sent, "acknowledged": acked, "received": received, "duplicates": duplicates }),
@@ -207,33 +208,34 @@ impl Watch {
     }
 
     /// Waits until every message is answered, and every acknowledged one received.
-    async fn drain(&mut self, patience: Duration) -> Result<()> {
-        let ends = Instant::now() + patience;
-        while !(self.answers.is_empty() && self.ledger.missing().is_empty()) {
+    async fn drain(&mut self, timeout: Duration) -> Result<()> {
+        let ends = Instant::now() + timeout;
+        while !(self.pending_acks.is_empty() && self.ledger.missing().is_empty()) {
             tokio::select! {
                 biased;
-                () = until(Some(ends)) => return Ok(()),
-                event = self.events.recv() => self.note(event)?,
-                item = self.inbox.recv() => self.received(item)?,
-                Some(answer) = self.answers.next() => self.answered(answer)?,
+                () = sleep_until_or_forever(Some(ends)) => return Ok(()),
+                event = self.events.recv() => self.on_client_event(event)?,
+                item = self.inbox.recv() => self.on_received(item)?,
+                Some(answer) = self.pending_acks.next() => self.on_ack(answer)?,
             }
         }
         Ok(())
     }
 
-    fn conclude(mut self, args: &CheckArgs) -> Result<Verdict> {
+    fn report_verdict(mut self, args: &CheckArgs) -> Result<Verdict> {
         let now = self.now();
         self.ledger.tick(now);
         let (counts, lost) = (self.ledger.counts(), self.ledger.missing().len() as u64);
-        let verdict = judge(&counts, lost, args.warn.unwrap_or(WARN_GAP), args.critical);
+        let verdict = verdict_of_run(&counts, lost, args.warn.unwrap_or(DEFAULT_WARNING_GAP), args.critical);
         let text = || summary(&counts, lost, self.failovers, now, verdict);
-        self.out.either("check_loop", || describe(&counts, lost, self.failovers, now, verdict), text)?;
+        self.out.either("check_loop", || result_json(&counts, lost, self.failovers, now, verdict), text)?;
         Ok(verdict)
     }
 }
 
-/// Lost, duplicate, reordered or failed messages are critical; so is a long silence.
-fn judge(counts: &Counts, lost: u64, warn: Duration, critical: Duration) -> Verdict {
+/// Rates a run. It is critical if a message was lost, duplicated, reordered or failed, or if none was acknowledged.
+/// Otherwise the longest gap between acknowledgements decides.
+fn verdict_of_run(counts: &Counts, lost: u64, warn: Duration, critical: Duration) -> Verdict {
     let broken = lost + counts.duplicates + counts.out_of_order + counts.failed > 0 || counts.acked == 0;
     if broken { Verdict::Critical } else { Verdict::of(counts.longest_gap, warn, critical) }
 }
@@ -256,7 +258,7 @@ fn summary(counts: &Counts, lost: u64, failovers: u64, took: Duration, verdict: 
     )
 }
 
-fn describe(counts: &Counts, lost: u64, failovers: u64, took: Duration, verdict: Verdict) -> Value {
+fn result_json(counts: &Counts, lost: u64, failovers: u64, took: Duration, verdict: Verdict) -> Value {
     json!({
         "status": verdict.json(),
         "lost": lost,
@@ -273,7 +275,8 @@ fn describe(counts: &Counts, lost: u64, failovers: u64, took: Duration, verdict:
     })
 }
 
-/// Reads in a task of its own, so that silence on the stream is noticed while the loop is busy.
+/// Forwards the numbers of this run's messages to `inbox`. It runs as a separate task, so that a silent stream is
+/// noticed even while the main loop is busy.
 async fn receive(mut messages: Messages, run: String, inbox: mpsc::Sender<std::result::Result<u64, Error>>) {
     while let Some(item) = next(&mut messages).await {
         let told = match item {
@@ -299,7 +302,7 @@ mod tests {
     }
 
     fn verdict(counts: Counts, lost: u64) -> Verdict {
-        judge(&counts, lost, WARN_GAP, Duration::from_secs(5))
+        verdict_of_run(&counts, lost, DEFAULT_WARNING_GAP, Duration::from_secs(5))
     }
 
     #[test]
@@ -319,7 +322,7 @@ mod tests {
         let text = summary(&counts(), 0, 2, Duration::from_secs(45), Verdict::Ok);
         assert!(text.starts_with("OK: lost 0, duplicates 0"), "{text}");
         assert!(text.contains("longest time without an acknowledgement 800.0ms"), "{text}");
-        let value = describe(&counts(), 0, 2, Duration::from_secs(45), Verdict::Ok);
+        let value = result_json(&counts(), 0, 2, Duration::from_secs(45), Verdict::Ok);
         assert_eq!((value["status"].as_str(), value["longest_gap_ms"].as_u64()), (Some("ok"), Some(800)));
         assert_eq!(value["failovers"], 2);
     }

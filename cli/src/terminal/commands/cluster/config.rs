@@ -1,4 +1,4 @@
-//! `config`: the configuration of a node.
+//! The `config` command, which prints the effective configuration of a node.
 
 use serde_json::json;
 use unibus_proto::v1::ConfigValue;

@@ -1,4 +1,4 @@
-//! `group`: the leaders of the Raft groups.
+//! The `group` commands, which list the Raft groups and transfer their leadership.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub async fn run(command: &GroupCommand, global: &Global, out: Output) -> Result
     }
 }
 
-const HEAD: [Column<'_>; 7] = [
+const COLUMNS: [Column<'_>; 7] = [
     ("group", 0),
     ("leader", 0),
     ("preferred", 2),
@@ -37,7 +37,7 @@ async fn list(client: &Client, out: Output) -> Result<()> {
     if out.json {
         return out.object("group_list", describe(&found));
     }
-    out.table(&HEAD, &found.groups.iter().map(row).collect::<Vec<_>>())?;
+    out.table(&COLUMNS, &found.groups.iter().map(row).collect::<Vec<_>>())?;
     let astray = found.groups.iter().filter(|group| group.leader != group.preferred && group.preferred != 0).count();
     if astray > 0 {
         out.hint(format!("{astray} of {} groups are not led by the preferred node", found.groups.len()));
@@ -45,7 +45,7 @@ async fn list(client: &Client, out: Output) -> Result<()> {
     Ok(())
 }
 
-fn name(group: &GroupInfo, node: u64) -> String {
+fn node_name(group: &GroupInfo, node: u64) -> String {
     let member = group.members.iter().find(|member| member.node_id == node);
     match member.filter(|member| !member.name.is_empty()) {
         Some(member) => member.name.clone(),
@@ -61,8 +61,8 @@ fn row(group: &GroupInfo) -> Vec<String> {
     };
     vec![
         GroupId(group.group).to_string(),
-        name(group, group.leader),
-        name(group, group.preferred),
+        node_name(group, group.leader),
+        node_name(group, group.preferred),
         group.term.to_string(),
         group
             .members

@@ -1,5 +1,5 @@
-//! `node join-token`: admits a host that holds the token as a node. Its keys are signed here, where the plan is; the
-//! nodes only forward the letters.
+//! The command `node join-token`, which admits a host that presents a token as a new node. The host's keys are signed
+//! on this machine, which has the plan. The nodes only relay the messages between the two.
 
 use std::time::{Duration, Instant};
 
@@ -20,12 +20,13 @@ use crate::operations::Context;
 use crate::operations::cluster::node;
 use crate::session::During;
 use crate::terminal::args::JoinTokenArgs;
-use crate::terminal::commands::people::identity::refused;
+use crate::terminal::commands::people::identity::creation_failure;
 
-/// Interval between looks for the host.
-const LOOK: Duration = Duration::from_millis(500);
-/// Time for the host to show up as a node after the answer; if it does not, the problem is on the host.
-const START_PATIENCE: Duration = Duration::from_secs(120);
+/// Interval at which the cluster is polled for the joining host.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time for the host to appear as a node after it has been sent its certificates. If it takes longer, the
+/// problem is on the host.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs `node join-token create`.
 pub async fn create(cx: &Context, args: &JoinTokenArgs, out: Output) -> Result<()> {
@@ -37,7 +38,7 @@ pub async fn create(cx: &Context, args: &JoinTokenArgs, out: Output) -> Result<(
     let token = JoinToken::generate(ca.into(), members.map(|node| node.client_address).collect(), fill);
     // The token is valid from now on.
     client.attend_enrollment(token.id, None).await.during("make a join token")?;
-    hand_over(&token, args, out)?;
+    output_token(&token, args, out)?;
     tokio::select! {
         admitted = admit_host(&token, args, client, out) => show(&node::wait(cx, admitted?).await?, out),
         () = interrupted() => {
@@ -47,10 +48,10 @@ pub async fn create(cx: &Context, args: &JoinTokenArgs, out: Output) -> Result<(
     }
 }
 
-fn hand_over(token: &JoinToken, args: &JoinTokenArgs, out: Output) -> Result<()> {
+fn output_token(token: &JoinToken, args: &JoinTokenArgs, out: Output) -> Result<()> {
     let file = match &args.out {
         Some(path) => {
-            token.save(path).map_err(|error| refused(&error))?;
+            token.save(path).map_err(|error| creation_failure(&error))?;
             path.display().to_string()
         }
         None => {
@@ -66,7 +67,8 @@ fn hand_over(token: &JoinToken, args: &JoinTokenArgs, out: Output) -> Result<()>
     Ok(())
 }
 
-/// Waits for the host, answers it, and admits it once it runs as a node.
+/// Waits for a host to apply with `token`, sends it its certificates, and adds it to the cluster once it runs as a
+/// node.
 async fn admit_host(token: &JoinToken, args: &JoinTokenArgs, client: &Client, out: Output) -> Result<NodeInfo> {
     let application = await_host(token, args.expires, client).await?;
     out.hint(format!("{} uses the token", application.host));
@@ -79,7 +81,7 @@ async fn admit_host(token: &JoinToken, args: &JoinTokenArgs, client: &Client, ou
         Ok(admission) => NodeAdmission { application_hash, ..admission },
         Err(failure) => {
             let refusal = NodeAdmission { refusal: failure.message.clone(), application_hash, ..Default::default() };
-            answer_for(Duration::from_secs(2), token.write(&refusal), token, client).await?;
+            repeat_answer(Duration::from_secs(2), token.write(&refusal), token, client).await?;
             return Err(failure);
         }
     };
@@ -91,37 +93,38 @@ async fn admit_host(token: &JoinToken, args: &JoinTokenArgs, client: &Client, ou
     }
 }
 
-/// The ids of the spares in use. The new host needs them to reach these nodes, and the plan does not know them.
+/// Returns the ids of the spare identities that nodes are running under. The new host needs them to reach those nodes,
+/// and the plan does not record which spares are in use.
 async fn healed_ids(args: &JoinTokenArgs, client: &Client) -> Result<Vec<String>> {
     let members = client.topology().await.during("answer the new host")?.nodes;
-    let spares = signer::ledger(&args.plan)?.nodes.into_iter().flat_map(|node| node.spares);
+    let spares = signer::read_inventory(&args.plan)?.nodes.into_iter().flat_map(|node| node.spares);
     let in_use = spares.filter(|spare| members.iter().any(|member| member.node_id == spare.node_id));
     Ok(in_use.map(|spare| spare.node_id.to_string()).collect())
 }
 
-async fn await_host(token: &JoinToken, patience: Duration, client: &Client) -> Result<NodeApplication> {
+async fn await_host(token: &JoinToken, duration: Duration, client: &Client) -> Result<NodeApplication> {
     let begun = Instant::now();
-    while begun.elapsed() < patience {
+    while begun.elapsed() < duration {
         let letter = client.attend_enrollment(token.id, None).await.during("wait for the new host")?;
         if let Some(application) = letter.and_then(|letter| token.read(&letter)) {
             return Ok(application);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(Failure::local("no node was added: the join token expired before any host used it")
         .remedy("create another token"))
 }
 
-async fn answer_for(patience: Duration, answer: Letter, token: &JoinToken, client: &Client) -> Result<()> {
+async fn repeat_answer(duration: Duration, answer: Letter, token: &JoinToken, client: &Client) -> Result<()> {
     let begun = Instant::now();
-    while begun.elapsed() < patience {
+    while begun.elapsed() < duration {
         client.attend_enrollment(token.id, Some(answer.clone())).await.during("answer the new host")?;
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Repeats the answer until the host runs as a node and asks to join.
+/// Resends `answer` to the host until the host runs as a node and asks to join the cluster.
 async fn await_node(
     answer: Letter,
     token: &JoinToken,
@@ -132,7 +135,7 @@ async fn await_node(
     let NodeAdmission { name, node_id, .. } = admission;
     let (begun, mut told) = (Instant::now(), false);
     loop {
-        answer_for(LOOK, answer.clone(), token, client).await?;
+        repeat_answer(POLL_INTERVAL, answer.clone(), token, client).await?;
         let nodes = client.list_nodes().await.during(format!("wait for node {name}"))?.nodes;
         if nodes.iter().any(|node| node.node_id == *node_id) {
             return Ok(());
@@ -141,7 +144,7 @@ async fn await_node(
             out.hint(format!("signed the new host's keys; waiting for the host to start as node {name} ({node_id})"));
             told = true;
         }
-        if begun.elapsed() > START_PATIENCE {
+        if begun.elapsed() > START_TIMEOUT {
             let message = format!(
                 "timed out waiting for node {name}: the new host received its certificates, but the node has not \
                  asked to join the cluster"

@@ -1,4 +1,4 @@
-//! `node`: the members of the cluster, and the progress of changes.
+//! The `node` commands, which list and change the cluster's nodes, and show the progress of changes.
 
 use serde_json::{Value, json};
 use unibus_proto::v1::{ListNodesResponse, NodeInfo, NodeState};
@@ -13,7 +13,7 @@ use crate::session::During;
 use crate::terminal::args::{Global, JoinTokenCommand, NodeArgs, NodeCommand};
 use crate::terminal::context;
 
-const HEAD: [Column<'_>; 10] = [
+const COLUMNS: [Column<'_>; 10] = [
     ("node", 0),
     ("id", 5),
     ("state", 0),
@@ -77,7 +77,7 @@ fn list(nodes: &ListNodesResponse, all: bool, out: Output) -> Result<()> {
         row.extend(out.out_tty.then(|| node.spares.len().to_string()));
         row
     };
-    out.table(&HEAD, &shown.map(row).collect::<Vec<_>>())?;
+    out.table(&COLUMNS, &shown.map(row).collect::<Vec<_>>())?;
     nodes.moving.iter().for_each(|what| out.talk(what));
     for asking in nodes.nodes.iter().filter(|node| node.state() == NodeState::Waiting) {
         out.talk(format!(

@@ -11,23 +11,23 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::input::address;
 use unibus_proto::v1::{NodeApplication, NodeInfo, RenewCertificatesResponse};
 
-use super::signer::{self, Planned};
+use super::signer::{self, PlannedNode};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::operations::cluster::status::is_ready;
 use crate::session::During;
 use crate::terminal::args::{Global, NodeMoveArgs};
 
-/// Longest wait for a node to use a new certificate, which it looks for every two seconds.
+/// Maximum time to wait for a node to load a new certificate. A node checks for new files every two seconds.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest wait for a node's answer before its move is recorded. It may be unable to answer until then.
+/// Timeout of the check that precedes a node's move. The node may be unable to answer until the move is recorded.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// A node that answers at its new address.
-pub struct Move {
-    node: Planned,
-    /// Accepts the certificate that the node has now.
+/// A checked request to move a node, which already answers at its new address.
+pub struct PreparedMove {
+    node: PlannedNode,
+    /// Makes connections that accept the node's current certificate, which may still name the old host.
     platform: TokioPlatform,
     has_certificate: bool,
     names_peer_address: bool,
@@ -35,12 +35,12 @@ pub struct Move {
 }
 
 /// Checks the arguments, and that each node answers at its new address. Changes nothing.
-pub async fn prepare(args: &NodeMoveArgs, credentials: &Credentials) -> Result<Vec<Move>> {
-    let wanted = args.which.iter().map(|word| parse(word, args)).collect::<Result<Vec<_>>>()?;
-    let mut moves: Vec<Move> = Vec::new();
+pub async fn prepare(args: &NodeMoveArgs, credentials: &Credentials) -> Result<Vec<PreparedMove>> {
+    let wanted = args.which.iter().map(|word| parse_move(word, args)).collect::<Result<Vec<_>>>()?;
+    let mut moves: Vec<PreparedMove> = Vec::new();
     for (which, hosts) in wanted {
-        let former = find(&args.plan, which)?;
-        let node = moved(&former, &hosts, args);
+        let former = find_in_plan(&args.plan, which)?;
+        let node = with_new_addresses(&former, &hosts, args);
         let step = format!("move node {}", node.name);
         if moves.iter().any(|other| other.node.id == node.id || other.node.client == node.client) {
             return Err(Failure::usage(format!("{step}: found this node or its address twice, expected each once")));
@@ -57,29 +57,29 @@ pub async fn prepare(args: &NodeMoveArgs, credentials: &Credentials) -> Result<V
         })?;
         let names_peer_address = hosts.peer.is_some() || args.peer_port.is_some();
         let changes_client_address = node.client != former.client;
-        moves.push(Move { node, platform, has_certificate, names_peer_address, changes_client_address });
+        moves.push(PreparedMove { node, platform, has_certificate, names_peer_address, changes_client_address });
     }
     Ok(moves)
 }
 
 /// The new hosts that the command line names for a node.
-struct Hosts {
+struct NewHosts {
     client: Option<String>,
     peer: Option<String>,
 }
 
 /// Splits `NODE=HOST,PEER_HOST`. A node without `=` takes its hosts from the options.
-fn parse<'a>(word: &'a str, args: &NodeMoveArgs) -> Result<(&'a str, Hosts)> {
+fn parse_move<'a>(word: &'a str, args: &NodeMoveArgs) -> Result<(&'a str, NewHosts)> {
     let has_host = args.host.is_some() || args.peer_host.is_some();
     let has_port = args.client_port.is_some() || args.peer_port.is_some();
     let checked = |text| address::host(text).map_err(|why| Failure::usage(format!("move node {word}: {why}")));
     match word.split_once('=') {
         Some((which, hosts)) if !has_host => {
             let (client, peer) = hosts.split_once(',').map_or((hosts, None), |(client, peer)| (client, Some(peer)));
-            Ok((which, Hosts { client: Some(checked(client)?), peer: peer.map(checked).transpose()? }))
+            Ok((which, NewHosts { client: Some(checked(client)?), peer: peer.map(checked).transpose()? }))
         }
         None if args.which.len() == 1 && (has_host || has_port) => {
-            Ok((word, Hosts { client: args.host.clone(), peer: args.peer_host.clone() }))
+            Ok((word, NewHosts { client: args.host.clone(), peer: args.peer_host.clone() }))
         }
         _ => Err(Failure::usage(format!(
             "move node {word}: expected either NODE=HOST for each node, or one node with --host, --peer-host, \
@@ -90,13 +90,13 @@ fn parse<'a>(word: &'a str, args: &NodeMoveArgs) -> Result<(&'a str, Hosts)> {
 
 /// Moves a node, and waits until it is ready at its new addresses.
 pub async fn run(
-    planned: Move,
+    planned: PreparedMove,
     plan: &Path,
     credentials: &Credentials,
     global: &Global,
     out: Output,
 ) -> Result<NodeInfo> {
-    let Move { node, platform, has_certificate, names_peer_address, changes_client_address } = planned;
+    let PreparedMove { node, platform, has_certificate, names_peer_address, changes_client_address } = planned;
     let step = format!("move node {}", node.name);
     let config = ClientConfig::new(credentials.nodes()).patience(global.timeout);
     let client = Client::unconnected(platform, config, credentials.identity().clone());
@@ -143,8 +143,8 @@ pub async fn run(
     Ok(recorded)
 }
 
-fn find(plan: &Path, which: &str) -> Result<Planned> {
-    let nodes = signer::ledger(plan)?.nodes;
+fn find_in_plan(plan: &Path, which: &str) -> Result<PlannedNode> {
+    let nodes = signer::read_inventory(plan)?.nodes;
     let names = nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
     let found = nodes.into_iter().find(|node| node.name == which || which.parse().is_ok_and(|id| node.has_id(id)));
     found.ok_or_else(|| Failure::usage(format!("move node: there is no node {which:?}; the plan has {names}")))
@@ -155,12 +155,13 @@ fn split(address: &str) -> (&str, u16) {
 }
 
 /// The host at which clients reach a node.
-fn host(node: &Planned) -> &str {
+fn host(node: &PlannedNode) -> &str {
     split(&node.client).0
 }
 
-/// The node with its new addresses. The other nodes follow it to a new host, unless it has a separate host for them.
-fn moved(former: &Planned, hosts: &Hosts, args: &NodeMoveArgs) -> Planned {
+/// Returns `former` with its new addresses. The peer address moves to the new client host too, unless the node has a
+/// separate host for its peers.
+fn with_new_addresses(former: &PlannedNode, hosts: &NewHosts, args: &NodeMoveArgs) -> PlannedNode {
     let (former_host, client_port) = split(&former.client);
     let (former_peer_host, peer_port) = split(&former.peer);
     let host = hosts.client.as_deref().unwrap_or(former_host);
@@ -173,8 +174,9 @@ fn moved(former: &Planned, hosts: &Hosts, args: &NodeMoveArgs) -> Planned {
     node
 }
 
-/// Refuses a node that takes no certificate from this command, because the move would lock clients out of it.
-async fn check_renewable(node: &Planned, client: &Client) -> Result<()> {
+/// Fails if the node does not accept certificates from this command, because the move would then lock clients out of
+/// it.
+async fn check_renewable(node: &PlannedNode, client: &Client) -> Result<()> {
     match tokio::time::timeout(PREFLIGHT_TIMEOUT, client.renew_certificates(&node.client, Vec::new())).await {
         Ok(Err(error)) if error.code == ErrorCode::Invalid => {
             let host = host(node);
@@ -189,7 +191,7 @@ async fn check_renewable(node: &Planned, client: &Client) -> Result<()> {
 }
 
 /// Certifies the node's keys for its new host, and sends the certificates to the node.
-async fn certify(node: &Planned, plan: &Path, client: &Client) -> Result<()> {
+async fn certify(node: &PlannedNode, plan: &Path, client: &Client) -> Result<()> {
     let step = format!("renew the certificates of {}", node.name);
     let RenewCertificatesResponse { node_id, peer_request, client_request, .. } =
         client.renew_certificates(&node.client, Vec::new()).await.during(&step)?;
@@ -202,7 +204,7 @@ async fn certify(node: &Planned, plan: &Path, client: &Client) -> Result<()> {
     client.renew_certificates(&node.client, signed.files).await.during(&step).map(drop)
 }
 
-async fn wait_for_certificate(node: &Planned, platform: &TokioPlatform) -> Result<()> {
+async fn wait_for_certificate(node: &PlannedNode, platform: &TokioPlatform) -> Result<()> {
     let begun = Instant::now();
     while let Err(error) = platform.handshake(&node.client).await {
         if begun.elapsed() > CERTIFICATE_TIMEOUT {
@@ -214,7 +216,7 @@ async fn wait_for_certificate(node: &Planned, platform: &TokioPlatform) -> Resul
     Ok(())
 }
 
-async fn wait_until_ready(node: &Planned, client: &Client, timeout: Duration) -> Result<()> {
+async fn wait_until_ready(node: &PlannedNode, client: &Client, timeout: Duration) -> Result<()> {
     let step = format!("wait for node {}", node.name);
     let begun = Instant::now();
     client.add_nodes(std::slice::from_ref(&node.client));

@@ -18,12 +18,12 @@ const STEP: &str = "register the spares";
 /// Runs `node spares`.
 pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<()> {
     // Withdrawing is urgent after a leak, and the plan may be offline.
-    let ledger = (args.newest != Some(0)).then(|| signer::ledger(&args.plan)).transpose()?;
+    let inventory = (args.newest != Some(0)).then(|| signer::read_inventory(&args.plan)).transpose()?;
     let nodes = latest_rows(client.list_nodes().await.during(STEP)?.nodes);
-    let lists = match &ledger {
-        Some(ledger) => lists(client, ledger, &nodes, args)?,
+    let lists = match &inventory {
+        Some(inventory) => spares_to_register(client, inventory, &nodes, args)?,
         // A node that a recovery has removed must remain able to get new spares.
-        None => nodes.iter().map(|node| list(node, Vec::new(), !is_member(node))).collect(),
+        None => nodes.iter().map(|node| spare_list(node, Vec::new(), !is_member(node))).collect(),
     };
     let registered = client.set_spares(lists).await.during(STEP)?.nodes;
 
@@ -34,23 +34,23 @@ pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<
         let rows: Vec<_> = registered.iter().map(|it| vec![it.name.clone(), it.spares.len().to_string()]).collect();
         out.table(&[("node", 0), ("unused spares", 0)], &rows)?;
     }
-    if ledger.is_none() {
+    if inventory.is_none() {
         out.hint("no node heals a lost disk until you register new spares, and `status` does not remind you");
     }
-    for planned in ledger.iter().flat_map(|ledger| &ledger.nodes) {
+    for planned in inventory.iter().flat_map(|inventory| &inventory.nodes) {
         if registered.iter().any(|node| node.name == planned.name && node.spares.is_empty()) {
             out.talk(format!(
                 "warning: {} has no unused spare; {}",
                 planned.name,
-                more_spares(args, planned.spares.len())
+                more_spares_remedy(args, planned.spares.len())
             ));
         }
     }
     Ok(())
 }
 
-/// One row for each name. Removed nodes count, because those that a recovery has removed return under a spare. The
-/// cluster ignores the others.
+/// Returns the most recent node record for each name. Removed nodes are included, because a node that a recovery has
+/// removed returns under a spare. The cluster ignores spares for other removed nodes.
 fn latest_rows(mut nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
     nodes.retain(|node| node.state() != NodeState::Waiting && node.replaced_by == 0);
     nodes.sort_by_key(|node| (is_member(node), node.node_id));
@@ -59,22 +59,22 @@ fn latest_rows(mut nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
 }
 
 /// The spares to register for each node that has some in the plan.
-fn lists(
+fn spares_to_register(
     client: &Client,
-    ledger: &signer::Ledger,
+    inventory: &signer::PlanInventory,
     nodes: &[NodeInfo],
     args: &NodeSparesArgs,
 ) -> Result<Vec<NodeSpares>> {
     let cluster = client.cluster_id().to_string();
     let refused = |why: String| Failure::local(format!("{STEP}: {} {why}; nothing was changed", args.plan.display()));
     let wrong_plan = |why| refused(why).remedy("give the latest copy of this cluster's plan with --plan DIR");
-    if ledger.cluster != cluster {
-        return Err(wrong_plan(format!("is the plan of cluster {}, expected {cluster}", ledger.cluster)));
+    if inventory.cluster != cluster {
+        return Err(wrong_plan(format!("is the plan of cluster {}, expected {cluster}", inventory.cluster)));
     }
 
     let mut lists = Vec::new();
     for node in nodes {
-        let Some(planned) = ledger.nodes.iter().find(|planned| planned.name == node.name) else { continue };
+        let Some(planned) = inventory.nodes.iter().find(|planned| planned.name == node.name) else { continue };
         if let Some(id) =
             is_member(node).then_some(&node.node_id).into_iter().chain(&node.spares).find(|id| !planned.has_id(**id))
         {
@@ -82,29 +82,30 @@ fn lists(
         }
         if !planned.spares.is_empty() {
             let older = args.newest.map_or(0, |newest| planned.spares.len().saturating_sub(newest));
-            lists.push(list(node, planned.spares[older..].to_vec(), true));
+            lists.push(spare_list(node, planned.spares[older..].to_vec(), true));
         }
     }
     if lists.is_empty() {
-        return Err(refused("has no spares for the cluster's nodes".into()).remedy(more_spares(args, 0)));
+        return Err(refused("has no spares for the cluster's nodes".into()).remedy(more_spares_remedy(args, 0)));
     }
     Ok(lists)
 }
 
-/// An empty list tells the cluster that a node is meant to have no spares. A list with only a used id does not.
-fn list(node: &NodeInfo, mut spares: Vec<Spare>, expects_spares: bool) -> NodeSpares {
+/// Builds the list of spares to register for `node`. An empty list means that the node should have no spares, so if it
+/// `expects_spares` but has none, the list holds only the node's own, used id.
+fn spare_list(node: &NodeInfo, mut spares: Vec<Spare>, expects_spares: bool) -> NodeSpares {
     if spares.is_empty() && expects_spares {
         spares.push(Spare { node_id: node.node_id, ..Spare::default() });
     }
     NodeSpares { name: node.name.clone(), spares }
 }
 
-fn more_spares(args: &NodeSparesArgs, present: usize) -> String {
-    /// The default number of spares in a bundle.
-    const FRESH: usize = 3;
+fn more_spares_remedy(args: &NodeSparesArgs, present: usize) -> String {
+    /// The default number of spare identities per node in a node bundle.
+    const DEFAULT_SPARES: usize = 3;
     format!(
         "run `unibus-node plan --out {} --bundle FILE --spares {}`, deploy the bundle, and run this command again",
         args.plan.display(),
-        present + FRESH
+        present + DEFAULT_SPARES
     )
 }

@@ -1,4 +1,5 @@
-//! `export` and `apply`.
+//! The commands `export` and `apply`, which write the cluster's users, grants and rooms as a file, and update them from
+//! one.
 
 use std::io;
 use std::path::PathBuf;
@@ -29,7 +30,7 @@ pub async fn export(all_settings: bool, with_bodies: bool, global: &Global, out:
     Ok(())
 }
 
-/// Runs `apply`; the number is the exit code.
+/// Runs `apply`, and returns the exit code.
 pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8> {
     let name = args.file.display().to_string();
     let content = read(args.file.clone()).await.map_err(|error| org::unreadable(&name, error))?;

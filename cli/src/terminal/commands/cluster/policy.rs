@@ -1,4 +1,4 @@
-//! `policy`.
+//! The `policy` commands, which show and change the cluster's quotas and its policy for plaintext rooms.
 
 use serde_json::{Value, json};
 use unibus_client::Client;
@@ -59,7 +59,7 @@ fn describe_quotas(quotas: &Quotas) -> Value {
     json!({ "rooms": rooms, "rooms_per_user": quotas.rooms_per_user })
 }
 
-/// The policy for programs.
+/// Returns the plaintext policy as JSON.
 pub fn describe(policy: &ClusterPolicy) -> Value {
     let plaintext = if policy.forbids_plaintext { "forbid" } else { "allow" };
     json!({ "plaintext": plaintext, "except": policy.plaintext_exceptions })

@@ -1,4 +1,5 @@
-//! `check posture`: tests that the cluster's own nodes refuse strangers, and lists the rooms that they can read.
+//! The command `check posture`, which tests that the nodes refuse unauthenticated clients, and lists the plaintext
+//! rooms.
 
 use std::time::Duration;
 
@@ -8,35 +9,36 @@ use unibus_client::Client;
 use unibus_proto::v1::{ClusterPolicy, NodeEndpoint, PlaintextRoom};
 
 use super::check::Verdict;
-use super::probe::{Figure, Found};
+use super::probe::{Metric, ProbeResult};
 use crate::base::exit::Result;
 use crate::base::output::count;
 use crate::operations::cluster::policy;
 use crate::session::During;
 
 const STEP: &str = "check posture";
-/// Time limit for the three attempts at one node, so that a node that is down does not hold up a monitoring system.
-const NODE_PATIENCE: Duration = Duration::from_secs(8);
+/// Time limit for testing one node, which takes three attempts. It keeps a node that is down from stalling a monitoring
+/// system.
+const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// A node's name, and whether it refuses strangers; or the reason why that is not known.
-type Tested = (String, std::result::Result<bool, String>);
+/// A node's name with its test result: whether it refuses unauthenticated clients, or why it could not be tested.
+type NodeTestResult = (String, std::result::Result<bool, String>);
 
 /// Tests all nodes, and reads the policy and the plaintext rooms.
-pub(super) async fn run(client: &Client) -> Result<Found> {
+pub(super) async fn run(client: &Client) -> Result<ProbeResult> {
     let rooms = client.plaintext_rooms().await.during(STEP)?;
     let policy = client.policy().await.during(STEP)?;
     let nodes = client.topology().await.during(STEP)?.nodes;
-    let tested = join_all(nodes.into_iter().map(|node| test(client, node))).await;
-    Ok(judge(&tested, &policy, &rooms))
+    let tested = join_all(nodes.into_iter().map(|node| test_node(client, node))).await;
+    Ok(evaluate(&tested, &policy, &rooms))
 }
 
-async fn test(client: &Client, node: NodeEndpoint) -> Tested {
-    let answer = tokio::time::timeout(NODE_PATIENCE, client.refuses_strangers(&node.client_address)).await;
+async fn test_node(client: &Client, node: NodeEndpoint) -> NodeTestResult {
+    let answer = tokio::time::timeout(NODE_TIMEOUT, client.refuses_strangers(&node.client_address)).await;
     let refuses = answer.map_or_else(|_| Err("it does not answer".into()), |it| it.map_err(|error| error.message));
     (node.name, refuses)
 }
 
-fn judge(nodes: &[Tested], policy: &ClusterPolicy, rooms: &[PlaintextRoom]) -> Found {
+fn evaluate(nodes: &[NodeTestResult], policy: &ClusterPolicy, rooms: &[PlaintextRoom]) -> ProbeResult {
     let mut findings: Vec<(Verdict, String)> = Vec::new();
     for (name, refuses) in nodes {
         match refuses {
@@ -60,14 +62,18 @@ fn judge(nodes: &[Tested], policy: &ClusterPolicy, rooms: &[PlaintextRoom]) -> F
         let note = if policy::is_against(policy, room) { ", against the policy" } else { "" };
         format!("{}: {kind}{note}", room.subject)
     };
-    let describe_node = |(name, refuses): &Tested| json!({ "name": name, "refuses_strangers": refuses.as_ref().ok(), "error": refuses.as_ref().err() });
+    let describe_node = |(name, refuses): &NodeTestResult| {
+        json!({
+            "name": name, "refuses_strangers": refuses.as_ref().ok(), "error": refuses.as_ref().err(),
+        })
+    };
     let describe_room = |room: &PlaintextRoom| json!({ "subject": room.subject, "signed": room.signed, "against_policy": policy::is_against(policy, room) });
-    Found {
+    ProbeResult {
         verdict: findings.iter().map(|(verdict, _)| *verdict).max().unwrap_or(Verdict::Ok),
         message: findings.into_iter().map(|(_, words)| words).collect::<Vec<_>>().join("; "),
-        figures: vec![
-            Figure::new("plaintext rooms", rooms.len() as u64, ""),
-            Figure::new("against the policy", against as u64, ""),
+        metrics: vec![
+            Metric::new("plaintext rooms", rooms.len() as u64, ""),
+            Metric::new("against the policy", against as u64, ""),
         ],
         value: json!({
             "nodes": nodes.iter().map(describe_node).collect::<Vec<Value>>(),
@@ -85,7 +91,7 @@ mod tests {
     #[test]
     fn an_open_node_is_critical_and_a_silent_one_is_no_proof() {
         let of = |second: std::result::Result<bool, String>| {
-            let found = judge(&[("n1".into(), Ok(true)), ("n2".into(), second)], &ClusterPolicy::default(), &[]);
+            let found = evaluate(&[("n1".into(), Ok(true)), ("n2".into(), second)], &ClusterPolicy::default(), &[]);
             (found.verdict, found.message.split("; plaintext").next().unwrap().to_owned())
         };
         assert_eq!(of(Ok(true)), (Verdict::Ok, "2 of 2 nodes refuse strangers".into()));

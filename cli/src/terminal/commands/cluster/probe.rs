@@ -1,5 +1,5 @@
-//! `check room`, `check consumer`, `check node`, `check cert`: each looks at one thing, and answers with an exit code
-//! of Nagios and one line, which ends with performance data.
+//! The probes `check room`, `check consumer`, `check node` and `check cert`. Each checks one thing, and reports a
+//! Nagios exit code and one line of text that ends with performance data.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -22,36 +22,36 @@ use crate::operations::cluster::status::{days_left, is_ready};
 use crate::session::{During, Session};
 use crate::terminal::args::{Global, Probe};
 
-/// Runs a probe.
+/// Runs a probe, prints its result, and returns its verdict.
 pub async fn run(probe: &Probe, global: &Global, out: Output) -> Result<Verdict> {
     let client = Session::open(global, out)?.client;
     let found = match probe {
-        Probe::Room { subject, silent_for } => room(&client, subject, *silent_for).await?,
+        Probe::Room { subject, silent_for } => check_room(&client, subject, *silent_for).await?,
         Probe::Consumer { subject, name, user, waiting, oldest, dead, missed_within } => {
-            let limits = Limits { waiting: *waiting, oldest: *oldest, dead: *dead };
-            consumer(&client, subject, name, user.as_ref(), limits, missed_within.unwrap_or(MISSED_REPORTED_FOR))
+            let limits = ConsumerThresholds { waiting: *waiting, oldest: *oldest, dead: *dead };
+            check_consumer(&client, subject, name, user.as_ref(), limits, missed_within.unwrap_or(MISSED_REPORTED_FOR))
                 .await?
         }
         Probe::Node { which } => {
             let nodes = client.status(None).await.during("check node")?.nodes;
-            node(&nodes, which.as_deref())?
+            check_nodes(&nodes, which.as_deref())?
         }
-        Probe::Cert { days } => cert(&client.status(None).await.during("check cert")?.nodes, *days)?,
+        Probe::Cert { days } => check_certificates(&client.status(None).await.during("check cert")?.nodes, *days)?,
         Probe::Posture => Box::pin(super::posture::run(&client)).await?,
     };
-    let Found { verdict, message, figures, mut value, details } = found;
+    let ProbeResult { verdict, message, metrics, mut value, details } = found;
     if out.json {
         value["status"] = verdict.json();
         value["message"] = message.into();
         out.object(schema(probe), value)?;
     } else {
-        out.line(&format!("{}: {message}{}", verdict.word(), performance(&figures)))?;
+        out.line(&format!("{}: {message}{}", verdict.word(), performance_data(&metrics)))?;
         details.iter().try_for_each(|line| out.line(line))?;
     }
     Ok(verdict)
 }
 
-/// The schema of a probe's result.
+/// Returns the name of the JSON schema of a probe's output.
 pub fn schema(probe: &Probe) -> &'static str {
     match probe {
         Probe::Room { .. } => "check_room",
@@ -62,35 +62,35 @@ pub fn schema(probe: &Probe) -> &'static str {
     }
 }
 
-/// The result of a probe.
-pub(super) struct Found {
+/// The verdict, message and metrics with which a monitoring probe ends.
+pub(super) struct ProbeResult {
     pub verdict: Verdict,
     pub message: String,
-    pub figures: Vec<Figure>,
+    pub metrics: Vec<Metric>,
     pub value: Value,
-    /// Further lines for people.
+    /// Additional lines of text output, printed below the status line.
     pub details: Vec<String>,
 }
 
-/// A measured value with its bounds, as Nagios takes it: `'label'=value;warning;critical`.
-pub(super) struct Figure {
+/// A measured value with its thresholds, printed as Nagios performance data: `'label'=value;warning;critical`.
+pub(super) struct Metric {
     label: String,
     value: u64,
-    /// `s`, `ms`, `us`, `B` or nothing.
+    /// The value's unit: `s`, `ms`, `us`, `B`, or empty for a count.
     unit: &'static str,
     bounds: Option<Bounds<u64>>,
 }
 
-impl Figure {
+impl Metric {
     pub fn new(label: impl Into<String>, value: u64, unit: &'static str) -> Self {
         Self { label: label.into(), value, unit, bounds: None }
     }
 
-    fn within(self, bounds: Option<Bounds<u64>>) -> Self {
+    fn with_thresholds(self, bounds: Option<Bounds<u64>>) -> Self {
         Self { bounds, ..self }
     }
 
-    /// The verdict on a value that should be small.
+    /// Rates the value against its thresholds. Higher values are worse.
     fn verdict(&self) -> Verdict {
         match self.bounds {
             Some(bounds) if self.value > bounds.critical => Verdict::Critical,
@@ -100,9 +100,9 @@ impl Figure {
     }
 }
 
-fn performance(figures: &[Figure]) -> String {
+fn performance_data(metrics: &[Metric]) -> String {
     let mut text = String::new();
-    for Figure { label, value, unit, bounds } in figures {
+    for Metric { label, value, unit, bounds } in metrics {
         let before = if text.is_empty() { " | " } else { " " };
         // Writing to a string cannot fail.
         let _ = write!(text, "{before}'{label}'={value}{unit}");
@@ -117,7 +117,7 @@ fn seconds(bounds: Bounds<Duration>) -> Bounds<u64> {
     Bounds { warning: bounds.warning.map(|it| it.as_secs()), critical: bounds.critical.as_secs() }
 }
 
-async fn room(client: &Client, subject: &Subject, silent_for: Bounds<Duration>) -> Result<Found> {
+async fn check_room(client: &Client, subject: &Subject, silent_for: Bounds<Duration>) -> Result<ProbeResult> {
     let step = format!("check room {subject}");
     let room = client.room(subject).await.during(&step)?;
     if !room.policy.is_some_and(|policy| policy.persist) {
@@ -128,10 +128,11 @@ async fn room(client: &Client, subject: &Subject, silent_for: Bounds<Duration>) 
         return Err(Failure::local(message).remedy("check a room that stores its messages"));
     }
     let last = last_message_ms(client, subject).await.during(&step)?;
-    Ok(silence(&room, last, client.node_time_ms().await.during(&step)?, silent_for))
+    Ok(rate_silence(&room, last, client.node_time_ms().await.during(&step)?, silent_for))
 }
 
-/// The log time of a room's last message, even if it was erased or has expired since.
+/// Returns when a room's last message was stored, in Unix milliseconds, even if it has since been erased or has
+/// expired.
 async fn last_message_ms(client: &Client, subject: &Subject) -> std::result::Result<Option<u64>, Error> {
     if let Some(seen) = client.look_back(subject, |_| true).await? {
         return Ok(Some(seen.time_ms));
@@ -150,8 +151,9 @@ async fn last_message_ms(client: &Client, subject: &Subject) -> std::result::Res
     Ok(last)
 }
 
-/// The verdict on a room whose last message was stored at `last`. One that never had a message is as old as its silence.
-fn silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<Duration>) -> Found {
+/// Rates how long a room has been without a message. `last` is the time of its last message; for a room that never had
+/// one, the creation time counts.
+fn rate_silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<Duration>) -> ProbeResult {
     let subject = &room.subject;
     let since = last.or((room.floor == 0).then_some(room.created_ms));
     let value = json!({
@@ -163,7 +165,7 @@ fn silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<Durat
         let message = format!(
             "cannot tell when room {subject} got its last message, because retention has deleted all its messages"
         );
-        return Found { verdict: Verdict::Critical, message, figures: Vec::new(), value, details: Vec::new() };
+        return ProbeResult { verdict: Verdict::Critical, message, metrics: Vec::new(), value, details: Vec::new() };
     };
     let silent = Duration::from_millis(now_ms.saturating_sub(since));
     let verdict = Verdict::of(silent, silent_for.warning.unwrap_or(silent_for.critical), silent_for.critical);
@@ -171,31 +173,32 @@ fn silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<Durat
         Some(last) => format!("{subject} got its last message {} ago, at {}", human(silent), rfc3339(last)),
         None => format!("{subject} has had no message since it was created {} ago", human(silent)),
     };
-    let figure = Figure::new("silent", silent.as_secs(), "s").within(Some(seconds(silent_for)));
-    Found { verdict, message, figures: vec![figure], value, details: Vec::new() }
+    let figure = Metric::new("silent", silent.as_secs(), "s").with_thresholds(Some(seconds(silent_for)));
+    ProbeResult { verdict, message, metrics: vec![figure], value, details: Vec::new() }
 }
 
-/// The bounds of a consumer.
+/// The warning and critical thresholds of `check consumer`.
 #[derive(Clone, Copy)]
-struct Limits {
+struct ConsumerThresholds {
     waiting: Option<Bounds<u64>>,
     oldest: Option<Bounds<Duration>>,
     dead: Option<Bounds<u64>>,
 }
 
-async fn consumer(
+async fn check_consumer(
     client: &Client,
     subject: &Subject,
     name: &ConsumerName,
     user: Option<&Handle>,
-    limits: Limits,
+    limits: ConsumerThresholds,
     missed_within: Duration,
-) -> Result<Found> {
+) -> Result<ProbeResult> {
     let step = format!("check consumer {name} of {subject}");
     let room = client.room(subject).await.during(&step)?;
     let all = client.list_consumers(Some(subject.clone().into()), true).await.during(&step)?.consumers;
     let own = client.identity().handle.as_str();
-    let consumer = choose(all, name, user.map(Handle::as_str), own).map_err(|failure| failure.during(&step))?;
+    let consumer =
+        choose_consumer(all, name, user.map(Handle::as_str), own).map_err(|failure| failure.during(&step))?;
     let oldest = match consumer.acked_to.max(room.floor) {
         first if first > room.head => None,
         first => {
@@ -205,7 +208,7 @@ async fn consumer(
     };
     let now_ms = client.node_time_ms().await.during(&step)?;
     let age = oldest.map_or(Duration::ZERO, |oldest| Duration::from_millis(now_ms.saturating_sub(oldest)));
-    let mut found = backlog(&consumer, &room, age, limits);
+    let mut found = rate_backlog(&consumer, &room, age, limits);
 
     let missed_ago = Duration::from_millis(now_ms.saturating_sub(consumer.missed_ms));
     if consumer.missed_ms > 0 && missed_ago < missed_within {
@@ -220,9 +223,10 @@ async fn consumer(
     Ok(found)
 }
 
-/// The consumer of the wanted user; by default the caller's, or else the only one of that name.
-fn choose(all: Vec<Consumer>, name: &ConsumerName, user: Option<&str>, own: &str) -> Result<Consumer> {
-    // Earlier versions list the caller's alone, without a user.
+/// Picks the consumer called `name` that belongs to `user`. Without `user`, picks the one of the caller `own`, or else
+/// the only one of that name.
+fn choose_consumer(all: Vec<Consumer>, name: &ConsumerName, user: Option<&str>, own: &str) -> Result<Consumer> {
+    // Earlier versions list only the caller's consumers, and leave the user empty.
     let user_of = |consumer: &Consumer| if consumer.user.is_empty() { own.into() } else { consumer.user.clone() };
     let mut named: Vec<Consumer> = all.into_iter().filter(|consumer| consumer.name == name.as_str()).collect();
     let users: Vec<String> = named.iter().map(user_of).collect();
@@ -244,8 +248,8 @@ fn choose(all: Vec<Consumer>, name: &ConsumerName, user: Option<&str>, own: &str
     }
 }
 
-/// The verdict on a consumer whose oldest unfinished message has this age.
-fn backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Limits) -> Found {
+/// Rates a consumer's backlog and dead letters against `limits`. `age` is the age of its oldest unfinished message.
+fn rate_backlog(consumer: &Consumer, room: &Room, age: Duration, limits: ConsumerThresholds) -> ProbeResult {
     // Versions that do not name the user do not count the backlog either.
     let undelivered = match consumer.user.is_empty() {
         true => (room.head + 1).saturating_sub(consumer.next_sequence.max(room.floor)),
@@ -254,13 +258,13 @@ fn backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Limits) -> F
     let waiting = undelivered + u64::from(consumer.waiting);
     let dead = u64::from(consumer.dead);
     let in_hand = u64::from(consumer.unacked.saturating_sub(consumer.waiting));
-    let figures = vec![
-        Figure::new("waiting", waiting, "").within(limits.waiting),
-        Figure::new("oldest", age.as_secs(), "s").within(limits.oldest.map(seconds)),
-        Figure::new("dead", dead, "").within(limits.dead),
-        Figure::new("with workers", in_hand, ""),
-        Figure::new("missed", consumer.missed, ""),
-        Figure::new("set aside", consumer.set_aside, ""),
+    let metrics = vec![
+        Metric::new("waiting", waiting, "").with_thresholds(limits.waiting),
+        Metric::new("oldest", age.as_secs(), "s").with_thresholds(limits.oldest.map(seconds)),
+        Metric::new("dead", dead, "").with_thresholds(limits.dead),
+        Metric::new("with workers", in_hand, ""),
+        Metric::new("missed", consumer.missed, ""),
+        Metric::new("set aside", consumer.set_aside, ""),
     ];
     let mut message = format!(
         "consumer {} of {}: {} waiting, {in_hand} being processed, {dead} in the dead-letter list; the oldest \
@@ -285,11 +289,11 @@ fn backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Limits) -> F
         "set_aside": consumer.set_aside,
         "oldest_s": age.as_secs(),
     });
-    let verdict = figures.iter().map(Figure::verdict).max().unwrap_or(Verdict::Ok);
-    Found { verdict, message, figures, value, details: Vec::new() }
+    let verdict = metrics.iter().map(Metric::verdict).max().unwrap_or(Verdict::Ok);
+    ProbeResult { verdict, message, metrics, value, details: Vec::new() }
 }
 
-fn node(nodes: &[NodeStatus], which: Option<&str>) -> Result<Found> {
+fn check_nodes(nodes: &[NodeStatus], which: Option<&str>) -> Result<ProbeResult> {
     let is_wanted = |node: &&NodeStatus| which.is_none_or(|it| node.name == it || node.node_id.to_string() == it);
     let chosen: Vec<&NodeStatus> = nodes.iter().filter(is_wanted).collect();
     if chosen.is_empty() {
@@ -297,7 +301,7 @@ fn node(nodes: &[NodeStatus], which: Option<&str>) -> Result<Found> {
         let message = format!("check node: found {:?}, expected one of {}", which.unwrap_or(""), names.join(", "));
         return Err(Failure::local(message).remedy("unibusctl node list"));
     }
-    let states: Vec<(Verdict, String)> = chosen.iter().map(|node| state(node)).collect();
+    let states: Vec<(Verdict, String)> = chosen.iter().map(|node| rate_node(node)).collect();
     let verdict = states.iter().map(|(verdict, _)| *verdict).max().unwrap_or(Verdict::Unknown);
     let wrong: Vec<&str> =
         states.iter().filter(|(verdict, _)| *verdict != Verdict::Ok).map(|(_, text)| text.as_str()).collect();
@@ -307,8 +311,8 @@ fn node(nodes: &[NodeStatus], which: Option<&str>) -> Result<Found> {
         (wrong, _) => wrong.join("; "),
     };
     let reachable = || chosen.iter().filter(|node| node.reachable);
-    let figures = reachable().flat_map(|node| {
-        let figure = |what: &str, value, unit| Figure::new(format!("{} {what}", node.name), value, unit);
+    let metrics = reachable().flat_map(|node| {
+        let figure = |what: &str, value, unit| Metric::new(format!("{} {what}", node.name), value, unit);
         [figure("disk free", node.disk_free_bytes, "B"), figure("fsync", node.last_fsync_us, "us")]
     });
     let describe = |(node, (verdict, _)): (&&NodeStatus, &(Verdict, String))| {
@@ -323,11 +327,11 @@ fn node(nodes: &[NodeStatus], which: Option<&str>) -> Result<Found> {
         })
     };
     let value = json!({ "nodes": chosen.iter().zip(&states).map(describe).collect::<Vec<_>>() });
-    Ok(Found { verdict, message, figures: figures.collect(), value, details: Vec::new() })
+    Ok(ProbeResult { verdict, message, metrics: metrics.collect(), value, details: Vec::new() })
 }
 
-/// The verdict on a node, with the reason.
-fn state(node: &NodeStatus) -> (Verdict, String) {
+/// Rates a node's health, and returns the reason unless it is OK.
+fn rate_node(node: &NodeStatus) -> (Verdict, String) {
     match node {
         NodeStatus { reachable: false, .. } => (Verdict::Critical, format!("{} does not answer", node.name)),
         NodeStatus { disk_full, .. } if !disk_full.is_empty() => {
@@ -338,7 +342,7 @@ fn state(node: &NodeStatus) -> (Verdict, String) {
     }
 }
 
-fn cert(nodes: &[NodeStatus], days: Bounds<u64>) -> Result<Found> {
+fn check_certificates(nodes: &[NodeStatus], days: Bounds<u64>) -> Result<ProbeResult> {
     let all = nodes.iter().flat_map(|node| node.certificates.iter().map(move |it| (node, it, days_left(it))));
     let first = all.clone().min_by_key(|(_, it, _)| it.expires_ms);
     let (node, it, left) = first.ok_or_else(|| {
@@ -364,13 +368,14 @@ fn cert(nodes: &[NodeStatus], days: Bounds<u64>) -> Result<Found> {
         verdict = verdict.max(Verdict::Warning);
         message.push_str(&format!("; not known: {}", silent.join(", ")));
     }
-    let figures = all.clone().map(|(node, it, left)| {
-        // A value below its bound is bad, which Nagios writes as `bound:`; the plain number is what graphs take.
-        Figure::new(format!("{} {} days", node.name, it.port), left, "")
+    let metrics = all.clone().map(|(node, it, left)| {
+        // No thresholds are printed: here a low value is bad, which Nagios writes as `bound:`, and graphs need only the
+        // number.
+        Metric::new(format!("{} {} days", node.name, it.port), left, "")
     });
     let describe = |(node, it, left): (&NodeStatus, &unibus_proto::v1::NodeCertificate, u64)| json!({ "node": node.name, "port": it.port, "ends": rfc3339(it.expires_ms), "days_left": left });
     let value = json!({ "certificates": all.clone().map(describe).collect::<Vec<_>>(), "not_known": silent });
-    Ok(Found { verdict, message, figures: figures.collect(), value, details: Vec::new() })
+    Ok(ProbeResult { verdict, message, metrics: metrics.collect(), value, details: Vec::new() })
 }
 
 #[cfg(test)]
@@ -390,10 +395,10 @@ mod tests {
     fn a_room_is_silent_since_its_last_message_or_its_creation() {
         let room = |floor| Room { subject: "ops.backup".into(), floor, created_ms: 0, ..Room::default() };
         let hours = |hours: u64| Duration::from_secs(hours * 3_600);
-        let of = |floor, last| silence(&room(floor), last, 30 * HOUR_MS, bounds(Some(hours(10)), hours(26)));
+        let of = |floor, last| rate_silence(&room(floor), last, 30 * HOUR_MS, bounds(Some(hours(10)), hours(26)));
         let verdicts = [of(0, Some(29 * HOUR_MS)), of(0, Some(15 * HOUR_MS)), of(0, Some(HOUR_MS)), of(0, None)];
         assert_eq!(verdicts.each_ref().map(|found| found.verdict as u8), [0, 1, 2, 2]);
-        assert_eq!(performance(&verdicts[1].figures), " | 'silent'=54000s;36000;93600");
+        assert_eq!(performance_data(&verdicts[1].metrics), " | 'silent'=54000s;36000;93600");
         let removed = of(7, None);
         assert!(removed.verdict == Verdict::Critical && removed.message.contains("retention"), "{}", removed.message);
     }
@@ -408,8 +413,8 @@ mod tests {
         let room = Room { subject: "ops.jobs".into(), head: 99, ..Room::default() };
         let age = Duration::from_secs(90);
         let of = |waiting, dead| {
-            let limits = Limits { waiting, dead, oldest: Some(bounds(None, Duration::from_secs(90))) };
-            backlog(&consumer, &room, age, limits)
+            let limits = ConsumerThresholds { waiting, dead, oldest: Some(bounds(None, Duration::from_secs(90))) };
+            rate_backlog(&consumer, &room, age, limits)
         };
         let found = of(Some(bounds(None, 13)), None);
         assert_eq!(found.verdict, Verdict::Ok, "up to the bound");
@@ -418,15 +423,19 @@ mod tests {
         assert_eq!(of(Some(bounds(None, 12)), None).verdict, Verdict::Critical);
         assert_eq!(of(None, Some(bounds(None, 0))).verdict, Verdict::Critical);
 
-        let unlimited = Limits { waiting: None, oldest: None, dead: None };
-        assert_eq!(backlog(&of_user(""), &room, age, unlimited).value["waiting"], 95, "an earlier version of the node");
+        let unlimited = ConsumerThresholds { waiting: None, oldest: None, dead: None };
+        assert_eq!(
+            rate_backlog(&of_user(""), &room, age, unlimited).value["waiting"],
+            95,
+            "an earlier version of the node"
+        );
     }
 
     #[test]
     fn the_callers_own_consumer_comes_first() {
         let name: ConsumerName = "workers".parse().unwrap();
         let all = || vec![of_user("alice"), of_user("bob")];
-        let of = |all, user, own| choose(all, &name, user, own).map(|it| it.user).map_err(|it| it.message);
+        let of = |all, user, own| choose_consumer(all, &name, user, own).map(|it| it.user).map_err(|it| it.message);
         assert_eq!(of(all(), None, "bob").as_deref(), Ok("bob"));
         assert_eq!(of(all(), Some("alice"), "bob").as_deref(), Ok("alice"));
         assert_eq!(of(vec![of_user("alice")], None, "nagios").as_deref(), Ok("alice"));
@@ -441,7 +450,8 @@ mod tests {
         let behind = NodeStatus { not_ready: vec!["catches up".into()], ..ready("n2") };
         let down = NodeStatus { reachable: false, ..ready("n3") };
         let full = NodeStatus { disk_full: "1 MiB free".into(), ..ready("n4") };
-        let of = |nodes: &[NodeStatus], which| node(nodes, which).map(|found| (found.verdict as u8, found.message));
+        let of =
+            |nodes: &[NodeStatus], which| check_nodes(nodes, which).map(|found| (found.verdict as u8, found.message));
         assert_eq!(of(&[ready("n1")], None), Ok((0, "n1 is ready".into())));
         let all = [ready("n1"), behind, down, full];
         assert_eq!(of(&all[..2], None), Ok((1, "n2 is not ready: catches up".into())));
@@ -463,10 +473,10 @@ mod tests {
             certificates: days.iter().map(|&days| ends_in(days)).collect(),
             ..NodeStatus::default()
         };
-        let of = |days: &[u64]| cert(&[node(days)], bounds(Some(21), 7)).map(|found| found.verdict as u8);
+        let of = |days: &[u64]| check_certificates(&[node(days)], bounds(Some(21), 7)).map(|found| found.verdict as u8);
         assert_eq!([of(&[400, 21]), of(&[400, 20]), of(&[6, 400])], [Ok(0), Ok(1), Ok(2)]);
         assert!(of(&[]).is_err());
-        let found = cert(&[node(&[400]), node(&[])], bounds(None, 7)).ok().unwrap();
+        let found = check_certificates(&[node(&[400]), node(&[])], bounds(None, 7)).ok().unwrap();
         assert!(found.verdict == Verdict::Warning && found.message.contains("not known"), "{}", found.message);
     }
 }

@@ -1,4 +1,4 @@
-//! `cert sign-restore`.
+//! The command `cert sign-restore`, which signs a notice that lets devices accept the cluster's last restore.
 
 use std::fs;
 use std::path::Path;
@@ -51,7 +51,8 @@ pub async fn sign(args: &CertSignRestoreArgs, global: &Global, out: Output) -> R
     )
 }
 
-/// Signs with each generation of the client authority: during a replacement, some devices trust only one of them.
+/// Signs `notice` with every client certificate authority in the folder `ca`. While an authority is being replaced,
+/// some devices trust only one of them.
 fn signatures(ca: &Path, notice: &[u8]) -> Result<Vec<bytes::Bytes>> {
     let unreadable = |path: &Path, why: &dyn std::fmt::Display| {
         Failure::local(format!("{STEP}: read {}: {why}", path.display())).remedy(

@@ -1,5 +1,4 @@
-//! Signing of node keys: the cluster's authorities are in the plan, and `unibus-node` has the program that signs with
-//! them.
+//! Reads the plan, and signs node keys with its certificate authorities by running `unibus-node admit`.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,13 +13,13 @@ use unibus_proto::v1::{NodeAdmission, NodeApplication, Spare};
 
 use crate::base::exit::{Failure, Result};
 
-const SIGNER: &str = "unibus-node";
-/// The list of nodes in a plan.
-const LEDGER: &str = "ca/nodes.toml";
+const SIGNER_PROGRAM: &str = "unibus-node";
+/// Path of the file that lists the nodes, relative to the plan folder.
+const NODES_FILE: &str = "ca/nodes.toml";
 
-/// Refuses a folder without a plan before anything is requested from the cluster.
+/// Fails if `plan` is not a plan folder. Commands call this before they request anything from the cluster.
 pub fn check_plan(plan: &Path) -> Result<()> {
-    if plan.join(LEDGER).exists() {
+    if plan.join(NODES_FILE).exists() {
         return Ok(());
     }
     Err(Failure::local(format!(
@@ -34,43 +33,43 @@ pub fn check_plan(plan: &Path) -> Result<()> {
 
 /// A node as the plan records it.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Planned {
-    /// Its first id. After healing, it has the id of a spare.
+pub struct PlannedNode {
+    /// The node's original id. After healing a lost disk, the node runs under the id of a spare instead.
     pub id: u64,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// host:port for the other nodes.
+    /// The address at which other nodes reach this node, as `host:port`.
     pub peer: String,
-    /// host:port for clients.
+    /// The address at which clients reach this node, as `host:port`.
     pub client: String,
     #[serde(default)]
     replaced: bool,
-    /// Its spares, used or not, oldest first.
+    /// The node's spare identities, used or not, oldest first.
     #[serde(skip)]
     pub spares: Vec<Spare>,
 }
 
-impl Planned {
-    /// Returns whether an id is the node's first one, or that of one of its spares.
+impl PlannedNode {
+    /// Returns whether `id` is the node's original id or the id of one of its spares.
     pub fn has_id(&self, id: u64) -> bool {
         self.id == id || self.spares.iter().any(|spare| spare.node_id == id)
     }
 }
 
-/// The record of a plan.
-pub struct Ledger {
+/// The cluster's id and nodes, as the plan records them.
+pub struct PlanInventory {
     /// The cluster's id.
     pub cluster: String,
     /// The nodes that were not replaced.
-    pub nodes: Vec<Planned>,
+    pub nodes: Vec<PlannedNode>,
 }
 
-/// Reads the record of a plan.
-pub fn ledger(plan: &Path) -> Result<Ledger> {
+/// Reads the list of nodes and their spares from the plan folder.
+pub fn read_inventory(plan: &Path) -> Result<PlanInventory> {
     #[derive(Deserialize)]
-    struct LedgerFile {
+    struct NodesFile {
         cluster: String,
-        node: Vec<Planned>,
+        node: Vec<PlannedNode>,
         #[serde(default)]
         spare: Vec<SpareTable>,
     }
@@ -82,11 +81,11 @@ pub fn ledger(plan: &Path) -> Result<Ledger> {
     }
 
     check_plan(plan)?;
-    let path = plan.join(LEDGER);
+    let path = plan.join(NODES_FILE);
     let failed = |why: String| Failure::local(format!("read {}: {why}", path.display()));
     let bytes = std::fs::read(&path).map_err(|error| failed(error.to_string()))?;
     let written = text::decode(&bytes).map_err(|error| failed(error.to_string()))?;
-    let mut file: LedgerFile = toml::from_str(&written).map_err(|error| failed(error.to_string()))?;
+    let mut file: NodesFile = toml::from_str(&written).map_err(|error| failed(error.to_string()))?;
 
     file.node.retain(|node| !node.replaced);
     for SpareTable { id, name, sign_key } in file.spare {
@@ -95,25 +94,25 @@ pub fn ledger(plan: &Path) -> Result<Ledger> {
             node.spares.push(Spare { node_id: id, sign_key: key.into() });
         }
     }
-    Ok(Ledger { cluster: file.cluster, nodes: file.node })
+    Ok(PlanInventory { cluster: file.cluster, nodes: file.node })
 }
 
 /// Records the new addresses of a node in the plan.
-pub async fn record_move(plan: &Path, node: &Planned) -> Result<()> {
-    admit("update the plan", plan, &["--moved", &node.name, &node.peer, &node.client], &[]).await.map(drop)
+pub async fn record_move(plan: &Path, node: &PlannedNode) -> Result<()> {
+    run_admit("update the plan", plan, &["--moved", &node.name, &node.peer, &node.client], &[]).await.map(drop)
 }
 
-/// Signs the host's keys with the plan's authorities.
+/// Signs the keys in a node's `application` with the plan's certificate authorities, and returns the certificates.
 pub async fn sign(plan: &Path, options: &[&str], application: &NodeApplication) -> Result<NodeAdmission> {
-    let admission = admit("sign the keys", plan, options, &application.encode_to_vec()).await?;
+    let admission = run_admit("sign the keys", plan, options, &application.encode_to_vec()).await?;
     NodeAdmission::decode(&*admission).map_err(|_| {
-        Failure::local(format!("{}: its version differs from the version of unibusctl", signer().display()))
+        Failure::local(format!("{}: its version differs from the version of unibusctl", signer_path().display()))
     })
 }
 
 /// Runs `unibus-node admit`, and returns its output.
-async fn admit(step: &str, plan: &Path, options: &[&str], input: &[u8]) -> Result<Vec<u8>> {
-    let program = signer();
+async fn run_admit(step: &str, plan: &Path, options: &[&str], input: &[u8]) -> Result<Vec<u8>> {
+    let program = signer_path();
     let failed = |error: std::io::Error| {
         let failure = Failure::local(format!("{step}: run {}: {error}", program.display()));
         match error.kind() {
@@ -131,14 +130,14 @@ async fn admit(step: &str, plan: &Path, options: &[&str], input: &[u8]) -> Resul
     let output = signer.wait_with_output().await.map_err(failed)?;
     if !output.status.success() {
         let why = String::from_utf8_lossy(&output.stderr);
-        let why = why.trim().trim_start_matches(SIGNER).trim_start_matches(": ");
+        let why = why.trim().trim_start_matches(SIGNER_PROGRAM).trim_start_matches(": ");
         return Err(Failure::local(format!("{step}: {why}")));
     }
     Ok(output.stdout)
 }
 
-/// The program that is installed beside this one, or else the one on the path.
-fn signer() -> PathBuf {
-    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(SIGNER));
-    beside.filter(|path| path.exists()).unwrap_or_else(|| SIGNER.into())
+/// Returns the path of `unibus-node`: the one next to this executable if it exists, or else the one in `PATH`.
+fn signer_path() -> PathBuf {
+    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(SIGNER_PROGRAM));
+    beside.filter(|path| path.exists()).unwrap_or_else(|| SIGNER_PROGRAM.into())
 }

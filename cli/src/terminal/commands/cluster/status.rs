@@ -1,4 +1,4 @@
-//! `status`: one screen with the health of the cluster, and its problems.
+//! The command `status`, which shows the cluster's health and problems on one screen.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,12 +20,12 @@ use crate::operations::cluster::status::{
 use crate::session::{During, Session};
 use crate::terminal::args::{Global, StatusArgs};
 
-/// Interval of the looks of `--wait`.
-const LOOK: Duration = Duration::from_millis(300);
-/// Interval at which `--wait` tells that nothing has changed.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+/// Interval at which `--wait` polls the cluster's status.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Interval at which `--wait` repeats its progress message while nothing changes.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for listing the plaintext rooms, which must not hold up the status.
-const LIST_PATIENCE: Duration = Duration::from_secs(3);
+const ROOM_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs `status`.
 pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<()> {
@@ -39,7 +39,7 @@ pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<()> 
     if !args.watch {
         let status = fetch(&client).await?;
         print(&status, &Attention::fetch(&client).await, args, out)?;
-        tell_of_plaintext(&client, &status, out).await;
+        report_plaintext_rooms(&client, &status, out).await;
         return Ok(());
     }
     tokio::select! {
@@ -52,10 +52,11 @@ async fn fetch(client: &Client) -> Result<GetStatusResponse> {
     client.status(None).await.during("status")
 }
 
-/// Names the plaintext rooms from before the policy. Only admins may list them, and only with a majority of the nodes.
-async fn tell_of_plaintext(client: &Client, status: &GetStatusResponse, out: Output) {
-    let Some(forbidding) = forbidding(status).filter(|_| !out.json && is_healthy(status)) else { return };
-    if let Ok(Ok(subjects)) = tokio::time::timeout(LIST_PATIENCE, policy::rooms_against(client, forbidding)).await
+/// Prints the plaintext rooms that the policy forbids but that existed before it. Prints nothing unless the user is an
+/// admin and the cluster is healthy.
+async fn report_plaintext_rooms(client: &Client, status: &GetStatusResponse, out: Output) {
+    let Some(forbidding) = restrictive_policy(status).filter(|_| !out.json && is_healthy(status)) else { return };
+    if let Ok(Ok(subjects)) = tokio::time::timeout(ROOM_LIST_TIMEOUT, policy::rooms_against(client, forbidding)).await
         && !subjects.is_empty()
     {
         out.talk(format!("policy: {}", policy::remaining_words(&subjects)));
@@ -63,20 +64,21 @@ async fn tell_of_plaintext(client: &Client, status: &GetStatusResponse, out: Out
 }
 
 /// The cluster's policy, if it forbids anything.
-fn forbidding(status: &GetStatusResponse) -> Option<&ClusterPolicy> {
+fn restrictive_policy(status: &GetStatusResponse) -> Option<&ClusterPolicy> {
     status.policy.as_ref().filter(|policy| policy.forbids_plaintext)
 }
 
-/// Waits until the cluster is healthy. It may be unreachable until then; what a wait cannot change is an error at once.
-async fn wait(client: &Client, patience: Duration, out: Output) -> Result<GetStatusResponse> {
-    let ends = Instant::now() + patience;
+/// Waits up to `timeout` for the cluster to become healthy. Retries while the cluster is unavailable, and fails at once
+/// on any other error.
+async fn wait(client: &Client, timeout: Duration, out: Output) -> Result<GetStatusResponse> {
+    let ends = Instant::now() + timeout;
     let (mut lacks, mut told) = ("no node has answered".to_owned(), None::<(Instant, String)>);
     while Instant::now() < ends {
         match tokio::time::timeout_at(ends.into(), fetch(client)).await {
             Ok(Ok(status)) if is_healthy(&status) => return Ok(status),
             Ok(Ok(status)) => {
-                lacks = lack(&status);
-                if told.as_ref().is_none_or(|(at, what)| *what != lacks || at.elapsed() >= TELL_EVERY) {
+                lacks = unhealthy_reason(&status);
+                if told.as_ref().is_none_or(|(at, what)| *what != lacks || at.elapsed() >= PROGRESS_INTERVAL) {
                     out.hint(format!("waiting: {lacks}"));
                     told = Some((Instant::now(), lacks.clone()));
                 }
@@ -85,15 +87,15 @@ async fn wait(client: &Client, patience: Duration, out: Output) -> Result<GetSta
             Ok(Err(failure)) => return Err(failure),
             Err(_) => break,
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let message = format!("status: the cluster is not healthy after {}: {lacks}", human(patience));
+    let message = format!("status: the cluster is not healthy after {}: {lacks}", human(timeout));
     let failure = Failure { exit: Exit::Unavailable, retry: "safe", ..Failure::local(message) };
     Err(failure.remedy("run `unibusctl status --groups` for details, or wait longer with --timeout"))
 }
 
-/// The worst problem, or a node that is not ready.
-fn lack(status: &GetStatusResponse) -> String {
+/// Describes why the cluster is unhealthy: its worst problem, or else a node that is not ready.
+fn unhealthy_reason(status: &GetStatusResponse) -> String {
     let not_ready = || {
         let node = status.nodes.iter().find(|node| !is_ready(node))?;
         let why = if node.reachable { node.not_ready.join("; ") } else { "it does not answer".into() };
@@ -131,16 +133,16 @@ fn print(status: &GetStatusResponse, attention: &Attention, args: &StatusArgs, o
         return out.line(&screen(status, attention, args.groups, terminal_width()));
     }
     out.talk(headline(status));
-    if let Some(forbidding) = forbidding(status) {
+    if let Some(forbidding) = restrictive_policy(status) {
         out.talk(format!("policy: {}", policy::in_words(forbidding)));
     }
     for problem in &status.problems {
         out.talk(format!("problem: {problem}"));
     }
     for item in attention.items() {
-        out.talk(plain(&format!("needs attention: {}; next: {}", item.problem, item.remedy)));
+        out.talk(without_controls(&format!("needs attention: {}; next: {}", item.problem, item.remedy)));
     }
-    attention.notes().iter().for_each(|note| out.talk(plain(note)));
+    attention.notes().iter().for_each(|note| out.talk(without_controls(note)));
     for row in link_rows(status) {
         out.talk(format!("link {}: round trip {}, loss {}", row[0], row[1], row[2]));
     }
@@ -148,7 +150,7 @@ fn print(status: &GetStatusResponse, attention: &Attention, args: &StatusArgs, o
     out.table(&[], &rows)
 }
 
-const NODE_HEAD: [Column<'_>; 9] = [
+const NODE_COLUMNS: [Column<'_>; 9] = [
     ("node", 0),
     ("state", 0),
     ("leads", 3),
@@ -159,8 +161,8 @@ const NODE_HEAD: [Column<'_>; 9] = [
     ("up", 5),
     ("address", 7),
 ];
-const LINK_HEAD: [Column<'_>; 3] = [("link", 0), ("round trip", 0), ("loss", 0)];
-const GROUP_HEAD: [Column<'_>; 8] = [
+const LINK_COLUMNS: [Column<'_>; 3] = [("link", 0), ("round trip", 0), ("loss", 0)];
+const GROUP_COLUMNS: [Column<'_>; 8] = [
     ("group", 0),
     ("leader", 0),
     ("term", 5),
@@ -171,23 +173,23 @@ const GROUP_HEAD: [Column<'_>; 8] = [
     ("snapshot", 6),
 ];
 
-/// The whole status, for a terminal.
+/// Renders the whole status as text for a terminal that is `width` columns wide.
 fn screen(status: &GetStatusResponse, attention: &Attention, groups: bool, width: Option<u16>) -> String {
     let mut text = fold(&headline(status), width);
-    if let Some(forbidding) = forbidding(status) {
+    if let Some(forbidding) = restrictive_policy(status) {
         text.push_str(&format!("\npolicy: {}", policy::in_words(forbidding)));
     }
     for problem in &status.problems {
         text.push_str(&format!("\n  ! {problem}"));
     }
     text.push_str(&attention_section(attention, width));
-    let nodes = render(&NODE_HEAD, &node_rows(status), width);
+    let nodes = render(&NODE_COLUMNS, &node_rows(status), width);
     text.push_str(&format!("\n\n{}", nodes.text));
     let links = link_rows(status);
     if !links.is_empty() {
-        text.push_str(&format!("\n\n{}", render(&LINK_HEAD, &links, width).text));
+        text.push_str(&format!("\n\n{}", render(&LINK_COLUMNS, &links, width).text));
     }
-    let groups = groups.then(|| render(&GROUP_HEAD, &group_rows(status), width));
+    let groups = groups.then(|| render(&GROUP_COLUMNS, &group_rows(status), width));
     if let Some(groups) = &groups {
         text.push_str(&format!("\n\n{}", groups.text));
     }
@@ -197,9 +199,10 @@ fn screen(status: &GetStatusResponse, attention: &Attention, groups: bool, width
     text
 }
 
-/// The list "Needs attention" for a terminal. Neighbours with the same remedy share it.
+/// Renders the section "Needs attention" for a terminal. Consecutive items with the same remedy show it only once.
 fn attention_section(attention: &Attention, width: Option<u16>) -> String {
-    let indented = |text: &str| fold(&plain(text), width.map(|width| width.saturating_sub(4))).replace('\n', "\n    ");
+    let indented =
+        |text: &str| fold(&without_controls(text), width.map(|width| width.saturating_sub(4))).replace('\n', "\n    ");
     let mut text = if attention.items().is_empty() { String::new() } else { "\n\nNeeds attention".into() };
     for items in attention.items().chunk_by(|item, next| item.remedy == next.remedy) {
         text.extend(items.iter().map(|item| format!("\n  ! {}", indented(&item.problem))));
@@ -209,8 +212,8 @@ fn attention_section(attention: &Attention, width: Option<u16>) -> String {
     text
 }
 
-/// A node's text without control characters.
-fn plain(text: &str) -> String {
+/// Replaces the control characters in a text from a node with spaces.
+fn without_controls(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
@@ -223,7 +226,7 @@ fn node_row(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Vec<String> {
     let name = if node.name.is_empty() { node.node_id.to_string() } else { node.name.clone() };
     if !node.reachable {
         let mut row = vec![name, "UNREACHABLE".into()];
-        row.resize(NODE_HEAD.len() - 1, "-".into());
+        row.resize(NODE_COLUMNS.len() - 1, "-".into());
         row.push(node.client_address.clone());
         return row;
     }

@@ -86,7 +86,7 @@ fn problems_come_first() {
     assert!(lines.next().is_some_and(|line| line.contains("NOT OK - 2 of 3 nodes ready")), "{screen}");
     assert!(lines.next().is_some_and(|line| line.starts_with("  ! n3 is unreachable")), "{screen}");
     assert_eq!(node_rows(&status)[2][1], "UNREACHABLE");
-    assert_eq!(node_rows(&status)[2].len(), NODE_HEAD.len());
+    assert_eq!(node_rows(&status)[2].len(), NODE_COLUMNS.len());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! `top`: nodes, rooms, consumers and users, the busiest first.
+//! The command `top`, which shows the nodes and the busiest rooms, consumers and users.
 
 use std::time::Duration;
 
@@ -16,14 +16,15 @@ use crate::operations::cluster::top::{Frame, NodeRow, Sample, UserRow, per_secon
 use crate::session::Session;
 use crate::terminal::args::{Global, TopArgs};
 
-/// Lines of each list where there is no terminal to fill.
-const ROWS: usize = 100;
-/// Fewest lines of each list.
+/// Maximum number of rows per table, unless `--rows` is given. A terminal may show fewer.
+const DEFAULT_ROWS: usize = 100;
+/// Minimum number of rows per table, even on a small terminal.
 const ROWS_MIN: usize = 3;
-/// Lines of a screen that hold no row: time, headline, a blank line and a head for each table, and a remark.
-const FRAME_LINES: usize = 11;
+/// Number of screen lines that are not table rows: the time, the headline, a blank line and a header per table, and a
+/// note.
+const NON_ROW_LINES: usize = 11;
 
-const NODES: [Column<'_>; 9] = [
+const NODE_COLUMNS: [Column<'_>; 9] = [
     ("node", 0),
     ("state", 0),
     ("in/s", 1),
@@ -34,10 +35,10 @@ const NODES: [Column<'_>; 9] = [
     ("disk free", 6),
     ("version", 7),
 ];
-const ROOMS: [Column<'_>; 5] = [("room", 0), ("messages/s", 0), ("size", 1), ("head", 2), ("members", 3)];
-const CONSUMERS: [Column<'_>; 6] =
+const ROOM_COLUMNS: [Column<'_>; 5] = [("room", 0), ("messages/s", 0), ("size", 1), ("head", 2), ("members", 3)];
+const CONSUMER_COLUMNS: [Column<'_>; 6] =
     [("consumer", 0), ("of room", 0), ("user", 1), ("waiting", 0), ("with workers", 3), ("dead", 2)];
-const USERS: [Column<'_>; 4] = [("user", 0), ("connections", 1), ("subscriptions", 0), ("at nodes", 2)];
+const USER_COLUMNS: [Column<'_>; 4] = [("user", 0), ("connections", 1), ("subscriptions", 0), ("at nodes", 2)];
 
 /// Runs `top`.
 pub async fn run(args: &TopArgs, global: &Global, out: Output) -> Result<()> {
@@ -69,9 +70,9 @@ async fn watch(client: &Client, args: &TopArgs, out: Output) -> Result<()> {
         };
         let frame = Frame::of(&now, Some(&before), args.by);
         match () {
-            () if out.json => out.object("top", describe(&frame, args.rows.unwrap_or(ROWS)))?,
+            () if out.json => out.object("top", describe(&frame, args.rows.unwrap_or(DEFAULT_ROWS)))?,
             () if is_screen => draw(&frame, args, out)?,
-            () => print(&frame, args.rows.unwrap_or(ROWS), out)?,
+            () => print(&frame, args.rows.unwrap_or(DEFAULT_ROWS), out)?,
         }
         if args.once {
             return Ok(());
@@ -80,12 +81,12 @@ async fn watch(client: &Client, args: &TopArgs, out: Output) -> Result<()> {
     }
 }
 
-/// Draws over the last frame, without clearing the screen first, which would flicker.
+/// Draws `frame` over the previous one. It does not clear the screen first, because that would flicker.
 fn draw(frame: &Frame, args: &TopArgs, out: Output) -> Result<()> {
     let height = tcgetwinsize(std::io::stdout()).map_or(0, |size| usize::from(size.ws_row));
     let height = if height == 0 { usize::MAX } else { height };
-    let free = height.saturating_sub(FRAME_LINES + frame.nodes.len()) / 3;
-    let rows = args.rows.unwrap_or(free.clamp(ROWS_MIN, ROWS));
+    let free = height.saturating_sub(NON_ROW_LINES + frame.nodes.len()) / 3;
+    let rows = args.rows.unwrap_or(free.clamp(ROWS_MIN, DEFAULT_ROWS));
     let text = screen(frame, rows, terminal_width());
     let lines: Vec<&str> = text.lines().take(height.saturating_sub(1)).collect();
     // Lines that are too long are cut, as the rows below them would move.
@@ -137,17 +138,18 @@ fn consumer_rows(frame: &Frame, count: usize) -> Vec<Vec<String>> {
     frame.consumers.iter().flatten().take(count).map(row).collect()
 }
 
-/// The four tables, for a terminal. Columns that do not fit are named once, below all tables.
+/// Renders the four tables for a terminal, with `count` rows at most in each list. One note below them says if columns
+/// did not fit.
 fn screen(frame: &Frame, count: usize, width: Option<u16>) -> String {
     let mut text = format!("{}\n{}", rfc3339(now_ms()), fold(&frame.headline, width));
     for problem in &frame.problems {
         text.push_str(&format!("\n  ! {problem}"));
     }
     let tables: [(&[Column<'_>], Vec<Vec<String>>); 4] = [
-        (&NODES, node_rows(frame)),
-        (&ROOMS, room_rows(frame, count)),
-        (&CONSUMERS, consumer_rows(frame, count)),
-        (&USERS, frame.user_rows(count)),
+        (&NODE_COLUMNS, node_rows(frame)),
+        (&ROOM_COLUMNS, room_rows(frame, count)),
+        (&CONSUMER_COLUMNS, consumer_rows(frame, count)),
+        (&USER_COLUMNS, frame.user_rows(count)),
     ];
     let mut narrow = false;
     for (head, rows) in tables.into_iter().filter(|(_, rows)| !rows.is_empty()) {

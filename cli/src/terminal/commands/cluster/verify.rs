@@ -1,4 +1,4 @@
-//! `verify`: compares the contents of all replicas.
+//! The command `verify`, which compares the contents of all replicas.
 
 use serde_json::{Value, json};
 use unibus_proto::id::GroupId;
@@ -11,7 +11,7 @@ use crate::operations::cluster::verify::{compare, rows, summary, verdict};
 use crate::terminal::args::Global;
 use crate::terminal::context;
 
-const HEAD: [Column<'_>; 6] =
+const COLUMNS: [Column<'_>; 6] =
     [("group", 0), ("index", 3), ("replicas", 1), ("segments", 4), ("hash", 2), ("verdict", 0)];
 
 /// Runs `verify`; the exit code is the verdict.
@@ -22,7 +22,7 @@ pub async fn run(global: &Global, out: Output) -> Result<u8> {
         out.object("verify", describe(&found, exit))?;
         return Ok(exit.number());
     }
-    out.table(&HEAD, &rows(&found))?;
+    out.table(&COLUMNS, &rows(&found))?;
     out.summary(&Summary { lines: Vec::new(), ..summary(&found) })?;
     Ok(exit.number())
 }

@@ -1,4 +1,4 @@
-//! `agent`.
+//! The `agent` commands, which create and list agents, and send them tasks.
 
 use serde_json::{Value, json};
 use unibus_client::Unibus;

@@ -1,4 +1,4 @@
-//! `blob`.
+//! The `blob` commands, which upload files to a room and download them.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -24,7 +24,7 @@ use crate::terminal::args::{BlobCommand, Global};
 use crate::terminal::reader::{self, Reader};
 
 /// Time after which a progress bar appears.
-const BAR_AFTER: Duration = Duration::from_millis(500);
+const PROGRESS_BAR_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs a command of `blob`.
 pub async fn run(command: &BlobCommand, global: &Global, out: Output) -> Result<()> {
@@ -60,7 +60,7 @@ async fn put(
     let name = name.filter(|name| name != "-");
     let name = name.ok_or_else(|| Failure::usage(format!("{step}: the file has no name; add --name NAME")))?;
     files::check_name(&name).map_err(|why| Failure::usage(format!("{step}: {why}; add --name NAME")))?;
-    // Not the library's own files: Ctrl-C must end the command while it waits for a slow input.
+    // The SDK does not open the file itself, because Ctrl-C must end the command even while it waits for slow input.
     let (file, size): (Box<dyn AsyncRead + Unpin + Send>, _) = if is_stdin {
         (Box::new(tokio::io::stdin()), stdin_size())
     } else {
@@ -74,7 +74,7 @@ async fn put(
         (Box::new(file), Some(metadata.len()).filter(|size| *size > 0))
     };
     let publisher = publisher(bus.client(), subject, |publisher| publisher).await?;
-    let mut bar = Bar::new(size, out);
+    let mut bar = TransferProgress::new(size, out);
     let input = Put { subject, name: &name, id, size, step: &step };
     let stored = files::put(bus, &publisher, input, file, |read| bar.add(read)).await?;
     bar.end();
@@ -102,21 +102,21 @@ async fn get(bus: &Unibus, id: &MessagePlace, to: Option<&Path>, out: Output) ->
         ))
     };
     let mut reader = bus.file_of(&found.message).during(&step)?.ok_or_else(none)?;
-    let mut target = Target::open(to, reader.name(), &step)?;
-    let mut bar = Bar::new(Some(reader.size()), out);
+    let mut target = DownloadTarget::open(to, reader.name(), &step)?;
+    let mut bar = TransferProgress::new(Some(reader.size()), out);
     while let Some(part) = reader.next().await.during(&step)? {
-        target.write(&part).map_err(|error| unwritten(error, &step))?;
+        target.write(&part).map_err(|error| write_failure(error, &step))?;
         bar.add(part.len());
     }
     bar.end();
-    let Some(path) = target.finish().map_err(|error| unwritten(error, &step))? else { return Ok(()) };
+    let Some(path) = target.finish().map_err(|error| write_failure(error, &step))? else { return Ok(()) };
     let path = path.display().to_string();
     let stored = Stored { place: id.clone(), name: reader.name().into(), size: reader.size(), duplicate: None };
     out.either("blob", || describe(&stored, Some(&path)), || path.clone())
 }
 
-/// A reader that closes the output early is no failure.
-fn unwritten(error: io::Error, step: &str) -> Failure {
+/// Converts a write error to a failure. A broken pipe ends the command quietly, because the reader may stop early.
+fn write_failure(error: io::Error, step: &str) -> Failure {
     match error.kind() {
         io::ErrorKind::BrokenPipe => error.into(),
         _ => Failure::local(format!("{step}: {error}")),
@@ -137,12 +137,12 @@ fn describe(Stored { place, name, size, duplicate }: &Stored, file: Option<&str>
 }
 
 /// The destination of a blob: a file that appears when it is complete, or standard output.
-enum Target {
+enum DownloadTarget {
     File { path: PathBuf, partial: PathBuf, file: File },
     Stdout,
 }
 
-impl Target {
+impl DownloadTarget {
     fn open(to: Option<&Path>, name: &str, step: &str) -> Result<Self> {
         let path = match to {
             Some(path) if path == Path::new("-") => return Ok(Self::Stdout),
@@ -176,7 +176,7 @@ impl Target {
         }
     }
 
-    /// Completes the output and returns the file, if it is one.
+    /// Completes the output. Returns the path of the finished file, or `None` for standard output.
     fn finish(mut self) -> io::Result<Option<PathBuf>> {
         match &mut self {
             Self::File { path, partial, file } => {
@@ -189,34 +189,34 @@ impl Target {
     }
 }
 
-impl Drop for Target {
+impl Drop for DownloadTarget {
     fn drop(&mut self) {
-        // Gone if it was renamed.
+        // After a successful download, the partial file has been renamed and there is nothing to remove.
         if let Self::File { partial, .. } = self {
             drop(fs::remove_file(partial));
         }
     }
 }
 
-/// The progress of a longer transfer, on a terminal.
-struct Bar {
-    begun: Instant,
+/// A progress bar that appears on a terminal once a transfer has run for [`PROGRESS_BAR_DELAY`].
+struct TransferProgress {
+    started_at: Instant,
     total: Option<u64>,
     done: u64,
-    is_wanted: bool,
+    is_enabled: bool,
     bar: Option<ProgressBar>,
 }
 
-impl Bar {
+impl TransferProgress {
     fn new(total: Option<u64>, out: Output) -> Self {
-        let is_wanted = out.err_tty && !out.json;
-        Self { begun: Instant::now(), total, done: 0, is_wanted, bar: None }
+        let is_enabled = out.err_tty && !out.json;
+        Self { started_at: Instant::now(), total, done: 0, is_enabled, bar: None }
     }
 
     fn add(&mut self, bytes: usize) {
         self.done += bytes as u64;
-        if self.bar.is_none() && self.is_wanted && self.begun.elapsed() > BAR_AFTER {
-            self.bar = Some(draw(self.total));
+        if self.bar.is_none() && self.is_enabled && self.started_at.elapsed() > PROGRESS_BAR_DELAY {
+            self.bar = Some(new_progress_bar(self.total));
         }
         if let Some(bar) = &self.bar {
             bar.set_position(self.done);
@@ -230,7 +230,7 @@ impl Bar {
     }
 }
 
-fn draw(total: Option<u64>) -> ProgressBar {
+fn new_progress_bar(total: Option<u64>) -> ProgressBar {
     let template = match total {
         Some(_) => "{bar:20} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec}, {eta} left",
         None => "{spinner} {binary_bytes} {binary_bytes_per_sec}",
@@ -255,16 +255,16 @@ mod tests {
     fn a_file_appears_when_it_is_complete_and_never_over_another() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
-        let mut target = Target::open(Some(&path), "", "get").unwrap();
+        let mut target = DownloadTarget::open(Some(&path), "", "get").unwrap();
         target.write(b"half").unwrap();
         drop(target);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "unfinished files are removed");
-        let mut target = Target::open(Some(&path), "", "get").unwrap();
+        let mut target = DownloadTarget::open(Some(&path), "", "get").unwrap();
         target.write(b"whole").unwrap();
         assert!(!path.exists());
         assert_eq!(target.finish().unwrap().as_deref(), Some(&*path));
         assert_eq!(fs::read(&path).unwrap(), b"whole");
-        assert!(Target::open(Some(&path), "", "get").is_err());
+        assert!(DownloadTarget::open(Some(&path), "", "get").is_err());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! `chat`.
+//! The command `chat`, which shows a room's messages and publishes each line of standard input.
 
 use std::io::IsTerminal;
 
@@ -20,30 +20,35 @@ use crate::operations::stored;
 use crate::session::waits::Waits;
 use crate::session::{During, bus, publisher_on};
 use crate::terminal::args::{ChatArgs, Global};
-use crate::terminal::lines::{Decoded, LineError, Lines};
+use crate::terminal::lines::{LineError, Lines, Utf8Reader};
 
-const COMMANDS: &str = "/reply NUMBER TEXT, /react NUMBER TEXT, /thread [NAME] or /quit";
+const COMMANDS_HELP: &str = "/reply NUMBER TEXT, /react NUMBER TEXT, /thread [NAME] or /quit";
 
 /// Runs `chat`.
 pub async fn run(args: &ChatArgs, global: &Global, out: Output) -> Result<()> {
     let (client, _waits) = Waits::open(global, out)?;
     let bus = bus(client)?;
-    let screen = Screen { out, thread: args.thread.as_deref() };
+    let screen = ChatPrinter { out, thread: args.thread.as_deref() };
     let step = format!("chat in {}", args.subject);
     let subscribe = subscribe(&bus, args, out).await.map_err(|failure| failure.during(&step))?;
     let mut messages = subscribe.await.during(&step)?;
     show_earlier(&mut messages, &screen).await.map_err(|failure| failure.during(&step))?;
     if std::io::stdin().is_terminal() {
-        out.hint(format!("type a message, or {COMMANDS}"));
+        out.hint(format!("type a message, or {COMMANDS_HELP}"));
     }
 
     let (shown, mut progress) = watch::channel(0);
-    let mut writer =
-        Writer { bus: &bus, subject: &args.subject, thread: args.thread.clone(), publisher: None, last: 0 };
+    let mut writer = ChatSender {
+        bus: &bus,
+        subject: &args.subject,
+        thread: args.thread.clone(),
+        publisher: None,
+        last_sequence: 0,
+    };
     let write = async {
         writer.run(out).await?;
         // The sender lives as long as this future.
-        drop(progress.wait_for(|shown| *shown >= writer.last).await);
+        drop(progress.wait_for(|shown| *shown >= writer.last_sequence).await);
         Ok(())
     };
     let ended = tokio::select! {
@@ -58,7 +63,7 @@ pub async fn run(args: &ChatArgs, global: &Global, out: Output) -> Result<()> {
     ended.and(messages.finish().await.during(&step))
 }
 
-/// The subscription that begins with the newest messages of the room.
+/// Prepares a subscription that starts with the room's last `--last` messages.
 async fn subscribe(bus: &Unibus, args: &ChatArgs, out: Output) -> Result<Subscribe> {
     let room = bus.room(args.subject.as_str()).await.during("read the room")?;
     let subscribe = bus.subscribe(args.subject.as_str());
@@ -73,7 +78,7 @@ async fn subscribe(bus: &Unibus, args: &ChatArgs, out: Output) -> Result<Subscri
 }
 
 /// Shows the messages that were stored before the subscription.
-async fn show_earlier(messages: &mut Messages, screen: &Screen<'_>) -> Result<()> {
+async fn show_earlier(messages: &mut Messages, screen: &ChatPrinter<'_>) -> Result<()> {
     loop {
         match messages.next_item().await.transpose().during("read the room")? {
             Some((Item::Message(message), refusal)) => screen.show(&message, refusal)?,
@@ -83,9 +88,9 @@ async fn show_earlier(messages: &mut Messages, screen: &Screen<'_>) -> Result<()
     }
 }
 
-/// Shows messages as they arrive, and tells the sequence of each.
+/// Prints messages as they arrive, and sends the sequence of each to `shown`.
 #[allow(clippy::disallowed_types, reason = "the CLI is not simulated")]
-async fn show_new(messages: &mut Messages, screen: &Screen<'_>, shown: &watch::Sender<u64>) -> Result<()> {
+async fn show_new(messages: &mut Messages, screen: &ChatPrinter<'_>, shown: &watch::Sender<u64>) -> Result<()> {
     while let Some(item) = messages.next_item().await {
         match item {
             Ok((Item::Message(message), refusal)) => {
@@ -101,14 +106,14 @@ async fn show_new(messages: &mut Messages, screen: &Screen<'_>, shown: &watch::S
     Ok(())
 }
 
-/// The output of a chat.
-struct Screen<'a> {
+/// Prints the messages of a chat.
+struct ChatPrinter<'a> {
     out: Output,
-    /// The only thread that is shown.
+    /// If set, only the messages of this thread are printed.
     thread: Option<&'a str>,
 }
 
-impl Screen<'_> {
+impl ChatPrinter<'_> {
     fn show(&self, message: &Received, refusal: Option<Refusal>) -> Result<()> {
         let envelope = Envelope::of(message);
         if self.thread.is_some_and(|thread| envelope.thread.as_deref() != Some(thread)) {
@@ -141,8 +146,8 @@ impl Screen<'_> {
     }
 }
 
-/// The content of a message. Further lines are indented and control characters escaped, so that a sender cannot imitate
-/// another's message.
+/// Formats the content of a message. Continuation lines are indented and control characters are escaped, so that a
+/// sender cannot imitate another user's message.
 fn content(message: &Received, envelope: &Envelope, refusal: Option<Refusal>) -> String {
     if let Some(refusal) = refusal {
         return format!("* cannot be read: {refusal}");
@@ -159,9 +164,9 @@ fn content(message: &Received, envelope: &Envelope, refusal: Option<Refusal>) ->
     text.chain(files).collect::<Vec<_>>().join("\n    ")
 }
 
-/// A line that the user has typed.
+/// A parsed line of chat input: either a message or a slash command.
 #[derive(Debug, PartialEq, Eq)]
-enum Typed<'a> {
+enum InputLine<'a> {
     Say(&'a str),
     Reply(MessageRef, &'a str),
     React(MessageRef, &'a str),
@@ -169,7 +174,7 @@ enum Typed<'a> {
     Quit,
 }
 
-impl<'a> Typed<'a> {
+impl<'a> InputLine<'a> {
     fn parse(line: &'a str) -> Result<Self> {
         let Some(command) = line.strip_prefix('/') else { return Ok(Self::Say(line)) };
         if command.starts_with('/') {
@@ -186,29 +191,30 @@ impl<'a> Typed<'a> {
             ("quit", _) => Ok(Self::Quit),
             _ => {
                 let found = preview(line.as_bytes(), Some(40));
-                Err(Failure::usage(format!("chat: found {found}, expected {COMMANDS}; the line was not sent"))
+                Err(Failure::usage(format!("chat: found {found}, expected {COMMANDS_HELP}; the line was not sent"))
                     .remedy("to send a line that begins with a slash, type two slashes"))
             }
         }
     }
 }
 
-/// The input of a chat.
-struct Writer<'a> {
+/// Reads the lines that the user types, and publishes them.
+struct ChatSender<'a> {
     bus: &'a Unibus,
     subject: &'a Subject,
-    /// The thread of new messages.
+    /// The thread in which new messages are published, if any.
     thread: Option<String>,
-    /// Opened with the first message, because a reader of the room cannot publish.
+    /// The publisher, which is opened only for the first message, because a user who may only read cannot open one.
     publisher: Option<RoomPublisher>,
     /// The sequence of the last message that was sent.
-    last: u64,
+    last_sequence: u64,
 }
 
-impl Writer<'_> {
-    /// Sends lines until the input ends. At a terminal a failure is shown, and otherwise it ends the command.
+impl ChatSender<'_> {
+    /// Publishes lines until the input ends. If the input is a terminal, a failure is printed and the chat goes on;
+    /// otherwise it ends the command.
     async fn run(&mut self, out: Output) -> Result<()> {
-        let mut lines = Lines::new(BufReader::new(Decoded::new(tokio::io::stdin())), BODY_BYTES_MAX);
+        let mut lines = Lines::new(BufReader::new(Utf8Reader::new(tokio::io::stdin())), BODY_BYTES_MAX);
         loop {
             let line = match lines.next().await {
                 Ok(Some(line)) => line,
@@ -220,9 +226,9 @@ impl Writer<'_> {
                 }
             };
             let line = String::from_utf8_lossy(&line);
-            let followed = match Typed::parse(line.trim_end()) {
-                Ok(Typed::Quit) => return Ok(()),
-                Ok(typed) => self.follow(typed).await,
+            let followed = match InputLine::parse(line.trim_end()) {
+                Ok(InputLine::Quit) => return Ok(()),
+                Ok(typed) => self.handle_line(typed).await,
                 Err(failure) => Err(failure),
             };
             match followed {
@@ -232,22 +238,22 @@ impl Writer<'_> {
         }
     }
 
-    async fn follow(&mut self, typed: Typed<'_>) -> Result<()> {
+    async fn handle_line(&mut self, typed: InputLine<'_>) -> Result<()> {
         let message = match typed {
-            Typed::Say("") | Typed::Quit => return Ok(()),
-            Typed::Thread(name) => {
+            InputLine::Say("") | InputLine::Quit => return Ok(()),
+            InputLine::Thread(name) => {
                 self.thread = name.map(str::to_owned);
                 return Ok(());
             }
-            Typed::Say(text) => match &self.thread {
+            InputLine::Say(text) => match &self.thread {
                 Some(thread) => Message::new(text.to_owned()).header(headers::THREAD, thread),
                 None => Message::new(text.to_owned()),
             },
-            Typed::Reply(MessageRef::Position(position), text) => {
+            InputLine::Reply(MessageRef::Position(position), text) => {
                 Message::new(text.to_owned()).replying_at(&self.message(position.into()).await?, position)
             }
-            Typed::Reply(number, text) => Message::new(text.to_owned()).replying_to(&self.message(number).await?),
-            Typed::React(number, text) => Message::new(text.to_owned()).reacting_to(&self.message(number).await?),
+            InputLine::Reply(number, text) => Message::new(text.to_owned()).replying_to(&self.message(number).await?),
+            InputLine::React(number, text) => Message::new(text.to_owned()).reacting_to(&self.message(number).await?),
         };
 
         // A publisher that has failed sends nothing more, so the next line opens another.
@@ -255,7 +261,7 @@ impl Writer<'_> {
             Some(publisher) => publisher,
             None => publisher_on(self.bus, self.subject, |publisher| publisher).await?,
         };
-        self.last = publisher.send(message).await.during(format!("send to {}", self.subject))?.sequence.0;
+        self.last_sequence = publisher.send(message).await.during(format!("send to {}", self.subject))?.sequence.0;
         self.publisher = Some(publisher);
         Ok(())
     }
@@ -273,18 +279,18 @@ mod tests {
     #[test]
     fn a_line_is_a_message_unless_it_begins_with_one_slash() {
         for (line, typed) in [
-            ("hello /quit", Typed::Say("hello /quit")),
-            ("//etc is full", Typed::Say("/etc is full")),
-            ("/reply #7  yes, it is", Typed::Reply(7.into(), "yes, it is")),
-            ("/react 7 +1", Typed::React(7.into(), "+1")),
-            ("/thread next release", Typed::Thread(Some("next release"))),
-            ("/thread", Typed::Thread(None)),
-            ("/quit", Typed::Quit),
+            ("hello /quit", InputLine::Say("hello /quit")),
+            ("//etc is full", InputLine::Say("/etc is full")),
+            ("/reply #7  yes, it is", InputLine::Reply(7.into(), "yes, it is")),
+            ("/react 7 +1", InputLine::React(7.into(), "+1")),
+            ("/thread next release", InputLine::Thread(Some("next release"))),
+            ("/thread", InputLine::Thread(None)),
+            ("/quit", InputLine::Quit),
         ] {
-            assert_eq!(Typed::parse(line).unwrap(), typed);
+            assert_eq!(InputLine::parse(line).unwrap(), typed);
         }
         for line in ["/etc is full", "/reply 7", "/reply seven yes", "/"] {
-            assert!(Typed::parse(line).unwrap_err().message.contains("was not sent"), "{line}");
+            assert!(InputLine::parse(line).unwrap_err().message.contains("was not sent"), "{line}");
         }
     }
 }

@@ -21,7 +21,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
 use self::retry_file::RetryFile;
-use super::sink::{Form, Sink};
+use super::sink::{MessageForm, Sink};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, ordinal, with_schema};
 use crate::base::parse::is_plain;
@@ -33,18 +33,18 @@ use crate::session::bus;
 use crate::session::waits::Waits;
 use crate::terminal::args::{ConsumeArgs, Global};
 use crate::terminal::reader::{self, Reader};
-use crate::terminal::supervisor::NotStarted;
+use crate::terminal::supervisor::StartError;
 use crate::terminal::supervisor::environment::Environment;
 use crate::terminal::supervisor::handler::{self, Handler, Input, Outputs};
 use crate::terminal::supervisor::relay::Relays;
 
-/// Messages that are fetched beyond the one that is printed next, which makes batches of 128.
+/// Number of messages that are fetched ahead of the one being printed, which makes batches of 128.
 const PREFETCH: usize = 127;
-/// Time that the reader of a pipe has to take a message when the command is to end.
-const LAST_CHANCE: Duration = Duration::from_secs(1);
+/// Time that a pipe's reader still gets to read the current message after a stop was requested.
+const SHUTDOWN_WRITE_GRACE: Duration = Duration::from_secs(1);
 
 /// The result of one job.
-type Handled = std::result::Result<(), JobError>;
+type JobResult = std::result::Result<(), JobError>;
 
 /// Runs `consume`.
 pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()> {
@@ -55,7 +55,7 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
         None => check_rooms(&client, &args.rooms).await?,
     }
     let bus = bus(client)?;
-    let work = Arc::new(Work {
+    let work = Arc::new(ConsumeRun {
         bus: bus.clone(),
         name: args.name.clone(),
         handler: Handler::new(&args.command, args.grace),
@@ -64,7 +64,7 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
         waits,
         stop: Stop::listen(),
         reader: Reader::of_stdout(),
-        sink: tokio::sync::Mutex::new(Sink::new(Form::of(args.raw, args.lines), out)?),
+        sink: tokio::sync::Mutex::new(Sink::new(MessageForm::of(args.raw, args.lines), out)?),
         relays: (args.parallel > 1).then(Relays::default),
         tally: Mutex::default(),
         aborted: SetOnce::new(),
@@ -79,9 +79,9 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
     }
 
     let end = match (work.aborted.get(), end) {
-        (Some(Abort::Failed(failure)), _) => Err(failure.clone()),
+        (Some(AbortReason::Failed(failure)), _) => Err(failure.clone()),
         (_, Err(error)) => Err(Failure::from(error)),
-        (Some(Abort::Unread), Ok(WorkerEnd::Shutdown)) => {
+        (Some(AbortReason::OutputClosed), Ok(WorkerEnd::Shutdown)) => {
             return Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
         }
         (_, Ok(end)) => Ok(end),
@@ -93,13 +93,13 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
     });
     match end.map_err(|failure| failure.during(format!("consume {} of {}", args.name, args.rooms)))? {
         WorkerEnd::Counted => Ok(()),
-        WorkerEnd::Empty => work.check_left(&args.rooms).await,
+        WorkerEnd::Empty => work.check_unfinished(&args.rooms).await,
         _ => Err(Failure::interrupted()),
     }
 }
 
-/// The worker that the arguments describe.
-fn worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<Work>) -> Worker {
+/// Builds an SDK worker from the arguments of `consume`.
+fn worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<ConsumeRun>) -> Worker {
     let observer = work.clone();
     let worker = bus
         .worker(args.rooms.as_str(), args.name.as_str())
@@ -112,19 +112,19 @@ fn worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<Work>) -> Worker {
     if args.until_empty { worker.until_empty().fail_on_outage() } else { worker }
 }
 
-/// A reason of this program to end the worker.
-enum Abort {
+/// The reason why this program, rather than the user, ends the worker.
+enum AbortReason {
     /// The reader of standard output is gone.
-    Unread,
+    OutputClosed,
     /// The output cannot be written, or the command cannot be started.
     Failed(Failure),
 }
 
-/// A run of `consume`.
-struct Work {
+/// The state of one run of `consume`, which all its jobs share.
+struct ConsumeRun {
     bus: Unibus,
     name: ConsumerName,
-    /// The command. Without one, messages are printed.
+    /// The external command that handles each job. Without one, messages are printed.
     handler: Option<Handler>,
     /// Time after which a command is stopped.
     time_limit: Duration,
@@ -133,43 +133,44 @@ struct Work {
     stop: Stop,
     reader: Option<Reader>,
     sink: tokio::sync::Mutex<Sink>,
-    /// Set if commands run in parallel. A single command writes to the streams of this process directly.
+    /// Relays the output of commands that run in parallel. `None` if only one runs at a time, because it then writes
+    /// directly to this process's streams.
     relays: Option<Relays>,
     tally: Mutex<Tally>,
-    aborted: SetOnce<Abort>,
+    aborted: SetOnce<AbortReason>,
 }
 
-/// Counts of the messages, by result.
+/// Counts the processed messages by outcome, for the summary at the end.
 #[derive(Default)]
 struct Tally {
     acked: u64,
-    again: BTreeSet<(RoomId, Sequence)>,
+    awaiting_retry: BTreeSet<(RoomId, Sequence)>,
     dead: u64,
-    unopened: BTreeSet<(RoomId, Sequence)>,
+    undecryptable: BTreeSet<(RoomId, Sequence)>,
 }
 
 impl Tally {
     fn ack(&mut self, place: (RoomId, Sequence)) {
         self.acked += 1;
-        self.again.remove(&place);
-        self.unopened.remove(&place);
+        self.awaiting_retry.remove(&place);
+        self.undecryptable.remove(&place);
     }
 
     fn fail(&mut self, failed: &FailedJob) {
         let place = (failed.room_id, failed.sequence);
         if failed.is_dead {
-            self.again.remove(&place);
+            self.awaiting_retry.remove(&place);
             self.dead += 1;
         } else {
-            self.again.insert(place);
+            self.awaiting_retry.insert(place);
         }
     }
 
     fn summary(&self) -> String {
         let others = [
-            (self.again.len() as u64, "to come again"),
+            (self.awaiting_retry.len() as u64, "to come again"),
             (self.dead, "set aside as dead"),
-            (self.unopened.len() as u64, "that cannot be decrypted yet"),
+            (self.undecryptable.len() as u64, "that cannot be decrypted yet"),
         ];
         let others = others.iter().filter(|(number, _)| *number > 0);
         let others: String = others.map(|(number, what)| format!(", {} {what}", count(*number, "message"))).collect();
@@ -177,8 +178,9 @@ impl Tally {
     }
 }
 
-impl Work {
-    /// Completes when the worker is to end.
+impl ConsumeRun {
+    /// Completes when the worker should stop: after an abort, on a stop signal, or when nobody reads the printed
+    /// messages.
     async fn shutdown(self: Arc<Self>) {
         // Commands may not use standard output.
         let reader = self.reader.as_ref().filter(|_| self.handler.is_none());
@@ -186,17 +188,18 @@ impl Work {
             biased;
             _ = self.aborted.wait() => {}
             () = self.stop.wanted() => {}
-            () = reader::gone(reader) => drop(self.abort(Abort::Unread)),
+            () = reader::gone(reader) => drop(self.abort(AbortReason::OutputClosed)),
         }
     }
 
-    /// Ends the worker for the first reason that is given. Returning the result gives the job to another worker.
-    fn abort(&self, reason: Abort) -> JobError {
+    /// Tells the worker to stop, and records `reason` unless one is already set. A handler that returns the resulting
+    /// error releases its job to another worker.
+    fn abort(&self, reason: AbortReason) -> JobError {
         drop(self.aborted.set(reason));
         JobError::shutdown()
     }
 
-    async fn handle(self: Arc<Self>, job: Job) -> Handled {
+    async fn handle(self: Arc<Self>, job: Job) -> JobResult {
         self.waits.over();
         match &self.handler {
             None => self.print(job).await,
@@ -204,15 +207,16 @@ impl Work {
         }
     }
 
-    /// Prints a message. It is done once it is written, or in a pipe once its reader has taken it.
-    async fn print(&self, job: Job) -> Handled {
+    /// Prints a job's message. The job succeeds once the message is written or, with a pipe, once the reader has read
+    /// it.
+    async fn print(&self, job: Job) -> JobResult {
         let last_chance = async {
-            // A file takes everything at once.
+            // A write to a regular file never waits for a reader, so it needs no time limit.
             match self.reader {
                 Some(_) => self.stop.wanted().await,
                 None => pending().await,
             }
-            tokio::time::sleep(LAST_CHANCE).await;
+            tokio::time::sleep(SHUTDOWN_WRITE_GRACE).await;
         };
         tokio::select! {
             biased;
@@ -221,13 +225,13 @@ impl Work {
         }
     }
 
-    async fn write(&self, Job { message, position, .. }: Job) -> Handled {
+    async fn write(&self, Job { message, position, .. }: Job) -> JobResult {
         let mut sink = self.sink.lock().await;
         let file = if sink.is_raw() { self.file_of(&message)? } else { None };
         let Some(mut file) = file else {
             sink.set_position(Some(position));
             let bytes = sink.render(&Item::Message(message)).map_err(|error| self.output_failed(error))?;
-            return self.hand_over(&mut sink, &bytes).await;
+            return self.write_and_wait(&mut sink, &bytes).await;
         };
 
         let name = file.name().to_owned();
@@ -235,18 +239,18 @@ impl Work {
         loop {
             match file.next().await {
                 Ok(Some(part)) => {
-                    self.hand_over(&mut sink, &part).await?;
+                    self.write_and_wait(&mut sink, &part).await?;
                     last_byte = part.last().copied().or(last_byte);
                 }
                 Ok(None) => {
-                    let ending = sink.ending_after(last_byte);
-                    return if ending.is_empty() { Ok(()) } else { self.hand_over(&mut sink, ending).await };
+                    let ending = sink.terminator_after(last_byte);
+                    return if ending.is_empty() { Ok(()) } else { self.write_and_wait(&mut sink, ending).await };
                 }
                 Err(error) => {
                     // The reader could not tell where the incomplete file ends, so nothing may follow it.
                     if last_byte.is_some() {
                         let step = format!("sequence {}: only a part of {name:?} was written", message.sequence);
-                        self.abort(Abort::Failed(Failure::from(error.clone()).during(step)));
+                        self.abort(AbortReason::Failed(Failure::from(error.clone()).during(step)));
                     }
                     return Err(JobError::retry(error.message));
                 }
@@ -259,20 +263,21 @@ impl Work {
         self.bus.file_of(message).map_err(|error| JobError::retry(error.message))
     }
 
-    async fn hand_over(&self, sink: &mut Sink, bytes: &[u8]) -> Handled {
-        match sink.hand_over(bytes, self.reader.as_ref()).await {
+    async fn write_and_wait(&self, sink: &mut Sink, bytes: &[u8]) -> JobResult {
+        match sink.write_and_wait(bytes, self.reader.as_ref()).await {
             Ok(true) => sink.flush().map_err(|error| self.output_failed(error)),
-            Ok(false) => Err(self.abort(Abort::Unread)),
+            Ok(false) => Err(self.abort(AbortReason::OutputClosed)),
             Err(error) => Err(self.output_failed(error)),
         }
     }
 
     fn output_failed(&self, error: impl Into<Failure>) -> JobError {
-        self.abort(Abort::Failed(error.into()))
+        self.abort(AbortReason::Failed(error.into()))
     }
 
-    /// Runs the command for a job. The reasons for failures name nothing from the message, because nodes read them.
-    async fn execute(&self, handler: &Handler, job: Job) -> Handled {
+    /// Runs the external command for a job. Failure reasons must not quote the message, because the nodes can read
+    /// them.
+    async fn execute(&self, handler: &Handler, job: Job) -> JobResult {
         let name = handler.name();
         let Job { message, deliveries, position, .. } = job;
         let mut environment = Environment::of(&message);
@@ -301,7 +306,7 @@ impl Work {
         let ended = started.map_err(|error| self.not_started(name, error))?.finish(input, self.time_limit).await;
         if let Some(relay) = relay {
             relay.finish().await.map_err(|error| match error.kind() {
-                io::ErrorKind::BrokenPipe => self.output_unread(),
+                io::ErrorKind::BrokenPipe => self.output_closed(),
                 _ => self.output_failed(error),
             })?;
         }
@@ -310,11 +315,11 @@ impl Work {
             Ok(status) if status.success() => return Ok(()),
             // The job is not at fault, so this delivery does not count.
             Ok(status) if self.stop.has_killed(status).await => return Err(JobError::shutdown()),
-            Ok(status) => handler::words(status),
+            Ok(status) => handler::exit_status_text(status),
             Err(reason) => reason,
         };
         if self.reader.as_ref().is_some_and(Reader::is_gone) {
-            return Err(self.output_unread());
+            return Err(self.output_closed());
         }
         let delay = retry_file.delay().unwrap_or_else(|why| {
             self.out.hint(format!("warning: UNIBUS_RETRY_FILE: {why}; the consumer's own retry delay applies"));
@@ -327,25 +332,25 @@ impl Work {
     }
 
     /// Ends the worker because its command cannot be started.
-    fn not_started(&self, name: &str, error: NotStarted) -> JobError {
+    fn not_started(&self, name: &str, error: StartError) -> JobError {
         let failure = match error {
-            NotStarted::Program(why) => {
+            StartError::Program(why) => {
                 Failure::usage(format!("cannot run {name:?}: {why}; expected an executable program"))
             }
             // Ctrl-C also reaches a watchdog that is just starting.
-            NotStarted::Setup(_) if self.stop.is_wanted() => return JobError::shutdown(),
-            NotStarted::Setup(why) => Failure::local(format!("prepare to run {name:?}: {why}"))
+            StartError::Setup(_) if self.stop.is_wanted() => return JobError::shutdown(),
+            StartError::Setup(why) => Failure::local(format!("prepare to run {name:?}: {why}"))
                 .remedy("lower --parallel, or raise the limits on open files and processes (`ulimit -n`, `ulimit -u`)"),
         };
-        self.abort(Abort::Failed(failure))
+        self.abort(AbortReason::Failed(failure))
     }
 
     /// Ends the worker because nobody reads the command's output. The reader of the next run gets the message.
-    fn output_unread(&self) -> JobError {
+    fn output_closed(&self) -> JobError {
         if !self.aborted.initialized() {
             self.out.hint("stopped, because the program reading the command's output has exited");
         }
-        self.abort(Abort::Unread)
+        self.abort(AbortReason::OutputClosed)
     }
 
     /// Counts the outcome of a delivery, and tells the user unless it is a success.
@@ -372,10 +377,11 @@ impl Work {
 
     fn report_deferred(&self, message: &Received, refusal: Refusal) {
         let Received { subject, sequence, .. } = message;
-        if !self.tally.lock().unopened.insert((message.room_id, *sequence)) {
+        if !self.tally.lock().undecryptable.insert((message.room_id, *sequence)) {
             return;
         }
-        // Standard output belongs to the command, if there is one. JSON has no hints, so it keeps the line.
+        // If there is a command, standard output belongs to it. With `--json` the line is still printed, because hints
+        // are not.
         let has_line = self.handler.is_none() || self.out.json;
         let is_ending = self.stop.is_wanted() || self.aborted.initialized();
         if has_line && !is_ending {
@@ -430,18 +436,18 @@ impl Work {
         self.out.hint(format!("sequence {sequence} failed ({reason}), {delivery} of {deliveries_max}: {became}"));
     }
 
-    /// Reports the messages that are left although none can be delivered now.
-    async fn check_left(&self, rooms: &SubjectFilter) -> Result<()> {
+    /// Fails if the consumer still has unfinished messages in one of `rooms`, although none can be delivered now.
+    async fn check_unfinished(&self, rooms: &SubjectFilter) -> Result<()> {
         if let Some(subject) = rooms.as_subject() {
-            return self.check_left_in(&subject).await;
+            return self.check_unfinished_in(&subject).await;
         }
         for subject in rooms_with(self.bus.client(), rooms, &self.name).await? {
-            self.check_left_in(&subject).await?;
+            self.check_unfinished_in(&subject).await?;
         }
         Ok(())
     }
 
-    async fn check_left_in(&self, subject: &Subject) -> Result<()> {
+    async fn check_unfinished_in(&self, subject: &Subject) -> Result<()> {
         let name = &self.name;
         let state = find(self.bus.client(), subject, name).await?;
         let in_hand = state.unacked.saturating_sub(state.waiting);

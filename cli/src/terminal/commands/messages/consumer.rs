@@ -1,4 +1,4 @@
-//! `consumer`.
+//! The `consumer` commands, which create, list, change and remove consumers.
 
 mod dead;
 mod explain;

@@ -1,4 +1,4 @@
-//! `explain`: the reason why a message can or cannot be read.
+//! The command `explain`, which tells why this device can or cannot read a message.
 
 use serde_json::json;
 use unibus_client::e2e::{Opened, Refusal};
@@ -13,7 +13,7 @@ use crate::operations::stored;
 use crate::session::{Session, bus};
 use crate::terminal::args::{ExplainArgs, Global};
 
-/// Runs `explain`; the number is the exit code: 0 if the message can be read.
+/// Runs `explain`, and returns the exit code, which is 0 if the message can be read.
 pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8> {
     let client = Session::open(global, out)?.client;
     if let Some(name) = &args.consumer {

@@ -1,4 +1,4 @@
-//! Commands that publish, read and work on messages and files.
+//! Commands that publish, read and process messages and files.
 
 pub mod agent;
 pub mod blob;

@@ -1,4 +1,4 @@
-//! The part of a timeline that the options of `sub` select.
+//! Resolves the options of `sub` that select which of a room's messages to show.
 
 use std::time::Duration;
 
@@ -10,27 +10,28 @@ use crate::base::parse::StartAt;
 use crate::base::time::{Moment, Twice, rfc3339};
 use crate::terminal::args::SubArgs;
 
-/// Largest lag of the log time behind the clock of a node.
-const CLOCKS_APART: Duration = Duration::from_secs(1);
+/// Maximum time by which the timestamps of messages are expected to lag behind a node's clock. `--until` waits this
+/// much longer.
+const LOG_TIME_LAG_MAX: Duration = Duration::from_secs(1);
 
-/// The part of a timeline to show.
-pub struct Range {
-    /// Start in each room, unless `--last` or a position is given.
+/// The range of messages that `sub` shows.
+pub struct MessageRange {
+    /// Where to start in each room, unless `--last` or a position is given.
     pub start: Start,
-    /// Ends at the newest message that is stored now.
+    /// Whether to stop at the newest message that is already stored, instead of waiting for new ones.
     pub until_end: bool,
-    /// Omits messages that were stored at this log time or later.
+    /// If set, messages stored at this time or later are omitted. In milliseconds since the Unix epoch.
     pub until_ms: Option<u64>,
-    /// Ends after this time.
-    pub ends: Option<Duration>,
+    /// If set, the command ends after running this long.
+    pub stop_after: Option<Duration>,
 }
 
-impl Range {
-    /// The range that the arguments select. Times are relative to the clock of a node, as that of this machine may be
-    /// wrong.
+impl MessageRange {
+    /// Resolves the arguments of `sub` to a range. Relative times count from a node's clock, because this machine's
+    /// clock may be wrong.
     pub async fn of(args: &SubArgs, client: &Client, out: Output) -> Result<Self> {
         let start = args.from.map_or(Start::Latest, StartAt::unchecked);
-        let mut range = Self { start, until_end: args.until_end, until_ms: None, ends: None };
+        let mut range = Self { start, until_end: args.until_end, until_ms: None, stop_after: None };
         if args.since.is_none() && args.until.is_none() {
             return Ok(range);
         }
@@ -59,7 +60,7 @@ impl Range {
             let ms = resolve("--until", until, Twice::Second)?;
             range.until_ms = Some(ms);
             range.until_end |= ms <= now_ms;
-            range.ends = ms.checked_sub(now_ms).map(|left| Duration::from_millis(left) + CLOCKS_APART);
+            range.stop_after = ms.checked_sub(now_ms).map(|left| Duration::from_millis(left) + LOG_TIME_LAG_MAX);
         }
         Ok(range)
     }

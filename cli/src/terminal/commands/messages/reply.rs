@@ -1,4 +1,4 @@
-//! `reply`.
+//! The command `reply`, which answers a room's requests by running a program for each.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +17,15 @@ use crate::terminal::args::ReplyArgs;
 use crate::terminal::supervisor::environment::Environment;
 use crate::terminal::supervisor::handler::{Handler, Input, Outputs, output_pipe};
 
-/// Time in which output is collected before it is shown as one part.
-const PART_EVERY: Duration = Duration::from_millis(50);
+/// With `--stream`, the program's output is collected for this long before it is sent as one part of the reply.
+const STREAM_PART_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs `reply`.
 pub async fn run(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
     let (client, waits) = Waits::open(global, out)?;
     let step = format!("reply in {}", args.subject);
     let service = bus(client)?.serve(args.subject.as_str()).await.during(&step)?;
-    // Starting a command costs more than the search that a direct request would save.
+    // Direct requests would only save the search for a replier, which costs less than starting a command.
     let service = service.direct(false).on_unreadable(move |request, error| {
         let why = error.refusal().map_or(error.message, |refusal| refusal.to_string());
         out.talk(format!("warning: a request of {} stays unanswered, as it cannot be read: {why}", request.user));
@@ -49,7 +49,8 @@ pub async fn run(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
     if args.count == Some(answered) { Ok(()) } else { Err(Failure::interrupted()) }
 }
 
-/// The output of the command, or the reason why there is no answer.
+/// Runs the handler's program for a request, and returns its output or the reason for its failure. With `streams`, the
+/// output is also sent in parts as it appears.
 async fn answer(handler: &Handler, streams: bool, asked: &Request) -> std::result::Result<Vec<u8>, String> {
     let name = handler.name();
     let (mut output, stdout) = output_pipe().map_err(|error| format!("run {name:?}: {error}"))?;
@@ -60,7 +61,7 @@ async fn answer(handler: &Handler, streams: bool, asked: &Request) -> std::resul
         loop {
             let shown = written.len();
             let mut is_open = output.read_buf(&mut written).await? > 0;
-            let until = Instant::now() + PART_EVERY;
+            let until = Instant::now() + STREAM_PART_INTERVAL;
             while is_open
                 && streams
                 && let Ok(read) = timeout_at(until, output.read_buf(&mut written)).await
@@ -75,7 +76,7 @@ async fn answer(handler: &Handler, streams: bool, asked: &Request) -> std::resul
                 return Ok(());
             }
             if streams {
-                // A lost part comes with the answer.
+                // If this part is lost, the final reply still contains it.
                 drop(asked.show(shown, written[shown..].to_vec()).await);
             }
         }

@@ -1,10 +1,10 @@
-//! `request`.
+//! The command `request`, which sends a request to a room and prints the reply.
 
 use std::io::Write;
 
 use unibus_client::Item;
 
-use super::sink::{Form, Sink};
+use super::sink::{MessageForm, Sink};
 use crate::base::exit::Result;
 use crate::base::output::Output;
 use crate::operations::request;
@@ -31,10 +31,10 @@ pub async fn request(args: &RequestArgs, global: &Global, out: Output) -> Result
 
     let ends_line = reply.body.ends_with(b"\n");
     if out.json {
-        let mut sink = Sink::new(Form::Full, out)?;
+        let mut sink = Sink::new(MessageForm::Full, out)?;
         sink.write(&Item::Message(reply))?;
         sink.flush()?;
     }
-    // The prompt gets a line of its own.
+    // End the line, so that the shell's prompt starts on a new one.
     if out.out_tty && !out.json && !ends_line { out.line("") } else { Ok(()) }
 }

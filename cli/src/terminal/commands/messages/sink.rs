@@ -1,4 +1,4 @@
-//! Output of received messages and changes of members: as text, as JSON, or only the bodies.
+//! Prints received messages and membership changes as text, as JSON, or as bare bodies.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -19,14 +19,14 @@ use crate::operations::rooms::role_name;
 use crate::operations::state::times::fired_early;
 use crate::terminal::reader::Reader;
 
-/// Bytes after which output is written; it is also written when no more messages are waiting.
-const WRITE_BYTES: usize = 128 << 10;
-/// Characters of a body that are shown on a terminal; in a pipe it is complete.
+/// Size of the output buffer in bytes. The buffer is also flushed whenever no more messages are waiting.
+const WRITE_BUFFER_BYTES: usize = 128 << 10;
+/// Maximum number of characters of a body that a terminal shows. Output to a pipe has the whole body.
 const PREVIEW_WIDTH: usize = 200;
 
 /// The parts of messages that the user wants to see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum MessageForm {
     /// Metadata and body, as text or JSON.
     Full,
     /// The bodies, with nothing between them.
@@ -35,7 +35,7 @@ pub enum Form {
     Lines,
 }
 
-impl Form {
+impl MessageForm {
     /// The form that `--raw` and `--lines` select.
     pub fn of(raw: bool, lines: bool) -> Self {
         match (raw, lines) {
@@ -48,43 +48,44 @@ impl Form {
 
 /// The format of the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Style {
+enum OutputStyle {
     Raw,
     Lines,
     Json,
     Text { width: Option<usize> },
 }
 
-impl Style {
-    /// The bytes that follow a body with this last byte.
-    fn ending_after(self, last_byte: Option<u8>) -> &'static [u8] {
+impl OutputStyle {
+    /// Returns the terminator to write after a body that ends with `last_byte`: a newline if `--lines` needs one, or
+    /// else nothing.
+    fn terminator_after(self, last_byte: Option<u8>) -> &'static [u8] {
         if self == Self::Lines && last_byte != Some(b'\n') { b"\n" } else { b"" }
     }
 }
 
-/// Writes items to standard output.
+/// Writes the items of a subscription to standard output, and counts them.
 pub struct Sink {
     writer: BufWriter<File>,
     out: Output,
-    style: Style,
+    style: OutputStyle,
     messages: u64,
     bytes: u64,
-    last: Option<u64>,
-    /// The position of the next message, for JSON.
+    last_sequence: Option<u64>,
+    /// The position of the next message, which only JSON output includes.
     position: Option<Position>,
-    unopened: PassedOver,
-    files: PassedOver,
+    undecryptable: SkippedMessages,
+    files: SkippedMessages,
 }
 
-/// Messages whose content is missing in the output.
+/// Counts the messages whose content was left out of the output.
 #[derive(Default)]
-struct PassedOver {
+struct SkippedMessages {
     count: u64,
-    /// Subject and sequence of the first.
+    /// Subject and sequence of the first message that was left out.
     first: Option<(Arc<str>, u64)>,
 }
 
-impl PassedOver {
+impl SkippedMessages {
     fn note(&mut self, message: &Received) {
         self.count += 1;
         self.first.get_or_insert_with(|| (message.subject.clone(), message.sequence.0));
@@ -92,29 +93,40 @@ impl PassedOver {
 }
 
 impl Sink {
-    /// Writes to standard output.
-    pub fn new(form: Form, out: Output) -> Result<Self> {
+    /// Creates a sink that writes to standard output in the given form.
+    pub fn new(form: MessageForm, out: Output) -> Result<Self> {
         // The standard library's own standard output flushes after each line.
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let style = match form {
-            Form::Raw => Style::Raw,
-            Form::Lines => Style::Lines,
-            Form::Full if out.json => Style::Json,
-            Form::Full => Style::Text { width: out.out_tty.then_some(PREVIEW_WIDTH) },
+            MessageForm::Raw => OutputStyle::Raw,
+            MessageForm::Lines => OutputStyle::Lines,
+            MessageForm::Full if out.json => OutputStyle::Json,
+            MessageForm::Full => OutputStyle::Text { width: out.out_tty.then_some(PREVIEW_WIDTH) },
         };
-        let writer = BufWriter::with_capacity(WRITE_BYTES, stdout);
-        let (unopened, files) = (PassedOver::default(), PassedOver::default());
-        Ok(Self { writer, out, style, messages: 0, bytes: 0, last: None, position: None, unopened, files })
+        let writer = BufWriter::with_capacity(WRITE_BUFFER_BYTES, stdout);
+        let (undecryptable, files) = (SkippedMessages::default(), SkippedMessages::default());
+        Ok(Self {
+            writer,
+            out,
+            style,
+            messages: 0,
+            bytes: 0,
+            last_sequence: None,
+            position: None,
+            undecryptable,
+            files,
+        })
     }
 
     /// Returns whether only bodies are written.
     pub fn is_raw(&self) -> bool {
-        matches!(self.style, Style::Raw | Style::Lines)
+        matches!(self.style, OutputStyle::Raw | OutputStyle::Lines)
     }
 
-    /// The bytes that follow the content of a file with this last byte.
-    pub fn ending_after(&self, last_byte: Option<u8>) -> &'static [u8] {
-        self.style.ending_after(last_byte)
+    /// Returns the terminator to write after a file that ends with `last_byte`: a newline if `--lines` needs one, or
+    /// else nothing.
+    pub fn terminator_after(&self, last_byte: Option<u8>) -> &'static [u8] {
+        self.style.terminator_after(last_byte)
     }
 
     /// Sets the position of the message that is written next.
@@ -122,12 +134,12 @@ impl Sink {
         self.position = position;
     }
 
-    /// Writes an item.
+    /// Writes a message or a membership change to the output buffer.
     pub fn write(&mut self, item: &Item) -> io::Result<()> {
         if let Item::Message(message) = item {
             self.messages += 1;
             self.bytes += message.body.len() as u64;
-            self.last = place(message).or(self.last);
+            self.last_sequence = stored_sequence(message).or(self.last_sequence);
             if self.is_raw() && message.blob().is_some() {
                 self.files.note(message);
             }
@@ -135,36 +147,36 @@ impl Sink {
         write_item(&mut self.writer, item, self.position, self.style)
     }
 
-    /// The bytes that [`write`](Self::write) would write.
+    /// Returns the bytes that [`write`](Self::write) would write for `item`, without writing them.
     pub fn render(&self, item: &Item) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         write_item(&mut bytes, item, self.position, self.style)?;
         Ok(bytes)
     }
 
-    /// Writes bytes of a message. In a pipe it completes when its `reader` has taken them; returns false if the
-    /// reader left before.
-    pub async fn hand_over(&mut self, bytes: &[u8], reader: Option<&Reader>) -> io::Result<bool> {
+    /// Writes `bytes` to standard output. If that is a pipe, waits until its `reader` has read them, and returns false
+    /// if the reader closes the pipe first.
+    pub async fn write_and_wait(&mut self, bytes: &[u8], reader: Option<&Reader>) -> io::Result<bool> {
         let Some(reader) = reader else { return self.writer.write_all(bytes).map(|()| true) };
         self.writer.flush()?;
-        reader.hand_over(self.writer.get_mut(), bytes).await
+        reader.write_and_wait(self.writer.get_mut(), bytes).await
     }
 
     /// Writes a line in place of a message that cannot be shown, with the reason.
     pub fn write_unreadable(&mut self, message: &Received, refusal: Refusal) -> io::Result<()> {
         self.messages += 1;
-        self.last = place(message).or(self.last);
-        self.unopened.note(message);
+        self.last_sequence = stored_sequence(message).or(self.last_sequence);
+        self.undecryptable.note(message);
         match self.style {
-            Style::Raw | Style::Lines => Ok(()),
-            Style::Json => {
+            OutputStyle::Raw | OutputStyle::Lines => Ok(()),
+            OutputStyle::Json => {
                 let mut value = describe(message, self.position);
                 value["body"] = Value::Null;
                 value["unreadable"] = refusal.as_str().into();
                 writeln!(self.writer, "{}", with_schema("message", value))
             }
-            Style::Text { .. } => {
-                let (time, place) = (rfc3339(message.time_ms), place_words(message));
+            OutputStyle::Text { .. } => {
+                let (time, place) = (rfc3339(message.time_ms), sequence_text(message));
                 let (subject, user) = (&message.subject, &message.user);
                 let why = fired_early(message, refusal).unwrap_or_else(|| refusal.to_string());
                 writeln!(
@@ -176,16 +188,16 @@ impl Sink {
         }
     }
 
-    /// Writes a line in place of a change of members that no member has signed, whatever a node says.
-    pub fn write_doubted(&mut self, change: &RosterChange, refusal: Refusal) -> io::Result<()> {
+    /// Writes a warning line in place of a membership change that has no valid signature by a member.
+    pub fn write_unverified_change(&mut self, change: &RosterChange, refusal: Refusal) -> io::Result<()> {
         match self.style {
-            Style::Raw | Style::Lines => Ok(()),
-            Style::Json => {
+            OutputStyle::Raw | OutputStyle::Lines => Ok(()),
+            OutputStyle::Json => {
                 let mut value = describe_roster(change);
                 value["refused"] = refusal.as_str().into();
                 writeln!(self.writer, "{}", with_schema("roster_event", value))
             }
-            Style::Text { .. } => {
+            OutputStyle::Text { .. } => {
                 let (time, subject, sequence) = (rfc3339(change.time_ms), &change.subject, change.sequence);
                 writeln!(
                     self.writer,
@@ -197,31 +209,34 @@ impl Sink {
         }
     }
 
-    /// Warns of the first message that an output of bodies skips: a live subscription may never get to its summary.
+    /// Warns about the first undecryptable message that `--raw` or `--lines` skips. The warning cannot wait for the
+    /// summary, because a live subscription may never end.
     pub fn warn_of_gap(&self, message: &Received, refusal: Refusal) {
-        if self.is_raw() && self.unopened.count == 0 {
+        if self.is_raw() && self.undecryptable.count == 0 {
             self.out.hint(format!(
                 "warning: the message with sequence {} in room {} cannot be decrypted [{}] and is left out of the \
                  output; further such messages are left out too, and counted when the command ends",
-                place_words(message),
+                sequence_text(message),
                 message.subject,
                 refusal.as_str()
             ));
         }
     }
 
-    /// The failure if messages were skipped because they cannot be opened.
-    pub fn unopened(&self) -> Option<Failure> {
-        let (subject, sequence) = self.unopened.first.as_ref().filter(|_| self.is_raw())?;
-        let unopened = count(self.unopened.count, "message");
-        let message =
-            format!("skipped {unopened} that cannot be decrypted; the first is sequence {sequence} in room {subject}");
+    /// Returns the failure to report if `--raw` or `--lines` has skipped messages that could not be decrypted.
+    pub fn undecryptable_failure(&self) -> Option<Failure> {
+        let (subject, sequence) = self.undecryptable.first.as_ref().filter(|_| self.is_raw())?;
+        let undecryptable = count(self.undecryptable.count, "message");
+        let message = format!(
+            "skipped {undecryptable} that cannot be decrypted; the first is sequence {sequence} in room {subject}"
+        );
         let failure = Failure { code: "UNOPENED".into(), ..Failure::local(message).partly() };
         Some(failure.remedy(format!("unibusctl explain {subject} {sequence}")))
     }
 
-    /// A hint about skipped files, whose bodies only describe them.
-    pub fn files(&self) -> Option<String> {
+    /// Returns a hint if `--raw` or `--lines` has skipped files. Their messages only describe the files, and lack the
+    /// content.
+    pub fn skipped_files_hint(&self) -> Option<String> {
         let (subject, sequence) = self.files.first.as_ref()?;
         let files = count(self.files.count, "file");
         Some(format!(
@@ -235,15 +250,15 @@ impl Sink {
         self.writer.flush()
     }
 
-    /// Messages so far, including unreadable ones.
+    /// Returns the number of messages received so far, including unreadable ones.
     pub fn messages(&self) -> u64 {
         self.messages
     }
 
     /// The summary of the received messages.
     pub fn summary(&self) -> String {
-        let last = self.last.map(|last| format!(", the last is sequence {last}")).unwrap_or_default();
-        let unreadable = match self.unopened.count {
+        let last = self.last_sequence.map(|last| format!(", the last is sequence {last}")).unwrap_or_default();
+        let unreadable = match self.undecryptable.count {
             0 => String::new(),
             unreadable => format!(" ({unreadable} unreadable)"),
         };
@@ -251,32 +266,32 @@ impl Sink {
     }
 }
 
-fn write_item(writer: &mut impl Write, item: &Item, position: Option<Position>, style: Style) -> io::Result<()> {
+fn write_item(writer: &mut impl Write, item: &Item, position: Option<Position>, style: OutputStyle) -> io::Result<()> {
     match (style, item) {
-        (_, Item::CaughtUp) | (Style::Raw | Style::Lines, Item::Roster(_)) => Ok(()),
-        (Style::Raw | Style::Lines, Item::Message(message)) if message.blob().is_some() => Ok(()),
-        (Style::Raw | Style::Lines, Item::Message(message)) => {
+        (_, Item::CaughtUp) | (OutputStyle::Raw | OutputStyle::Lines, Item::Roster(_)) => Ok(()),
+        (OutputStyle::Raw | OutputStyle::Lines, Item::Message(message)) if message.blob().is_some() => Ok(()),
+        (OutputStyle::Raw | OutputStyle::Lines, Item::Message(message)) => {
             writer.write_all(&message.body)?;
-            writer.write_all(style.ending_after(message.body.last().copied()))
+            writer.write_all(style.terminator_after(message.body.last().copied()))
         }
-        (Style::Json, Item::Message(message)) => {
+        (OutputStyle::Json, Item::Message(message)) => {
             writeln!(writer, "{}", with_schema("message", describe(message, position)))
         }
-        (Style::Json, Item::Roster(change)) => {
+        (OutputStyle::Json, Item::Roster(change)) => {
             writeln!(writer, "{}", with_schema("roster_event", describe_roster(change)))
         }
-        (Style::Text { width }, Item::Message(message)) => {
+        (OutputStyle::Text { width }, Item::Message(message)) => {
             let named = |blob: Blob| {
                 let id = format!("{}/{}", message.subject, message.sequence);
                 format!("* {}, {}: unibusctl blob get {id}", preview(blob.name.as_bytes(), width), bytes(blob.size))
             };
             let time = rfc3339(message.time_ms);
             let body = message.blob().map_or_else(|| preview(&message.body, width), named);
-            let place = place_words(message);
+            let place = sequence_text(message);
             let mark = if message.is_unverified() { " (unverified)" } else { "" };
             writeln!(writer, "{time}\t{}\t{place}\t{}{mark}\t{body}", message.subject, message.user)
         }
-        (Style::Text { .. }, Item::Roster(change)) => {
+        (OutputStyle::Text { .. }, Item::Roster(change)) => {
             let (time, event) = (rfc3339(change.time_ms), change.event.as_ref());
             let actor = event.map_or("-", |event| event.actor_user.as_str());
             let words = event.map_or_else(|| "roster event that cannot be decoded".into(), roster_words);
@@ -285,7 +300,7 @@ fn write_item(writer: &mut impl Write, item: &Item, position: Option<Position>, 
     }
 }
 
-/// A roster event in words, without its actor.
+/// Describes a roster event in words, such as "added bob as member", without naming who made the change.
 pub fn roster_words(event: &RosterEvent) -> String {
     let (user, role) = (&event.subject_user, role_name(event.role()));
     match event.op() {
@@ -302,12 +317,12 @@ pub fn roster_words(event: &RosterEvent) -> String {
 }
 
 /// The sequence of a message; `None` in an ephemeral room.
-fn place(message: &Received) -> Option<u64> {
+fn stored_sequence(message: &Received) -> Option<u64> {
     (!message.ephemeral).then_some(message.sequence.0)
 }
 
-fn place_words(message: &Received) -> String {
-    place(message).map_or_else(|| "-".into(), |sequence| sequence.to_string())
+fn sequence_text(message: &Received) -> String {
+    stored_sequence(message).map_or_else(|| "-".into(), |sequence| sequence.to_string())
 }
 
 /// The JSON shape of a message.
@@ -319,7 +334,7 @@ fn describe(message: &Received, position: Option<Position>) -> Value {
     json!({
         "room_id": message.room_id.to_string(),
         "subject": &*message.subject,
-        "sequence": place(message),
+        "sequence": stored_sequence(message),
         "position": position.map(|position| position.to_string()),
         "ephemeral": message.ephemeral,
         "time": rfc3339(message.time_ms),
@@ -389,7 +404,7 @@ mod tests {
         })
     }
 
-    fn written(item: &Item, style: Style) -> String {
+    fn written(item: &Item, style: OutputStyle) -> String {
         let mut bytes = Vec::new();
         write_item(&mut bytes, item, None, style).unwrap();
         String::from_utf8(bytes).unwrap()
@@ -415,14 +430,14 @@ mod tests {
     fn raw_is_the_bodies_and_nothing_else() {
         let mut bytes = Vec::new();
         for item in [message(b"\xff\n"), roster(), Item::CaughtUp, message(b"no end")] {
-            write_item(&mut bytes, &item, None, Style::Raw).unwrap();
+            write_item(&mut bytes, &item, None, OutputStyle::Raw).unwrap();
         }
         assert_eq!(bytes, b"\xff\nno end");
     }
 
     #[test]
     fn text_is_one_line_per_entry() {
-        let text = Style::Text { width: None };
+        let text = OutputStyle::Text { width: None };
         assert_eq!(
             written(&message(b"two\nlines\n"), text),
             "2024-02-29T12:34:56.789Z\tops.dpkg\t4711\talice\ttwo\\nlines\n"
@@ -435,22 +450,22 @@ mod tests {
     fn what_is_not_stored_has_no_place() {
         let Item::Message(message) = message(b"x") else { panic!("a message") };
         let item = Item::Message(Received { sequence: Sequence(0), ephemeral: true, ..message });
-        let text = written(&item, Style::Text { width: None });
+        let text = written(&item, OutputStyle::Text { width: None });
         assert_eq!(text, "2024-02-29T12:34:56.789Z\tops.dpkg\t-\talice\tx\n");
-        let value: Value = serde_json::from_str(&written(&item, Style::Json)).unwrap();
+        let value: Value = serde_json::from_str(&written(&item, OutputStyle::Json)).unwrap();
         assert_eq!((value["sequence"].is_null(), value["ephemeral"].as_bool()), (true, Some(true)));
     }
 
     #[test]
     fn json_shapes() {
-        let value: Value = serde_json::from_str(&written(&message(b"\xff\x00"), Style::Json)).unwrap();
+        let value: Value = serde_json::from_str(&written(&message(b"\xff\x00"), OutputStyle::Json)).unwrap();
         assert_eq!(value["schema"], "unibus.cli.v1.message");
         assert_eq!((value["sequence"].as_u64(), value["number"].as_u64()), (Some(4711), Some(9)));
         assert_eq!(value["time"], "2024-02-29T12:34:56.789Z");
         assert_eq!(value["body"], "/wA=");
         assert_eq!(value["producer"], "0101010101010101");
         assert_eq!(value["headers"][0]["name"], "a");
-        let value: Value = serde_json::from_str(&written(&roster(), Style::Json)).unwrap();
+        let value: Value = serde_json::from_str(&written(&roster(), OutputStyle::Json)).unwrap();
         assert_eq!(value["schema"], "unibus.cli.v1.roster_event");
         assert_eq!((value["op"].as_str(), value["user"].as_str()), (Some("add"), Some("bob")));
     }

@@ -1,4 +1,4 @@
-//! `sub`.
+//! The command `sub`, which subscribes to rooms and prints their messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -9,8 +9,8 @@ use unibus_client::{Client, Error, Item, MessageRef, Messages, Reason, Subscribe
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 
-use super::range::Range;
-use super::sink::{Form, Sink};
+use super::range::MessageRange;
+use super::sink::{MessageForm, Sink};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
 use crate::base::parse::StartAt;
@@ -21,8 +21,9 @@ use crate::session::{During, bus};
 use crate::terminal::args::{Global, SubArgs};
 use crate::terminal::reader::{self, Reader};
 
-/// Extra time after `--timeout`, in which the SDK gives up and reports the reason; after that a call is cut off.
-const SLACK: Duration = Duration::from_millis(300);
+/// Time added to `--timeout` before the command stops waiting for the subscription, so that the SDK can time out first
+/// and report the reason.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(300);
 
 /// Runs `sub`.
 pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
@@ -36,7 +37,7 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
     let reader = Reader::of_stdout();
     let mut stop = std::pin::pin!(interrupted());
     let opening = async {
-        let range = Range::of(args, &client, out).await.map_err(|failure| failure.during(&step))?;
+        let range = MessageRange::of(args, &client, out).await.map_err(|failure| failure.during(&step))?;
         // A live subscription waits for its cluster without a limit; a bounded one is part of a script.
         let patience = range.until_end.then_some(global.timeout);
         let options = SubscribeOptions { until_end: range.until_end, patience, ..SubscribeOptions::default() };
@@ -52,50 +53,53 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
         Ok::<_, Failure>((range, messages))
     };
     let (range, messages) = tokio::select! {
-        opened = Box::pin(opening) => opened.map_err(|failure| name_range(failure, args))?,
-        () = tokio::time::sleep(global.timeout + SLACK) => {
+        opened = Box::pin(opening) => opened.map_err(|failure| with_range_remedy(failure, args))?,
+        () = tokio::time::sleep(global.timeout + TIMEOUT_MARGIN) => {
             let silence = format!("no answer within {}", human(global.timeout));
             let why = waits.reason().unwrap_or_else(|| Failure::of_code(ErrorCode::Unreachable, silence));
             return Err(why.during(&step));
         }
         () = &mut stop => return Err(Failure::interrupted()),
-        () = reader::gone(reader.as_ref()) => return Err(unread()),
+        () = reader::gone(reader.as_ref()) => return Err(output_closed()),
     };
-    let sink = Sink::new(Form::of(args.raw, args.lines), out)?;
+    let sink = Sink::new(MessageForm::of(args.raw, args.lines), out)?;
     let per_room_max = args.last.filter(|_| range.until_end);
-    let mut pump = Pump { messages, sink, waits, until_ms: range.until_ms, per_room_max };
+    let mut printer = SubscriptionPrinter { messages, sink, waits, until_ms: range.until_ms, per_room_max };
     // Messages may arrive at any time, so the wait is limited only on request.
     let is_bounded = args.count.is_some() && is_given("--timeout", std::env::args_os());
     let ended = tokio::select! {
-        ended = pump.run(args, out) => ended,
-        () = after(is_bounded.then_some(global.timeout)) => Err(too_few(&pump.sink, args, global)),
-        () = after(range.ends) => Ok(()),
+        ended = printer.run(args, out) => ended,
+        () = sleep_or_forever(is_bounded.then_some(global.timeout)) => {
+            Err(too_few_messages(&printer.sink, args, global))
+        }
+        () = sleep_or_forever(range.stop_after) => Ok(()),
         () = &mut stop => Err(Failure::interrupted()),
-        () = reader::gone(reader.as_ref()) => Err(unread()),
+        () = reader::gone(reader.as_ref()) => Err(output_closed()),
     };
-    let Pump { messages, mut sink, .. } = pump;
+    let SubscriptionPrinter { messages, mut sink, .. } = printer;
     sink.flush()?;
     messages.finish().await.during(&step)?;
     if ended.as_ref().is_err_and(|failure| failure.silent && failure.code != "INTERRUPTED") {
         return ended;
     }
     out.hint(sink.summary());
-    if let Some(files) = sink.files() {
+    if let Some(files) = sink.skipped_files_hint() {
         out.hint(files);
     }
-    match (ended, sink.unopened()) {
+    match (ended, sink.undecryptable_failure()) {
         (Ok(()), Some(unopened)) => Err(unopened.during(step)),
         (Err(failure), unopened) => {
             if let Some(unopened) = unopened {
                 out.failure(&unopened);
             }
-            Err(if failure.silent { failure } else { name_range(failure.during(step), args) })
+            Err(if failure.silent { failure } else { with_range_remedy(failure.during(step), args) })
         }
         (Ok(()), None) => Ok(()),
     }
 }
 
-/// Warns if `--from` names the first message that a restore has lost. A subscription reports only cuts before its start.
+/// Warns if `--from` names the first message that a restore has lost. The subscription itself reports a loss only if it
+/// began before the start position.
 async fn warn_of_lost_start(client: &Client, args: &SubArgs, out: Output) -> std::result::Result<(), Error> {
     let (Some(StartAt::Message(first)), Some(subject)) = (args.from, args.filter.as_subject()) else { return Ok(()) };
     match client.resolve(subject, first).await {
@@ -106,13 +110,13 @@ async fn warn_of_lost_start(client: &Client, args: &SubArgs, out: Output) -> std
     Ok(())
 }
 
-/// A reader that closes the output early is no failure.
-fn unread() -> Failure {
+/// Returns the broken-pipe failure with which the command ends quietly when the reader closes its output.
+fn output_closed() -> Failure {
     std::io::Error::from(std::io::ErrorKind::BrokenPipe).into()
 }
 
-/// Completes after a time, or never without one.
-async fn after(time: Option<Duration>) {
+/// Completes after `time`, or never if `time` is `None`.
+async fn sleep_or_forever(time: Option<Duration>) {
     match time {
         Some(time) => tokio::time::sleep(time).await,
         None => pending().await,
@@ -127,13 +131,13 @@ fn is_given(option: &str, arguments: impl Iterator<Item = OsString>) -> bool {
     arguments.take_while(|argument| argument != "--").any(|argument| named(&argument) == Some(true))
 }
 
-fn too_few(sink: &Sink, args: &SubArgs, global: &Global) -> Failure {
+fn too_few_messages(sink: &Sink, args: &SubArgs, global: &Global) -> Failure {
     let wanted = count(args.count.unwrap_or(0), "message");
     let message = format!("received {} of {wanted} within {}", sink.messages(), human(global.timeout));
     Failure { code: "TOO_FEW".into(), ..Failure::local(message).partly() }
 }
 
-fn name_range(failure: Failure, args: &SubArgs) -> Failure {
+fn with_range_remedy(failure: Failure, args: &SubArgs) -> Failure {
     if failure.code != ErrorCode::OutOfRange.as_str() {
         return failure;
     }
@@ -142,17 +146,17 @@ fn name_range(failure: Failure, args: &SubArgs) -> Failure {
 }
 
 /// Copies items from a subscription to standard output.
-struct Pump {
+struct SubscriptionPrinter {
     messages: Messages,
     sink: Sink,
     waits: Waits,
-    /// Omits messages that were stored at this log time or later.
+    /// If set, messages stored at this time or later are omitted. In milliseconds since the Unix epoch.
     until_ms: Option<u64>,
-    /// Omits a room's messages after this many: they were stored while the subscription began.
+    /// Maximum number of messages to print per room. Any further ones were stored while the subscription was starting.
     per_room_max: Option<u64>,
 }
 
-impl Pump {
+impl SubscriptionPrinter {
     async fn run(&mut self, args: &SubArgs, out: Output) -> Result<()> {
         let mut uncertified = BTreeSet::new();
         let mut received = BTreeMap::<RoomId, u64>::new();
@@ -199,7 +203,7 @@ impl Pump {
                     self.sink.warn_of_gap(&message, refusal);
                     self.sink.write_unreadable(&message, refusal)?;
                 }
-                (Item::Roster(change), Some(refusal)) => self.sink.write_doubted(&change, refusal)?,
+                (Item::Roster(change), Some(refusal)) => self.sink.write_unverified_change(&change, refusal)?,
                 (item, _) => self.sink.write(&item)?,
             }
             if args.count.is_some_and(|count| self.sink.messages() >= count) {
@@ -209,7 +213,7 @@ impl Pump {
     }
 }
 
-/// Log time of an item; 0 if it has none.
+/// Returns when an item was stored, in milliseconds since the Unix epoch, or 0 for an item without a time.
 fn time_ms(item: &Item) -> u64 {
     match item {
         Item::Message(message) => message.time_ms,

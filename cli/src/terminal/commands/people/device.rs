@@ -1,4 +1,4 @@
-//! `device`.
+//! The `device` commands, which list, add, verify, retire and revoke a user's devices.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use unibus_proto::files::root_path;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::{DeviceBundle, DeviceEnd};
 
-use super::identity::{check, describe, refused};
+use super::identity::{check, creation_failure, describe};
 use super::key;
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{Output, hex};
@@ -21,7 +21,7 @@ use crate::session::{During, Session, sealer};
 use crate::terminal::args::{AboutArgs, DeviceArgs, DeviceCommand, Global};
 use crate::terminal::context;
 
-/// Runs a command of `device`; the number is the exit code.
+/// Runs a `device` command, and returns the exit code.
 pub async fn run(command: &DeviceCommand, global: &Global, out: Output) -> Result<u8> {
     match command {
         DeviceCommand::List { user } => {
@@ -34,8 +34,8 @@ pub async fn run(command: &DeviceCommand, global: &Global, out: Output) -> Resul
             check(about)?;
             add(&context(global, out)?, path, about, out).await?;
         }
-        DeviceCommand::Retire(args) => return end(args, DeviceEnd::Retired, global, out).await,
-        DeviceCommand::Revoke(args) => return end(args, DeviceEnd::Revoked, global, out).await,
+        DeviceCommand::Retire(args) => return end_device(args, DeviceEnd::Retired, global, out).await,
+        DeviceCommand::Revoke(args) => return end_device(args, DeviceEnd::Revoked, global, out).await,
     }
     Ok(Exit::Done.number())
 }
@@ -89,7 +89,7 @@ async fn add(cx: &Context, path: &Path, about: &AboutArgs, out: Output) -> Resul
         )
         .remedy("run this command on the machine that has your original identity file")
     })?;
-    device.save(path).map_err(|error| refused(&error))?;
+    device.save(path).map_err(|error| creation_failure(&error))?;
     let added = async {
         root::save_beside(path, client.root())?;
         client.add_device(&device).await.during("add a device")
@@ -140,7 +140,7 @@ async fn verify(id: DeviceId, user: Option<&Handle>, global: &Global, out: Outpu
     out.report("verified_device", || value, &verified.summary())
 }
 
-async fn end(args: &DeviceArgs, reason: DeviceEnd, global: &Global, out: Output) -> Result<u8> {
+async fn end_device(args: &DeviceArgs, reason: DeviceEnd, global: &Global, out: Output) -> Result<u8> {
     let ended = device::end(&context(global, out)?, &args.device, reason).await?;
     let value = json!({ "device": ended.device.to_string(), "state": ended.state, "missing": ended.missing });
     let summary = ended.summary();

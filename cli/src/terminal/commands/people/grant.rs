@@ -1,4 +1,4 @@
-//! `grant` and `auth`.
+//! The `grant` commands, which manage rights on rooms, and `auth can-i`, which checks a right.
 
 use serde_json::{Value, json};
 use unibus_proto::v1::{Grant, PrincipalGrants};
@@ -10,7 +10,7 @@ use crate::session::{During, Session};
 use crate::terminal::args::{AuthCommand, Global, GrantArgs, GrantCommand};
 use crate::terminal::context;
 
-/// Runs a command of `grant`; the number is the exit code.
+/// Runs a `grant` command, and returns the exit code.
 pub async fn run(command: &GrantCommand, global: &Global, out: Output) -> Result<u8> {
     let cx = &context(global, out)?;
     let changed = match command {
@@ -40,7 +40,7 @@ fn list(found: &[PrincipalGrants], out: Output) -> Result<()> {
     out.table(&[("to", 0), ("rights", 0), ("on", 0)], &rows)
 }
 
-/// A grant in the form that `grant add` takes.
+/// Formats a grant's rights and filter as `grant add` takes them.
 pub fn in_words(grant: &Grant) -> String {
     format!("{} {}", names(grant).join(","), grant.filter)
 }
@@ -49,7 +49,7 @@ fn describe(grant: &Grant) -> Value {
     json!({ "filter": grant.filter, "rights": names(grant) })
 }
 
-/// Runs a command of `auth`; the number is the exit code.
+/// Runs `auth can-i`, and returns the exit code, which is 0 if the right is granted.
 pub async fn explain(command: &AuthCommand, global: &Global, out: Output) -> Result<u8> {
     let AuthCommand::CanI { user, right, subject } = command;
     let client = Session::open(global, out)?.client;

@@ -1,4 +1,4 @@
-//! `identity`, and the parts that it shares with `device`.
+//! The `identity` commands, which create identity files and manage their passphrases, and helpers shared with `device`.
 
 use std::path::Path;
 
@@ -37,10 +37,10 @@ fn new(args: &IdentityNewArgs, out: Output) -> Result<()> {
     let (secret_path, card_path) =
         (args.out.join(format!("{}.identity", args.handle)), args.out.join(format!("{}.pub", args.handle)));
     if card_path.exists() {
-        return Err(refused(&FileError::Exists { path: card_path }));
+        return Err(creation_failure(&FileError::Exists { path: card_path }));
     }
-    identity.save(&secret_path).map_err(|error| refused(&error))?;
-    card.save(&card_path).map_err(|error| refused(&error))?;
+    identity.save(&secret_path).map_err(|error| creation_failure(&error))?;
+    card.save(&card_path).map_err(|error| creation_failure(&error))?;
     let fingerprint = card.fingerprint();
     out.either(
         "identity",
@@ -66,7 +66,7 @@ fn new(args: &IdentityNewArgs, out: Output) -> Result<()> {
     Ok(())
 }
 
-/// Seals a file, with a new passphrase if it is sealed already, or removes its passphrase.
+/// If `seals` is set, encrypts an identity file with a new passphrase. Otherwise removes the file's passphrase.
 fn seal(file: &Path, seals: bool, out: Output) -> Result<()> {
     let step = if seals { "seal" } else { "unseal" };
     let failed = |error: FileError| Failure::local(format!("{step}: {error}")).remedy(passphrase::remedy(&error));
@@ -77,7 +77,7 @@ fn seal(file: &Path, seals: bool, out: Output) -> Result<()> {
     out.either("identity", || json!({ "identity_file": name, "sealed": seals }), || format!("{name} is {step}ed"))
 }
 
-/// Refuses options with which no node would let a device sign in.
+/// Rejects `--owner` for a device that is not an agent, because no node would let such a device sign in.
 pub fn check(about: &AboutArgs) -> Result<()> {
     if about.owner.is_some() && DeviceKind::from(about.kind) != DeviceKind::Agent {
         return Err(Failure::usage("--owner: only agents have an owner; add --kind agent, or omit --owner"));
@@ -85,15 +85,15 @@ pub fn check(about: &AboutArgs) -> Result<()> {
     Ok(())
 }
 
-/// Sets the kind and owner of a device.
+/// Sets the kind, owner and expiry of `identity` from the command-line options.
 pub fn describe(about: &AboutArgs, identity: &mut Identity) {
     identity.kind = about.kind.into();
     identity.owner = about.owner.clone();
     identity.expires_ms = about.expires.map_or(0, |after| identity.created_ms + after.as_millis() as u64);
 }
 
-/// The failure for a file that cannot be created.
-pub fn refused(error: &FileError) -> Failure {
+/// Converts the error of creating an identity file to a failure, with a remedy if the file already exists.
+pub fn creation_failure(error: &FileError) -> Failure {
     let failure = Failure::local(format!("new identity: {error}"));
     match error {
         FileError::Exists { .. } => failure.remedy("unibusctl identity new HANDLE --out ANOTHER_DIR"),

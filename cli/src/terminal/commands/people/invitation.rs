@@ -1,4 +1,4 @@
-//! `user invite` and `user invitation`.
+//! The commands `user invite` and `user invitation`, which create, list and withdraw invitations.
 
 use serde_json::{Value, json};
 use unibus_client::Client;

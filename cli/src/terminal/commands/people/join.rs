@@ -28,9 +28,9 @@ use crate::session::profile::{Store, absolute};
 use crate::terminal::args::{Global, JoinArgs};
 
 const STEP: &str = "join";
-const AGAIN: &str = "run the same command again on this machine; it continues with the same identity";
+const RETRY_REMEDY: &str = "run the same command again on this machine; it continues with the same identity";
 
-/// Runs `join`; the number is the exit code.
+/// Runs `join`, and returns the exit code.
 pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     let token = read_token(args.file.as_deref())?;
     let profiles = Store::of_user()?;
@@ -78,7 +78,8 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     report(&joined, bus.identity(), &name, &path, is_chosen, out)
 }
 
-/// Returns whether a room's state has keyrings that this device cannot open. Older programs leave none for invitations.
+/// Returns whether this device cannot decrypt some keyrings of a room's keys, locks and schedules. Older clients do not
+/// share those keyrings with invited users.
 async fn lacks_keys(bus: &Unibus, room: &str) -> bool {
     let Ok(state) = bus.state(room).await else { return false };
     state.share().await.is_ok_and(|shared| shared.unreadable > 0)
@@ -103,7 +104,8 @@ fn read_token(file: Option<&Path>) -> Result<InvitationToken> {
     })
 }
 
-/// Returns whether an earlier run has saved the profile, and refuses a name that another identity has.
+/// Returns whether an earlier run has already saved the profile `name`. Fails if that profile belongs to another
+/// identity.
 fn has_profile(profiles: &Store, name: &str, identity: &Path) -> Result<bool> {
     if !profiles.path(name).exists() {
         return Ok(false);
@@ -117,7 +119,7 @@ fn has_profile(profiles: &Store, name: &str, identity: &Path) -> Result<bool> {
     Err(Failure::local(message).remedy("choose another name for the new profile with --name NAME"))
 }
 
-/// The identity of an earlier run, or else a new one, which is then on disk. Also returns whether it is new.
+/// Loads the identity that an earlier run has saved, or creates and saves a new one. Also returns whether it is new.
 fn load_or_create(token: &InvitationToken, folder: &Path, path: &Path) -> Result<(Identity, bool)> {
     let failed = |error: FileError| Failure::local(format!("{STEP}: {error}"));
     let created: io::Result<()> = DirBuilder::new().recursive(true).mode(0o700).create(folder);
@@ -132,8 +134,8 @@ fn load_or_create(token: &InvitationToken, folder: &Path, path: &Path) -> Result
     }
 }
 
-/// Accepts the invitation. If it is certain that the cluster has refused, the identity file that this run has `created`
-/// is removed.
+/// Accepts the invitation. If the cluster has definitely refused it, deletes `created`, the identity file that this run
+/// has created.
 async fn accept(client: &Client, token: &InvitationToken, created: Option<&PathBuf>) -> Result<()> {
     let Err(error) = client.accept_invitation(token).await else { return Ok(()) };
     if !matches!(error.code, ErrorCode::Forbidden | ErrorCode::AlreadyExists) {
@@ -146,15 +148,16 @@ async fn accept(client: &Client, token: &InvitationToken, created: Option<&PathB
     Err(Failure::from(error).during(STEP).remedy("ask the admin who invited you for a new invitation"))
 }
 
-/// Converts an error of the SDK, and advises another run if that alone can help.
+/// Converts an SDK error to a failure. If simply retrying can help, the remedy is to run the command again.
 fn failure_of(error: Error) -> Failure {
     let has_wrong_clock = error.situation == Situation::WrongTime;
     let failure = Failure::from(error).during_once(STEP);
     let may_pass = matches!(failure.exit, Exit::Unavailable | Exit::Unknown) && !has_wrong_clock;
-    if may_pass { failure.remedy(AGAIN) } else { failure }
+    if may_pass { failure.remedy(RETRY_REMEDY) } else { failure }
 }
 
-/// Saves a profile without changing the one that commands use: as long as there is only one, it needs no selection.
+/// Saves a new profile without changing which profile commands use. A single existing profile was selected implicitly,
+/// so it is now selected explicitly.
 fn save_profile(profiles: &Store, name: &str, profile: &Profile) -> Result<()> {
     let before = profiles.choose_name(None)?;
     profiles.save(name, profile)?;
@@ -213,6 +216,6 @@ mod tests {
         let remedy =
             |situation| failure_of(Error { situation, ..Error::new(ErrorCode::Unreachable, "x") }).remedy.unwrap();
         assert!(remedy(Situation::WrongTime).starts_with("set the clock of this machine, which shows 2"));
-        assert_eq!(remedy(Situation::Plain), AGAIN);
+        assert_eq!(remedy(Situation::Plain), RETRY_REMEDY);
     }
 }

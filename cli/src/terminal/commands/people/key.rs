@@ -1,4 +1,4 @@
-//! `key`.
+//! The `key` commands, which back up a user's encryption keys and share them with the user's other devices.
 
 use serde_json::json;
 use unibus_client::e2e::{BackupStatus, RecoveryKey, Sealer, SharedKeyrings};
@@ -87,7 +87,7 @@ async fn create(sealer: &Sealer<TokioPlatform>, replace: bool, out: Output) -> R
 
 fn recovery_key() -> Result<RecoveryKey> {
     let step = "restore the backup: read the recovery key from standard input";
-    // Its line is long enough for mail programs to wrap it.
+    // A recovery key is long enough for mail programs to wrap it, so it may span several lines.
     let text = passphrase::secret("recovery key: ", |text| text.parse::<RecoveryKey>().is_ok())?;
     if text.trim().is_empty() {
         return Err(Failure::usage(format!("{step}: found nothing")));

@@ -1,4 +1,4 @@
-//! `service`, and its command `new`.
+//! Dispatches the `service` commands, and implements `service new`, which creates the user of a program.
 
 mod refresh;
 mod rekey;
@@ -15,7 +15,7 @@ use crate::operations::rooms::role_name;
 use crate::terminal::args::{Global, ServiceCommand, ServiceNewArgs};
 use crate::terminal::context;
 
-/// Runs a command of `service`; the number is the exit code.
+/// Runs a `service` command, and returns the exit code.
 pub async fn run(command: &ServiceCommand, global: &Global, out: Output) -> Result<u8> {
     let cx = &context(global, out)?;
     match command {

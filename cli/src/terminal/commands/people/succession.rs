@@ -1,4 +1,5 @@
-//! `user revoke`, `hand-over`, `reinstate`, `rekey` and `readmit`.
+//! The commands `user revoke`, `hand-over`, `reinstate`, `rekey` and `readmit`, which end or restore a user's access,
+//! or move it to another user or key.
 
 use std::path::Path;
 
@@ -55,7 +56,7 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
     if client.user(caller).await.during(&step)?.role() != UserRole::Admin {
         out.hint(format!("note: you see only your own rooms; an admin of the cluster sees all that depend on {user}"));
     }
-    let outside = Box::pin(with_outside_jobs(client, &rooms, user, to)).await?;
+    let outside = Box::pin(rooms_with_unreadable_jobs(client, &rooms, user, to)).await?;
     for room in outside.iter().filter(|_| args.dry_run || args.all_history) {
         out.talk(format!("note: the jobs of {room} need --all-history, with which {to} reads all its messages"));
     }
@@ -69,7 +70,7 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
     let (subjects, postponed): (Vec<_>, Vec<_>) =
         subjects.partition(|room| args.all_history || !outside.contains(room));
     let done = bus(client.clone())?.hand_over_with_history(user, to, &subjects, &outside).await;
-    let mut done = repeatable(done, &step)?;
+    let mut done = with_retry_remedy(done, &step)?;
     for room in postponed {
         let message = format!(
             "{to} could not read the unfinished jobs from outside the membership of {user}, so the room is unchanged. To let \
@@ -94,8 +95,14 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
     report(&done, out).map(|()| Exit::Done.number())
 }
 
-/// Those of the caller's rooms in which `to` would not get the keys of all unfinished jobs of `from`.
-async fn with_outside_jobs(client: &Client, rooms: &[Dependency], from: &Handle, to: &Handle) -> Result<Vec<Subject>> {
+/// Returns those `rooms` that the caller administers and in which `to` would not get the keys to all unfinished jobs of
+/// `from`.
+async fn rooms_with_unreadable_jobs(
+    client: &Client,
+    rooms: &[Dependency],
+    from: &Handle,
+    to: &Handle,
+) -> Result<Vec<Subject>> {
     let caller = &client.identity().handle;
     let mut found = Vec::new();
     for room in rooms.iter().filter(|room| room.is_encrypted && !room.consumers.is_empty()) {
@@ -111,14 +118,15 @@ async fn with_outside_jobs(client: &Client, rooms: &[Dependency], from: &Handle,
     Ok(found)
 }
 
-/// Counts those of a readmitted user's `rooms` as left that have jobs whose keys the new key was not given.
-pub async fn note_outside_jobs(
+/// Adds to `done.left` each of `rooms` in which the readmitted `user` has unfinished jobs that the new key cannot
+/// decrypt.
+pub async fn record_unreadable_jobs(
     client: &Client,
     rooms: &[Dependency],
     user: &Handle,
     done: &mut Handover,
 ) -> Result<()> {
-    for room in Box::pin(with_outside_jobs(client, rooms, user, user)).await? {
+    for room in Box::pin(rooms_with_unreadable_jobs(client, rooms, user, user)).await? {
         let message = format!(
             "{user} has unfinished jobs from outside its membership, which a new key cannot read. Before its workers start, \
              let it read all messages of the room, unless you just did: unibusctl room member share {room} {user} --all-history"
@@ -163,7 +171,7 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
     let mut done =
         if readmits { readmit_card(client, &card).await.map_err(Failure::partly)? } else { Handover::default() };
     if let Some((identity, file)) = identity.zip(args.identity.as_deref()) {
-        Box::pin(resume_as(client, identity, file, &mut done)).await.map_err(Failure::partly)?;
+        Box::pin(resume_schedules_as(client, identity, file, &mut done)).await.map_err(Failure::partly)?;
     }
 
     let rooms = try_list(cx, user).await;
@@ -191,16 +199,17 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
         ),
     };
     let exit = print_change(&changed, more, &with_reach(summary, &answer.missing, &next), out)?;
-    finish(&done, out).map(|()| exit)
+    report_summary(&done, out).map(|()| exit)
 }
 
-/// Replaces a key. If the command `may_continue` an interrupted one, the user may have the key already.
+/// Replaces a user's key with the one on `card`. With `may_continue`, the call also succeeds if an interrupted run has
+/// already replaced it.
 async fn replace_key(
     client: &Client,
     card: &PublicCard,
     may_continue: bool,
 ) -> std::result::Result<RekeyUserResponse, Error> {
-    // Nodes revoke a user while they replace the key, and an interruption leaves it at that.
+    // Nodes revoke a user while they replace the key, so an interrupted run leaves the user revoked.
     let before = client.user(&card.handle).await?;
     if before.key_change.is_some() && before.user_key == card.user_key[..] && before.status() == UserStatus::Revoked {
         let user = &card.handle;
@@ -232,13 +241,13 @@ fn load_identity(user: &Handle, file: &Path) -> Result<Identity> {
     Ok(identity)
 }
 
-/// Gives a new identity the caller's root, and signs its user's schedules with it.
-async fn resume_as(client: &Client, identity: Identity, file: &Path, done: &mut Handover) -> Result<()> {
+/// Saves the caller's root beside a new identity's file, and signs the user's schedules again with that identity.
+async fn resume_schedules_as(client: &Client, identity: Identity, file: &Path, done: &mut Handover) -> Result<()> {
     if let Some(root) = client.root() {
         root.save_beside(file).map_err(|error| Failure::local(format!("save the root: {error}")))?;
     }
     let bus = Unibus::with_store(client.as_user(identity), KeyStore::in_memory());
-    let mut resumed = repeatable(bus.resume_schedules().await, "resume schedules")?;
+    let mut resumed = with_retry_remedy(bus.resume_schedules().await, "resume schedules")?;
     resumed.left.retain(|(room, _)| done.left.iter().all(|(other, _)| other != room));
     done.schedules = resumed.schedules;
     done.left.extend(resumed.left);
@@ -263,11 +272,12 @@ pub async fn readmit(user: &Handle, key: &Path, global: &Global, out: Output) ->
     Ok(Exit::Done.number())
 }
 
-/// Readmits a user to the caller's rooms. The rooms of other admins count as left.
+/// Readmits a user with a new key to the rooms that the caller administers. Rooms of other admins are reported as
+/// unfinished.
 async fn readmit_card(client: &Client, card: &PublicCard) -> Result<Handover> {
     let user = &card.handle;
     let readmitted = Box::pin(bus(client.clone())?.readmit(user, sha256(&card.user_key))).await;
-    let mut done = repeatable(readmitted, &format!("readmit {user}"))?;
+    let mut done = with_retry_remedy(readmitted, &format!("readmit {user}"))?;
     let rooms = match list(client, user).await {
         Err(failure) if failure.code == ErrorCode::VersionSkew.as_str() => Vec::new(),
         rooms => rooms?,
@@ -279,12 +289,13 @@ async fn readmit_card(client: &Client, card: &PublicCard) -> Result<Handover> {
             done.left.push((subject, Error::new(ErrorCode::Forbidden, remedy)));
         }
     }
-    note_outside_jobs(client, &rooms, user, &mut done).await?;
+    record_unreadable_jobs(client, &rooms, user, &mut done).await?;
     Ok(done)
 }
 
-/// Words the failure of a call that goes through many rooms.
-fn repeatable(done: std::result::Result<Handover, Error>, step: &str) -> Result<Handover> {
+/// Converts the error of an operation on many rooms to a failure. A transient error counts as partly done, with the
+/// advice to repeat the command.
+fn with_retry_remedy(done: std::result::Result<Handover, Error>, step: &str) -> Result<Handover> {
     match &done {
         Err(error) if error.is_transient() => done
             .during(step)
@@ -343,16 +354,17 @@ fn describe(done: &Handover) -> Value {
     })
 }
 
-/// Prints the changes, and fails as partly done if something is left.
+/// Prints the result of a hand-over. Fails as partly done if some rooms are unfinished.
 pub fn report(done: &Handover, out: Output) -> Result<()> {
     if out.json {
         out.object("handover", describe(done))?;
     }
-    finish(done, out)
+    report_summary(done, out)
 }
 
-/// Like [`report`], for a command that has printed its own JSON.
-fn finish(done: &Handover, out: Output) -> Result<()> {
+/// Prints the summary of a hand-over without JSON, which the command has already printed. Fails if some rooms are
+/// unfinished.
+fn report_summary(done: &Handover, out: Output) -> Result<()> {
     out.summary(&succession::handover_summary(done))?;
     succession::check_none_left(done)
 }

@@ -1,4 +1,4 @@
-//! `trust`.
+//! Dispatches the `trust` commands, and implements `trust export`, which writes a trust file.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::operations::people::trust::{STEP, write};
 use crate::session::{During, Session, sealer};
 use crate::terminal::args::{Global, TrustCommand, TrustExportArgs};
 
-/// Runs a command of `trust`; the number is the exit code.
+/// Runs a `trust` command, and returns the exit code.
 pub async fn run(command: &TrustCommand, global: &Global, out: Output) -> Result<u8> {
     let exit = match command {
         TrustCommand::Init(args) => Box::pin(root::init(args, global, out)).await?,
@@ -30,7 +30,7 @@ pub async fn run(command: &TrustCommand, global: &Global, out: Output) -> Result
 async fn export(args: &TrustExportArgs, global: &Global, out: Output) -> Result<()> {
     let session = Session::open(global, out)?;
     let client = &session.client;
-    let replaced = args.out.as_deref().map(replaced_by_export).transpose()?.unwrap_or_default();
+    let replaced = args.out.as_deref().map(load_existing_trust).transpose()?.unwrap_or_default();
     let mut sealer = sealer(client.clone())?;
     if args.forget_pins {
         sealer = sealer.trusting(session.credentials.trust().without_pins());
@@ -66,9 +66,9 @@ async fn export(args: &TrustExportArgs, global: &Global, out: Output) -> Result<
     out.either("trust", || json!({ "trust_file": file }), || file.clone())
 }
 
-/// The trust file that an export replaces. Refuses any other file, such as an identity file whose name was completed by
-/// mistake.
-fn replaced_by_export(path: &Path) -> Result<Trust> {
+/// Loads the trust file that an export is about to overwrite, or returns an empty one if there is none. Fails for any
+/// other file, such as an identity file that was named by mistake.
+fn load_existing_trust(path: &Path) -> Result<Trust> {
     let why = match read_file(path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Trust::default()),
         Ok(text) if text.is_empty() => return Ok(Trust::default()),

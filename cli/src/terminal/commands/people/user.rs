@@ -1,4 +1,4 @@
-//! `user` and `whoami`.
+//! The `user` commands, which add, list and change users, and the command `whoami`.
 
 use std::path::Path;
 
@@ -21,10 +21,10 @@ use crate::session::{During, Session, sealer};
 use crate::terminal::args::{Global, UserAddArgs, UserCommand};
 use crate::terminal::context;
 
-const HEAD: [Column<'_>; 6] =
+const COLUMNS: [Column<'_>; 6] =
     [("handle", 0), ("role", 0), ("status", 0), ("added", 1), ("key fingerprint", 3), ("key replaced", 2)];
 
-/// Runs a command of `user`; the number is the exit code.
+/// Runs a `user` command, and returns the exit code.
 pub async fn run(command: &UserCommand, global: &Global, out: Output) -> Result<u8> {
     match command {
         UserCommand::Role { handle, role } => {
@@ -57,7 +57,7 @@ async fn show_or_add(command: &UserCommand, global: &Global, out: Output) -> Res
     }
 }
 
-/// The public card of a user whose key is given in hexadecimal.
+/// Builds a user's public card from a public key in hexadecimal `digits`.
 fn parse_card(handle: &Handle, digits: &str) -> Result<PublicCard> {
     let mut user_key = [0; 32];
     // The value is not repeated, as it may be a secret key that was given by mistake.
@@ -71,7 +71,7 @@ fn parse_card(handle: &Handle, digits: &str) -> Result<PublicCard> {
     Ok(PublicCard { handle: handle.clone(), user_key })
 }
 
-/// Reads the public card of a user for `user VERB`.
+/// Loads the public key file `key`, and checks that it belongs to `handle`. `verb` names the `user` command in errors.
 pub(super) fn load_card(verb: &str, handle: &Handle, key: &Path) -> Result<PublicCard> {
     let card = PublicCard::load(key).map_err(|error| {
         Failure::local(format!("{verb} user {handle}: --key {error}"))
@@ -164,10 +164,10 @@ async fn list(client: &Client, limit: usize, out: Output) -> Result<()> {
             status_name(user.status()).into(),
             rfc3339(user.created_ms),
             fingerprint(user),
-            key_change(user).map_or_else(|| "-".into(), |change| replaced(&change)),
+            key_change(user).map_or_else(|| "-".into(), |change| key_change_text(&change)),
         ]
     };
-    out.table(&HEAD, &users.iter().map(row).collect::<Vec<_>>())?;
+    out.table(&COLUMNS, &users.iter().map(row).collect::<Vec<_>>())?;
     if total > limit {
         out.talk(format!(
             "showing {} of {}; raise --limit to see more",
@@ -190,15 +190,15 @@ fn show(user: &User, out: Output) -> Result<()> {
         row("added", rfc3339(user.created_ms)),
         row("key fingerprint", fingerprint(user)),
     ];
-    rows.extend(key_change(user).map(|change| row("key replaced", replaced(&change))));
+    rows.extend(key_change(user).map(|change| row("key replaced", key_change_text(&change))));
     out.table(&FIELDS, &rows)
 }
 
-fn replaced(change: &KeyChange) -> String {
+fn key_change_text(change: &KeyChange) -> String {
     format!("{} by {}", rfc3339(change.created_ms), change.actor_user)
 }
 
-/// Prints a user after a change, and returns the exit code. The JSON has the fields of `more` too.
+/// Prints a user after a change, and returns the exit code. JSON output also includes the fields of the object `more`.
 pub(super) fn print_change(user: &User, more: Value, summary: &Summary, out: Output) -> Result<u8> {
     let mut value = describe(user);
     for (name, field) in more.as_object().into_iter().flatten() {
@@ -207,17 +207,16 @@ pub(super) fn print_change(user: &User, more: Value, summary: &Summary, out: Out
     out.report("user", || value, summary).map(|()| summary.exit)
 }
 
-async fn be_ready(client: &Client) -> Result<()> {
+async fn publish_one_time_keys(client: &Client) -> Result<()> {
     sealer(client.clone())?.be_ready().await.during("publish one-time keys")
 }
 
-/// `whoami`.
+/// Runs `whoami`, which prints the signed-in user, device and profile.
 pub async fn whoami(global: &Global, out: Output) -> Result<()> {
     let cx = &context(global, out)?;
     let me = cx.client.who_am_i().await.during("whoami")?;
-    // Publishes one-time keys, so that a user who joins an encrypted room next can be sent its keys in letters, even
-    // if they never used one.
-    if let Err(failure) = be_ready(&cx.client).await {
+    // Publish one-time keys now, so that the user can be sent the keys of a forward-secret room right after joining it.
+    if let Err(failure) = publish_one_time_keys(&cx.client).await {
         out.hint(format!(
             "this device cannot receive the keys of forward-secret rooms yet, because it could not publish its own \
              public keys; run `unibusctl whoami` again to retry. The cause was: {}",
@@ -284,7 +283,7 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
         None => rows.push(row("credentials", cx.credentials.source().into())),
     }
     rows.extend(root.map(|root| row("root", root)));
-    rows.extend(key_change.map(|change| row("key replaced", replaced(&change))));
+    rows.extend(key_change.map(|change| row("key replaced", key_change_text(&change))));
     rows.extend(others.iter().map(|(user, key)| {
         let since = format!("{user} has another key now; {} signed the change on {}", key.by, rfc3339(key.at_ms));
         row(

@@ -1,4 +1,4 @@
-//! The results of `room remove`, `room purge` and `room erase`, and their option `--wait`.
+//! Prints the results of `room remove`, `room purge` and `room erase`, and implements their option `--wait`.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::Output;
 use crate::operations::rooms::delete::{Deleted, Part};
 
-/// Interval at which a long wait says which nodes it is for.
-const REPORT: Duration = Duration::from_secs(30);
+/// Interval at which `--wait` prints the nodes that it is still waiting for.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Prints a deletion. With `wait`, it then waits until the bytes have left the nodes' files.
+/// Prints what was deleted. With `wait`, it then waits until the nodes have wiped the bytes from their files.
 pub async fn report(client: &Client, deleted: Deleted, wait: bool, out: Output) -> Result<()> {
     let Deleted { subject, room_id, part } = &deleted;
     let (thing, value, done) = match part {
@@ -40,16 +40,17 @@ pub async fn report(client: &Client, deleted: Deleted, wait: bool, out: Output) 
             Part::Message { wipe, .. } => Ok(*wipe),
             _ => client.begin_wipe(*room_id).await,
         };
-        wiped(client, wipe, &done, out).await?;
+        confirm_wipe(client, wipe, &done, out).await?;
     }
     out.hint(deleted.hint(wait));
     Ok(())
 }
 
-/// Waits for a wipe. `done` says what has happened in any case.
-async fn wiped(client: &Client, wipe: std::result::Result<Wipe, Error>, done: &str, out: Output) -> Result<()> {
+/// Waits until all nodes have wiped the deleted bytes, and fails as partly done if that is not confirmed. `done`
+/// describes the deletion for the error message.
+async fn confirm_wipe(client: &Client, wipe: std::result::Result<Wipe, Error>, done: &str, out: Output) -> Result<()> {
     let unreachable = match wipe {
-        Ok(wipe) => wait_for(client, wipe, out).await,
+        Ok(wipe) => wait_with_progress(client, wipe, out).await,
         Err(error) => Err(error),
     };
     let (code, problem) = match unreachable {
@@ -62,10 +63,10 @@ async fn wiped(client: &Client, wipe: std::result::Result<Wipe, Error>, done: &s
     Err(failure.remedy("bring back the nodes that `unibusctl status` shows as down; each removes the bytes by itself"))
 }
 
-async fn wait_for(client: &Client, wipe: Wipe, out: Output) -> std::result::Result<Vec<String>, Error> {
+async fn wait_with_progress(client: &Client, wipe: Wipe, out: Output) -> std::result::Result<Vec<String>, Error> {
     let mut wiped = pin!(client.wait_for_wipe(wipe));
     loop {
-        if let Ok(ended) = tokio::time::timeout(REPORT, &mut wiped).await {
+        if let Ok(ended) = tokio::time::timeout(PROGRESS_INTERVAL, &mut wiped).await {
             return ended;
         }
         if let Some(state) = client.wipe_state(wipe).await.ok().filter(|state| !state.busy.is_empty()) {

@@ -1,4 +1,4 @@
-//! `room member`.
+//! The `room member` commands, which list and change the members of a room.
 
 use serde_json::{Value, json};
 use unibus_client::Client;

@@ -1,4 +1,5 @@
-//! The caller's place among the admins of a room. It is advice from the nodes' member lists, so it pins no room.
+//! Finds out whether the caller is a room's only admin, or has lost the role with a replaced key. This is only advice
+//! from the nodes' unverified member lists, so it pins no room.
 
 use futures::{StreamExt, stream};
 use unibus_client::{Client, RoomSettings};
@@ -11,25 +12,30 @@ use crate::operations::rooms::own_rooms::is_own;
 use crate::operations::rooms::{only_admin_advice, role_name};
 use crate::operations::state::some_names;
 
-/// Rooms that are looked up at the same time.
-const READERS: usize = 16;
+/// Maximum number of rooms that are looked up concurrently.
+const LOOKUP_CONCURRENCY: usize = 16;
 
 /// A warning about a room in which the nodes list the caller as an admin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
-    /// No other admin can act.
+pub enum AdminWarning {
+    /// The caller is the only admin who can still act.
     OnlyAdmin,
     /// The roster has an earlier key of the caller, who therefore cannot administer the room.
     ReplacedKey,
 }
 
-/// The mark of each room.
-pub async fn marks(client: &Client, rooms: &[Room]) -> Vec<Option<Mark>> {
-    stream::iter(0..rooms.len()).map(|index| mark(client, &rooms[index])).buffered(READERS).collect().await
+/// Returns the warning, if any, about the caller's admin role in each of `rooms`, in the same order.
+pub async fn admin_warnings(client: &Client, rooms: &[Room]) -> Vec<Option<AdminWarning>> {
+    stream::iter(0..rooms.len())
+        .map(|index| admin_warning(client, &rooms[index]))
+        .buffered(LOOKUP_CONCURRENCY)
+        .collect()
+        .await
 }
 
-/// The mark of a room; `None` also if its members cannot be listed.
-pub async fn mark(client: &Client, room: &Room) -> Option<Mark> {
+/// Returns the warning about the caller's admin role in `room`. Returns `None` if there is none, or if the members
+/// cannot be listed.
+pub async fn admin_warning(client: &Client, room: &Room) -> Option<AdminWarning> {
     if room.own_role() != RoomRole::Admin || is_own(&room.subject) {
         return None;
     }
@@ -39,7 +45,7 @@ pub async fn mark(client: &Client, room: &Room) -> Option<Mark> {
     admins.retain(|member| member.role() == RoomRole::Admin);
     let own = admins.remove(admins.iter().position(|member| member.user == me.handle.as_str())?);
     if own.key_fingerprint[..] != sha256(me.user_key.as_bytes()) {
-        return Some(Mark::ReplacedKey);
+        return Some(AdminWarning::ReplacedKey);
     }
 
     for admin in admins {
@@ -49,21 +55,22 @@ pub async fn mark(client: &Client, room: &Room) -> Option<Mark> {
         }
     }
     // A room for an agent's answers allows no third member, whatever its settings are.
-    RoomSettings::new(RoomPolicy::default()).takes_spare_admin(&subject).then_some(Mark::OnlyAdmin)
+    RoomSettings::new(RoomPolicy::default()).takes_spare_admin(&subject).then_some(AdminWarning::OnlyAdmin)
 }
 
-/// The caller's role for a table. Scripts get the plain role of an only admin.
-pub fn words(room: &Room, mark: Option<Mark>, out: Output) -> String {
+/// Formats the caller's role in `room` for a table. "only admin" appears only on a terminal, so scripts see the plain
+/// role.
+pub fn role_text(room: &Room, mark: Option<AdminWarning>, out: Output) -> String {
     match mark {
-        Some(Mark::ReplacedKey) => "replaced key".into(),
-        Some(Mark::OnlyAdmin) if out.out_tty => "only admin".into(),
+        Some(AdminWarning::ReplacedKey) => "replaced key".into(),
+        Some(AdminWarning::OnlyAdmin) if out.out_tty => "only admin".into(),
         _ => role_name(room.own_role()).into(),
     }
 }
 
-/// Names the rooms that have only one admin, with the remedy.
-pub fn advise(rooms: &[Room], marks: &[Option<Mark>], out: Output) {
-    let marked = rooms.iter().zip(marks).filter(|(_, mark)| **mark == Some(Mark::OnlyAdmin));
+/// Prints a hint that lists the rooms whose only admin is the caller, with the remedy.
+pub fn advise(rooms: &[Room], marks: &[Option<AdminWarning>], out: Output) {
+    let marked = rooms.iter().zip(marks).filter(|(_, mark)| **mark == Some(AdminWarning::OnlyAdmin));
     let names = some_names(marked.map(|(room, _)| &room.subject), "unibusctl room list --json");
     if !names.is_empty() {
         out.hint(only_admin_advice(&names));

@@ -1,4 +1,4 @@
-//! `room`.
+//! The `room` commands, which create, list, change and remove rooms.
 
 use serde_json::{Value, json};
 use unibus_client::Client;
@@ -8,7 +8,7 @@ use unibus_proto::v1::{Room, RoomRole, RoomUsage};
 
 use super::delete::report;
 use super::member;
-use super::own_role::{self, Mark};
+use super::own_role::{self, AdminWarning};
 use crate::base::exit::Result;
 use crate::base::output::{Column, FIELDS, Output, bytes, count, hex, thousands};
 use crate::base::time::rfc3339;
@@ -20,7 +20,7 @@ use crate::session::{During, Global, sealer};
 use crate::terminal::args::{RetainArgs, RoomCommand};
 use crate::terminal::context;
 
-const HEAD: [Column<'_>; 7] =
+const COLUMNS: [Column<'_>; 7] =
     [("subject", 0), ("your role", 2), ("head", 1), ("members", 4), ("size", 1), ("shard", 5), ("policy", 3)];
 
 /// Runs a command of `room`.
@@ -148,13 +148,13 @@ async fn list(cx: &Context, filter: Option<&SubjectFilter>, limit: u32, all: boo
     }
     let RoomPage { rooms, token, left_out } = page(client, filter, String::new(), limit, all).await?;
     succession::warn_of_earlier_key(cx).await;
-    let marks = own_role::marks(client, &rooms).await;
+    let marks = own_role::admin_warnings(client, &rooms).await;
     let marked = rooms.iter().zip(marks.iter().copied());
     if out.json {
-        let list: Vec<_> = marked.map(|(room, mark)| describe_marked(room, mark)).collect();
+        let list: Vec<_> = marked.map(|(room, mark)| describe_with_warnings(room, mark)).collect();
         return out.object("room_list", json!({ "rooms": list, "more": !token.is_empty(), "left_out": left_out }));
     }
-    out.table(&HEAD, &marked.map(|(room, mark)| cells(room, mark, out)).collect::<Vec<_>>())?;
+    out.table(&COLUMNS, &marked.map(|(room, mark)| cells(room, mark, out)).collect::<Vec<_>>())?;
     own_role::advise(&rooms, &marks, out);
     if left_out > 0 {
         out.hint(format!(
@@ -162,18 +162,18 @@ async fn list(cx: &Context, filter: Option<&SubjectFilter>, limit: u32, all: boo
             count(left_out as u64, "room")
         ));
     }
-    end_list(rooms.len(), !token.is_empty(), out);
+    print_list_footer(rooms.len(), !token.is_empty(), out);
     Ok(())
 }
 
 /// Prints the rooms of all users for an admin of the cluster.
 async fn list_all(client: &Client, usages: &[RoomUsage], has_more: bool, out: Output) -> Result<()> {
     let rooms: Vec<Room> = usages.iter().map(|usage| usage.room.clone().unwrap_or_default()).collect();
-    let marks = own_role::marks(client, &rooms).await;
+    let marks = own_role::admin_warnings(client, &rooms).await;
     let found = rooms.iter().zip(marks.iter().copied()).zip(usages);
     if out.json {
         let list = found.map(|((room, mark), usage)| {
-            let mut value = describe_marked(room, mark);
+            let mut value = describe_with_warnings(room, mark);
             value["admins"] = json!(usage.admins);
             value["creator"] = json!(Some(&usage.creator).filter(|creator| !creator.is_empty()));
             value
@@ -182,23 +182,23 @@ async fn list_all(client: &Client, usages: &[RoomUsage], has_more: bool, out: Ou
     }
     let rows: Vec<_> =
         found.map(|((room, mark), usage)| [cells(room, mark, out), vec![usage.admins.join(",")]].concat()).collect();
-    out.table(&[&HEAD[..], &[("admins", 1)]].concat(), &rows)?;
+    out.table(&[&COLUMNS[..], &[("admins", 1)]].concat(), &rows)?;
     own_role::advise(&rooms, &marks, out);
-    end_list(rows.len(), has_more, out);
+    print_list_footer(rows.len(), has_more, out);
     Ok(())
 }
 
-fn describe_marked(room: &Room, mark: Option<Mark>) -> Value {
+fn describe_with_warnings(room: &Room, mark: Option<AdminWarning>) -> Value {
     let mut value = describe(room);
-    value["only_admin"] = (mark == Some(Mark::OnlyAdmin)).into();
-    value["admin_key_replaced"] = (mark == Some(Mark::ReplacedKey)).into();
+    value["only_admin"] = (mark == Some(AdminWarning::OnlyAdmin)).into();
+    value["admin_key_replaced"] = (mark == Some(AdminWarning::ReplacedKey)).into();
     value
 }
 
-fn cells(room: &Room, mark: Option<Mark>, out: Output) -> Vec<String> {
+fn cells(room: &Room, mark: Option<AdminWarning>, out: Output) -> Vec<String> {
     vec![
         room.subject.clone(),
-        own_role::words(room, mark, out),
+        own_role::role_text(room, mark, out),
         room.head.to_string(),
         room.members.to_string(),
         bytes(room.size_bytes),
@@ -207,7 +207,7 @@ fn cells(room: &Room, mark: Option<Mark>, out: Output) -> Vec<String> {
     ]
 }
 
-fn end_list(shown: usize, has_more: bool, out: Output) {
+fn print_list_footer(shown: usize, has_more: bool, out: Output) {
     if shown == 0 {
         out.talk("no rooms that you may read\nnext: unibusctl room create SUBJECT");
     } else if has_more {
@@ -220,12 +220,12 @@ async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
     let ((room, admins), quotas) = found.during(format!("room {subject}"))?;
     let quota = quotas.of_room(subject.as_str());
     let is_full = quotas.limit(subject.as_str(), room.policy).is_some_and(|limit| room.size_bytes > limit);
-    let mark = own_role::mark(client, &room).await;
+    let mark = own_role::admin_warning(client, &room).await;
     let letter_readers = letter_readers(client, subject, &room, out).await?;
     if out.json {
         let reader =
             |(user, device): &(Handle, DeviceId)| json!({ "user": user.as_str(), "device": device.to_string() });
-        let mut value = describe_marked(&room, mark);
+        let mut value = describe_with_warnings(&room, mark);
         value["letter_readers"] = letter_readers.map(|readers| readers.iter().map(reader).collect::<Vec<_>>()).into();
         value["quota"] =
             quota.map(|it| json!({ "filter": it.filter, "room_bytes": it.size_bytes, "full": is_full })).into();
@@ -239,7 +239,7 @@ async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
         row("subject", room.subject.clone()),
         row("id", room_id(&room)),
         row("policy", policy_words(&room)),
-        row("your role", own_role::words(&room, mark, out)),
+        row("your role", own_role::role_text(&room, mark, out)),
         row("kept", retention_words(&room.policy.unwrap_or_default(), room.until_acked)),
         row("floor", room.floor.to_string()),
         row("head", room.head.to_string()),
@@ -260,7 +260,8 @@ async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
     out.table(&FIELDS, &rows)
 }
 
-/// The devices that still get letters in a room with keyrings; `None` in other rooms, or if they cannot be listed.
+/// Lists the devices in a room with keyrings that still receive session keys as letters, because their client lacks
+/// keyrings. Returns `None` for other rooms, or if the lookup fails.
 async fn letter_readers(
     client: &Client,
     subject: &Subject,
@@ -270,7 +271,7 @@ async fn letter_readers(
     if !room.keyrings || room.own_role() == RoomRole::Unspecified {
         return Ok(None);
     }
-    // People ask for this page when a room does not work, so the rest of it is shown in any case.
+    // People run `room info` when a room does not work, so a failure here must not hide the rest of the output.
     let found = sealer(client.clone())?.letter_readers(subject).await;
     Ok(found.inspect_err(|error| out.hint(format!("cannot list the devices that get letters: {}", error.message))).ok())
 }

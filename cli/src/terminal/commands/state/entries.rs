@@ -16,7 +16,7 @@ use crate::session::During;
 use crate::terminal::args::WatchRange;
 use crate::terminal::reader::{self, Reader};
 
-/// The JSON shape of an entry, without its value.
+/// Returns a key, lock or schedule as JSON, without its value.
 pub fn describe(entry: &Entry) -> Value {
     let due = if entry.kind() == StateKind::Schedule { "next" } else { "expires" };
     json!({
@@ -32,18 +32,18 @@ pub fn describe(entry: &Entry) -> Value {
 /// The JSON shape of a key or a lock, with its value.
 pub fn describe_with_value(entry: &Entry) -> Value {
     let mut described = describe(entry);
-    described["value"] = encoded(entry);
+    described["value"] = value_as_base64(entry);
     described
 }
 
-/// The value in base64; null if it cannot be read.
-pub fn encoded(entry: &Entry) -> Value {
+/// Returns an entry's value as a base64 JSON string, or null if this device cannot read it.
+pub fn value_as_base64(entry: &Entry) -> Value {
     entry.value().ok().map(|value| BASE64.encode(value)).into()
 }
 
-/// The value on one line, or the reason why it cannot be read. A terminal also shows a final newline, which a script that
-/// reads the line would take for a part of the value.
-pub fn shown_value(entry: &Entry, out: Output) -> String {
+/// Formats an entry's value on one line, or the reason why it cannot be read. A trailing newline is made visible only
+/// on a terminal, because a script would take the escape for part of the value.
+pub fn value_text(entry: &Entry, out: Output) -> String {
     match entry.value() {
         Ok(value) if out.out_tty => match std::str::from_utf8(value) {
             Ok(text) => shown(&text.replace('\n', "\\n")),
@@ -54,15 +54,15 @@ pub fn shown_value(entry: &Entry, out: Output) -> String {
     }
 }
 
-/// The time at which an entry is due, or `never`.
-pub fn shown_due(entry: &Entry) -> String {
+/// Formats when a key or lock expires or a schedule next fires, or returns `never`.
+pub fn due_text(entry: &Entry) -> String {
     entry.due_ms.map_or_else(|| "never".into(), rfc3339)
 }
 
 /// Runs `kv watch` or `lock watch`.
 pub async fn watch(state: &RoomState, kind: StateKind, range: &WatchRange, out: Output) -> Result<()> {
     let reader = Reader::of_stdout();
-    let printer = Printer { kind, subject: state.subject().as_str(), out };
+    let printer = WatchPrinter { kind, subject: state.subject().as_str(), out };
     tokio::select! {
         done = Box::pin(printer.follow(state, range)) => done,
         () = interrupted() => Err(Failure::interrupted()),
@@ -71,13 +71,13 @@ pub async fn watch(state: &RoomState, kind: StateKind, range: &WatchRange, out: 
 }
 
 /// Prints the events of a watch.
-struct Printer<'a> {
+struct WatchPrinter<'a> {
     kind: StateKind,
     subject: &'a str,
     out: Output,
 }
 
-impl Printer<'_> {
+impl WatchPrinter<'_> {
     async fn follow(&self, state: &RoomState, range: &WatchRange) -> Result<()> {
         let step = format!("watch the {}s of {}", self.kind.noun(), self.subject);
         if range.after.is_some() && range.count == Some(0) {
@@ -127,10 +127,11 @@ impl Printer<'_> {
             (Ok(_), StateKind::Lock) => "acquire",
             (Ok(_), _) => "put",
         };
-        self.event(event, describe_with_value(entry), &[shown(&entry.name), shown_value(entry, self.out)])
+        self.event(event, describe_with_value(entry), &[shown(&entry.name), value_text(entry, self.out)])
     }
 
-    /// Prints `object` under `--json`, and otherwise the event, the object's revision and `fields`.
+    /// Prints one event of a watch. With `--json` it prints `object`, and otherwise the event's name, the revision and
+    /// `fields`, separated by tabs.
     fn event(&self, event: &str, mut object: Value, fields: &[String]) -> Result<()> {
         if !self.out.json {
             let head = [event.to_owned(), object["revision"].to_string()];

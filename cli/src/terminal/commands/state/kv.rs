@@ -1,4 +1,4 @@
-//! `kv`.
+//! The `kv` commands, which read, write and watch the keys of a room.
 
 use std::io::{self, Write as _};
 
@@ -9,7 +9,7 @@ use unibus_client::state::{Entry, RoomState, StateKind};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::subject::Subject;
 
-use super::entries::{self, describe, describe_with_value, shown_due, shown_value};
+use super::entries::{self, describe, describe_with_value, due_text, value_text};
 use super::{kv_file, kv_run, open, require_readable};
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::input::assigned_name;
@@ -20,7 +20,7 @@ use crate::session::{During, Global, Session};
 use crate::terminal::args::{Conditions, KvCommand, KvGetArgs, KvPutArgs};
 use crate::terminal::value;
 
-/// Runs a command of `kv`; the number is the exit code.
+/// Runs a `kv` command, and returns the exit code.
 pub async fn run(command: &KvCommand, global: &Global, out: Output) -> Result<u8> {
     match command {
         KvCommand::Get(args) => get(args, global, out).await?,
@@ -89,7 +89,9 @@ async fn put(args: &KvPutArgs, global: &Global, out: Output) -> Result<()> {
     let put = keys::Put { name: key.clone(), value: value.into(), ttl: args.ttl, conditions };
 
     let client = Session::open(global, out)?.client;
-    let stored = keys::put(Source::Direct(&client, subject), put).await.map_err(|refused| explain(refused, subject))?;
+    let stored = keys::put(Source::Direct(&client, subject), put)
+        .await
+        .map_err(|refused| with_fence_remedy(refused, subject))?;
     let expires = stored.expires_ms.map(rfc3339);
     out.report(
         "key_put",
@@ -101,7 +103,7 @@ async fn put(args: &KvPutArgs, global: &Global, out: Output) -> Result<()> {
 async fn delete(subject: &Subject, key: &str, conditions: &Conditions, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
     let deleted = keys::delete(Source::Direct(&client, subject), key, conditions_of(conditions)).await;
-    let deleted = deleted.map_err(|refused| explain(refused, subject))?;
+    let deleted = deleted.map_err(|refused| with_fence_remedy(refused, subject))?;
     let revision = deleted.revision;
     out.report(
         "key_deleted",
@@ -114,8 +116,9 @@ fn conditions_of(options: &Conditions) -> state::Conditions {
     state::Conditions { if_revision: options.if_revision, fence: options.fence.clone() }
 }
 
-/// Adds a remedy for a failed fence, because `unibusctl lock` uses another room by default.
-fn explain(refused: Refused, subject: &Subject) -> Failure {
+/// Converts a refused write to a failure. If `--fence` failed, adds the hint that the lock must be in the same room,
+/// because `unibusctl lock` uses another room by default.
+fn with_fence_remedy(refused: Refused, subject: &Subject) -> Failure {
     let failure = Failure::from(refused);
     if failure.code != "LOCK_LOST" {
         return failure;
@@ -137,8 +140,8 @@ async fn list(subject: &Subject, prefix: &str, with_values: bool, global: &Globa
         let mut head = vec![("key", 0), ("revision", 1), ("user", 3), ("expires", 2)];
         head.extend(with_values.then_some(("value", 0)));
         let row = |entry: &Entry| {
-            let mut row = vec![shown(&entry.name), entry.revision.to_string(), shown(&entry.user), shown_due(entry)];
-            row.extend(with_values.then(|| shown_value(entry, out)));
+            let mut row = vec![shown(&entry.name), entry.revision.to_string(), shown(&entry.user), due_text(entry)];
+            row.extend(with_values.then(|| value_text(entry, out)));
             row
         };
         out.table(&head, &snapshot.entries.iter().map(row).collect::<Vec<_>>())?;

@@ -1,4 +1,5 @@
-//! `kv run`: a command whose environment has the values of a room.
+//! The command `kv run`, which runs a program with a room's keys as environment variables, and can restart it when they
+//! change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -18,29 +19,31 @@ use crate::base::output::Output;
 use crate::base::parse::is_variable_name;
 use crate::session::During;
 use crate::terminal::args::{KvRunArgs, ReloadSignal};
-use crate::terminal::supervisor::foreground::{Foreground, Forwarded};
+use crate::terminal::supervisor::foreground::{ForegroundCommand, ForwardedSignals};
 use crate::terminal::supervisor::{Variables, preflight};
 
-/// Time from a change to the reaction, so that keys that are written together cause one restart.
-const SETTLE: Duration = Duration::from_millis(500);
-/// Pause after the room has refused the watch.
-const REFUSED_PAUSE: Duration = Duration::from_secs(10);
-/// Pause before a restart that was not possible is tried again.
-const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// Time for which a stopped command is tried again, which outlasts the copying of a new program.
+/// Delay between a change and the reaction to it, so that keys that are written together cause only one restart.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(500);
+/// Pause before the watch is retried after an error.
+const WATCH_RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// Pause before a failed restart of the command is retried.
+const RESTART_RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// How long to keep trying to start the command again after it was stopped. It is long enough for a new executable to
+/// be copied into place.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Variables through which a loader, a shell or an interpreter runs other code. No such list can be complete.
-const CODE_VARIABLES: &str = "BASH_ENV BASHOPTS CDPATH CLASSPATH DOTNET_STARTUP_HOOKS ENV GCONV_PATH GIT_SSH_COMMAND \
+/// Environment variables that can make a loader, a shell or an interpreter run other code, separated by spaces. No such
+/// list can be complete.
+const UNSAFE_VARIABLES: &str = "BASH_ENV BASHOPTS CDPATH CLASSPATH DOTNET_STARTUP_HOOKS ENV GCONV_PATH GIT_SSH_COMMAND \
     GLIBC_TUNABLES HOME IFS JAVA_TOOL_OPTIONS JDK_JAVA_OPTIONS NODE_OPTIONS NODE_PATH OPENSSL_CONF PATH PERL5LIB PERL5OPT \
     PERLLIB PHPRC PROMPT_COMMAND PS4 PYTHONHOME PYTHONPATH PYTHONSTARTUP RUBYLIB RUBYOPT SHELL SHELLOPTS ZDOTDIR \
     _JAVA_OPTIONS";
 /// Prefixes of the variables of the dynamic loaders of Linux and macOS.
 const LOADER_PREFIXES: [&str; 2] = ["LD_", "DYLD_"];
-const KEEPS_VALUES: &str = "the command keeps its earlier values";
+const KEEPS_VALUES_NOTE: &str = "the command keeps its earlier values";
 
-/// Runs the command; the number is its exit code.
+/// Runs `kv run`, and returns the exit code of the user's command.
 pub async fn run(client: &Client, args: &KvRunArgs, out: Output) -> Result<u8> {
-    let mut values = Values::new(client, state_of(client, &args.subject).await?, args);
+    let mut values = VariableWatch::new(client, state_of(client, &args.subject).await?, args);
     values.advance().await?;
     let wanted = values.variables()?;
     if wanted.is_empty() {
@@ -48,77 +51,80 @@ pub async fn run(client: &Client, args: &KvRunArgs, out: Output) -> Result<u8> {
     }
     warnings(&wanted, args).iter().for_each(|warning| out.hint(warning));
 
-    let signals = Forwarded::listen();
+    let signals = ForwardedSignals::listen();
     if let Some(reload) = args.signal {
-        // The command would inherit that `nohup` ignores the signal, but starts with the default for a handled one.
+        // Under `nohup`, the command would inherit that the signal is ignored. A handler here resets it to the default.
         drop(unix::signal(SignalKind::from_raw(Signal::from(reload).as_raw()))?);
     }
-    let started = Foreground::start(&args.command, &wanted, args.grace).await;
+    let started = ForegroundCommand::start(&args.command, &wanted, args.grace).await;
     // The check explains more than the system's error does.
     let command = started.map_err(|failure| preflight::check(&args.command, &wanted).err().unwrap_or(failure))?;
-    Service { args, out, command, signals, wanted, replaced: None, obstacle: None }.follow(&mut values).await
+    SupervisedCommand { args, out, command, signals, wanted, outdated_variables: None, last_failure: None }
+        .follow(&mut values)
+        .await
 }
 
-/// The command, through all of its restarts.
-struct Service<'a> {
+/// Supervises the user's command across all its restarts.
+struct SupervisedCommand<'a> {
     args: &'a KvRunArgs,
     out: Output,
-    command: Foreground,
-    signals: Forwarded,
-    /// The newest usable variables.
+    command: ForegroundCommand,
+    signals: ForwardedSignals,
+    /// The newest usable environment variables, with which the command should run.
     wanted: Variables,
-    /// The variables of the command while it is being stopped for a restart.
-    replaced: Option<Variables>,
-    /// The logged reason why the newest values are not in use.
-    obstacle: Option<Failure>,
+    /// The variables with which the command is still running. Set only while it is being stopped for a restart.
+    outdated_variables: Option<Variables>,
+    /// The last reported reason why the newest values cannot be used. It is kept so that it is reported only once.
+    last_failure: Option<Failure>,
 }
 
-impl Service<'_> {
-    /// Reacts to changes until the command has ended for good, and returns its exit code.
-    async fn follow(&mut self, values: &mut Values<'_>) -> Result<u8> {
+impl SupervisedCommand<'_> {
+    /// Reacts to changed values until the command exits and is not to be restarted. Returns its exit code.
+    async fn follow(&mut self, values: &mut VariableWatch<'_>) -> Result<u8> {
         let reacts = self.args.restart || self.args.signal.is_some();
         loop {
             let ended = tokio::select! {
                 ended = self.command.wait(&mut self.signals) => ended,
                 changed = values.changed(), if reacts => {
-                    self.react(changed, values);
+                    self.on_change(changed, values);
                     continue;
                 }
             };
             self.command.warn_if_killed(self.out);
 
-            if self.replaced.is_some() && values.settles.is_some() {
+            if self.outdated_variables.is_some() && values.report_at.is_some() {
                 let changed = values.changed().await;
-                self.react(changed, values);
+                self.on_change(changed, values);
             }
             self.signals.drain();
-            match self.replaced.take() {
-                Some(earlier) if !self.signals.is_end_wanted() => self.restart(&earlier).await?,
+            match self.outdated_variables.take() {
+                Some(earlier) if !self.signals.is_stop_requested() => self.restart(&earlier).await?,
                 _ => return ended.exit_code(),
             }
         }
     }
 
-    fn react(&mut self, changed: Result<Variables>, values: &mut Values<'_>) {
-        if self.signals.is_end_wanted() || (self.command.has_ended() && self.replaced.is_none()) {
+    fn on_change(&mut self, changed: Result<Variables>, values: &mut VariableWatch<'_>) {
+        if self.signals.is_stop_requested() || (self.command.has_ended() && self.outdated_variables.is_none()) {
             return;
         }
-        match changed.map(|changed| self.adopt(changed)) {
-            Ok(Ok(())) => self.obstacle = None,
+        match changed.map(|changed| self.apply_variables(changed)) {
+            Ok(Ok(())) => self.last_failure = None,
             Ok(Err(failure)) => {
-                values.retries = Some(Instant::now() + RETRY_PAUSE);
-                if self.obstacle.replace(failure.clone()).as_ref() != Some(&failure) {
-                    self.out.failure(&failure.during(KEEPS_VALUES));
+                values.retry_at = Some(Instant::now() + RESTART_RETRY_PAUSE);
+                if self.last_failure.replace(failure.clone()).as_ref() != Some(&failure) {
+                    self.out.failure(&failure.during(KEEPS_VALUES_NOTE));
                 }
             }
             Err(failure) => {
-                self.out.failure(&failure.during(KEEPS_VALUES));
+                self.out.failure(&failure.during(KEEPS_VALUES_NOTE));
             }
         }
     }
 
-    /// Signals the command, or begins to stop it if it can be started with the changed variables.
-    fn adopt(&mut self, changed: Variables) -> Result<()> {
+    /// Applies changed variables: sends the command the reload signal, or begins to stop it for a restart. Fails if the
+    /// command could not be started with the new variables.
+    fn apply_variables(&mut self, changed: Variables) -> Result<()> {
         let args = self.args;
         if changed == self.wanted {
             return Ok(());
@@ -138,8 +144,8 @@ impl Service<'_> {
         preflight::check(&args.command, &changed)?;
         warnings(&changed, args).difference(&warnings(&self.wanted, args)).for_each(|warning| self.out.hint(warning));
         let earlier = std::mem::replace(&mut self.wanted, changed);
-        if self.replaced.is_none() {
-            self.replaced = Some(earlier);
+        if self.outdated_variables.is_none() {
+            self.outdated_variables = Some(earlier);
             self.signals.take_hangup();
             self.out.hint(format!("the values of {} have changed; restarting the command", args.subject));
             self.command.stop(args.grace);
@@ -152,9 +158,9 @@ impl Service<'_> {
         let deadline = Instant::now() + START_TIMEOUT;
         while let Err(failure) = self.start(earlier).await {
             self.out.hint(format!("waiting: {}", failure.message));
-            sleep(RETRY_PAUSE).await;
+            sleep(RESTART_RETRY_PAUSE).await;
             self.signals.drain();
-            if self.signals.is_end_wanted() || Instant::now() >= deadline {
+            if self.signals.is_stop_requested() || Instant::now() >= deadline {
                 return Err(failure);
             }
         }
@@ -164,14 +170,15 @@ impl Service<'_> {
         Ok(())
     }
 
-    /// Starts the command, with its `earlier` variables if the system refuses only the new ones.
+    /// Starts the command with the newest variables, or with the `earlier` ones if the system refuses only the new
+    /// ones.
     async fn start(&mut self, earlier: &Variables) -> Result<()> {
         let KvRunArgs { command, grace, .. } = self.args;
-        self.command = match Foreground::start(command, &self.wanted, *grace).await {
+        self.command = match ForegroundCommand::start(command, &self.wanted, *grace).await {
             Ok(started) => started,
             Err(failure) => {
-                let started = Foreground::start(command, earlier, *grace).await?;
-                self.out.failure(&failure.during(KEEPS_VALUES));
+                let started = ForegroundCommand::start(command, earlier, *grace).await?;
+                self.out.failure(&failure.during(KEEPS_VALUES_NOTE));
                 self.wanted.clone_from(earlier);
                 started
             }
@@ -206,7 +213,7 @@ fn warnings(variables: &Variables, args: &KvRunArgs) -> BTreeSet<String> {
 }
 
 fn can_run_code(name: &str) -> bool {
-    CODE_VARIABLES.split(' ').any(|known| known == name) || LOADER_PREFIXES.iter().any(|it| name.starts_with(it))
+    UNSAFE_VARIABLES.split(' ').any(|known| known == name) || LOADER_PREFIXES.iter().any(|it| name.starts_with(it))
 }
 
 impl From<ReloadSignal> for Signal {
@@ -219,25 +226,25 @@ impl From<ReloadSignal> for Signal {
     }
 }
 
-/// The current keys with a prefix.
-struct Values<'a> {
+/// Watches the keys of a room that have a given prefix, and turns them into environment variables.
+struct VariableWatch<'a> {
     client: &'a Client,
     state: RoomState,
     watch: Watch,
     prefix: &'a str,
-    /// The names of the wanted variables; empty for all.
+    /// The names of the wanted variables. If empty, all keys are wanted.
     only: &'a [String],
     step: String,
     entries: BTreeMap<String, Entry>,
-    /// The time at which the changes since the last report are reported.
-    settles: Option<Instant>,
-    /// The time at which the variables are reported again without a change.
-    retries: Option<Instant>,
-    /// The time before which the watch is not continued.
-    resumes: Instant,
+    /// When the pending changes will be reported. `None` if there are none.
+    report_at: Option<Instant>,
+    /// When the variables will be reported again even without a change, to retry a failed restart.
+    retry_at: Option<Instant>,
+    /// The earliest time at which the watch continues after an error.
+    resume_at: Instant,
 }
 
-impl<'a> Values<'a> {
+impl<'a> VariableWatch<'a> {
     fn new(client: &'a Client, state: RoomState, args: &'a KvRunArgs) -> Self {
         let prefix = args.prefix.as_deref().unwrap_or_default();
         Self {
@@ -248,15 +255,15 @@ impl<'a> Values<'a> {
             only: &args.only,
             step: format!("read the variables of {}", args.subject),
             entries: BTreeMap::new(),
-            settles: None,
-            retries: None,
-            resumes: Instant::now(),
+            report_at: None,
+            retry_at: None,
+            resume_at: Instant::now(),
         }
     }
 
     /// Applies the next item of the watch. Cancel safe.
     async fn advance(&mut self) -> Result<()> {
-        sleep_until(self.resumes).await;
+        sleep_until(self.resume_at).await;
         let mut change = Box::pin(self.watch.next()).await;
         if change.is_err() {
             match Box::pin(self.follow_new_room()).await {
@@ -266,7 +273,7 @@ impl<'a> Values<'a> {
             }
         }
         if change.is_err() {
-            self.resumes = Instant::now() + REFUSED_PAUSE;
+            self.resume_at = Instant::now() + WATCH_RETRY_PAUSE;
         }
         match change.during(&self.step)? {
             Change::Snapshot(snapshot) => {
@@ -279,8 +286,9 @@ impl<'a> Values<'a> {
         Ok(())
     }
 
-    /// Switches to the room that has replaced the watched one, and returns whether there is one. A plaintext room does not
-    /// replace an encrypted one, nor does a room that is still being filled, as by `backup extract`.
+    /// Switches to a new room that has replaced the watched one under the same subject, and returns whether it did.
+    /// Fails if a plaintext room has replaced an encrypted one. Does not switch while the new room is still being
+    /// filled, as by `backup extract`.
     async fn follow_new_room(&mut self) -> std::result::Result<bool, Error> {
         let Ok(new) = state_of(self.client, self.state.subject()).await else { return Ok(false) };
         if new.room_id() == self.state.room_id() {
@@ -299,20 +307,20 @@ impl<'a> Values<'a> {
         Ok(true)
     }
 
-    /// Returns whether a room has keys for the command, and gets no further ones for a moment.
+    /// Returns whether a room has keys with the prefix, and their number has not grown after a short pause.
     async fn is_filled(&self, state: &RoomState) -> bool {
         let count = || async { state.list(self.prefix).await.map_or(0, |snapshot| snapshot.entries.len()) };
         let before = count().await;
-        sleep(2 * SETTLE).await;
+        sleep(2 * DEBOUNCE_DELAY).await;
         before > 0 && count().await <= before
     }
 
     /// Waits for changes, and returns the variables after them. Cancel safe.
     async fn changed(&mut self) -> Result<Variables> {
         loop {
-            let settles = self.settles.or(self.retries);
+            let report_at = self.report_at.or(self.retry_at);
             let settled = async {
-                match settles {
+                match report_at {
                     Some(time) => sleep_until(time).await,
                     None => pending().await,
                 }
@@ -321,10 +329,10 @@ impl<'a> Values<'a> {
                 advanced = self.advance() => advanced?,
                 () = settled => break,
             }
-            self.settles.get_or_insert_with(|| Instant::now() + SETTLE);
+            self.report_at.get_or_insert_with(|| Instant::now() + DEBOUNCE_DELAY);
         }
-        self.settles = None;
-        self.retries = None;
+        self.report_at = None;
+        self.retry_at = None;
         self.variables()
     }
 

@@ -1,10 +1,10 @@
-//! `lock`.
+//! The `lock` commands, which run a program under a lock, and list, watch and break locks.
 
 use serde_json::json;
 use unibus_client::state::{Entry, RoomState, StateKind};
 use unibus_proto::subject::Subject;
 
-use super::entries::{self, describe_with_value, shown_due, shown_value};
+use super::entries::{self, describe_with_value, due_text, value_text};
 use super::lock_run;
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
@@ -15,7 +15,7 @@ use crate::session::{Global, Session};
 use crate::terminal::args::{LockArgs, LockCommand};
 use crate::terminal::context;
 
-/// Runs `lock` or one of its commands; the number is the exit code.
+/// Runs `lock` or one of its subcommands, and returns the exit code.
 pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     // Clap cannot refuse this without also refusing the global options before a subcommand.
     if args.subcommand.is_some() && (args.lock.is_some() || args.wait.is_some() || args.value.is_some()) {
@@ -51,8 +51,8 @@ async fn list(subject: &Subject, prefix: &str, global: &Global, out: Output) -> 
     }
     let row = |lock: &Entry| {
         let token = lock.revision.to_string();
-        let value = shown_value(lock, out);
-        vec![shown(&lock.name), token, shown(&lock.user), rfc3339(lock.time_ms), shown_due(lock), value]
+        let value = value_text(lock, out);
+        vec![shown(&lock.name), token, shown(&lock.user), rfc3339(lock.time_ms), due_text(lock), value]
     };
     let head = [("lock", 0), ("token", 1), ("user", 0), ("since", 2), ("expires", 3), ("value", 0)];
     out.table(&head, &held.entries.iter().map(row).collect::<Vec<_>>())

@@ -1,4 +1,4 @@
-//! `lock NAME -- COMMAND`: a command that runs while a lock is held.
+//! The command `lock NAME -- COMMAND`, which runs a program while it holds a lock.
 
 use std::time::Duration;
 
@@ -10,22 +10,23 @@ use crate::operations::state::locks::{self, LockPlace};
 use crate::session::{During, Global};
 use crate::terminal::args::LockArgs;
 use crate::terminal::context;
-use crate::terminal::supervisor::foreground::{Foreground, Forwarded};
-use crate::terminal::supervisor::{Ended, Variables};
+use crate::terminal::supervisor::foreground::{ForegroundCommand, ForwardedSignals};
+use crate::terminal::supervisor::{CommandEnd, Variables};
 
-/// A command gets this part of the time to live to stop. A renewal is sent after a third, so with the shortest time to
-/// live it still has three seconds to succeed.
+/// The command is told to stop when only the lock's time to live divided by this number remains. A renewal is sent
+/// after a third of that time, so even with the shortest time to live it has three seconds to succeed.
 const GRACE_DIVISOR: u32 = 6;
-/// Time to stop for a command whose lock is gone already, and time for the release after a signal.
+/// Grace period for a command whose lock is already lost. It also limits the wait for the lock's release after a
+/// signal.
 const SHORT_GRACE: Duration = Duration::from_secs(1);
-/// Interval at which the watchdog is told for how long the lock is safe.
+/// Interval at which the watchdog is told how much longer the lock is certain to be held.
 const DEADLINE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Acquires the lock, runs the command and releases the lock.
 pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     let place = args.lock.as_ref().expect("clap requires a lock or a subcommand");
     let state = locks::open(&context(global, out)?.client, &place.subject).await?;
-    let mut signals = Forwarded::listen();
+    let mut signals = ForwardedSignals::listen();
     let lock = tokio::select! {
         lock = acquire(&state, place, args, out) => lock?,
         _ = signals.next() => return Err(Failure::interrupted()),
@@ -37,7 +38,7 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
         ("UNIBUS_LOCK_TOKEN", lock.token().to_string()),
     ];
     let variables = Variables::from(variables.map(|(name, value)| (name.into(), value.into_bytes())));
-    let ended = match Foreground::start(&args.command, &variables, args.grace).await {
+    let ended = match ForegroundCommand::start(&args.command, &variables, args.grace).await {
         Ok(command) => supervise(command, &lock, args.ttl / GRACE_DIVISOR, &mut signals, out).await,
         Err(failure) => {
             lock.release().await.ok();
@@ -57,9 +58,9 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
         () = hurried => None,
     };
     match (ended, released) {
-        (Ended::Overdue, _) => Err(lost(place, "the command was stopped")),
+        (CommandEnd::Overdue, _) => Err(lock_lost(place, "the command was stopped")),
         (ended, Some(Ok(()))) => ended.exit_code(),
-        (ended, Some(Err(StateError::LockLost { .. }))) => Err(lost(
+        (ended, Some(Err(StateError::LockLost { .. }))) => Err(lock_lost(
             place,
             &format!("the command has ended with exit code {}, perhaps without the lock", ended.exit_code()?),
         )),
@@ -95,20 +96,21 @@ async fn acquire(state: &RoomState, place: &LockPlace, args: &LockArgs, out: Out
     })
 }
 
-/// Runs the command until it ends, or until only `notice` is left of the lock. No process of it is left afterwards.
+/// Runs the command until it exits, or stops it once only `notice` remains of the lock's time. None of its processes is
+/// left afterwards.
 async fn supervise(
-    mut command: Foreground,
+    mut command: ForegroundCommand,
     lock: &Lock,
     notice: Duration,
-    signals: &mut Forwarded,
+    signals: &mut ForwardedSignals,
     out: Output,
-) -> Ended {
+) -> CommandEnd {
     loop {
         command.kill_after(lock.remaining());
         tokio::select! {
             biased;
             ended = command.wait(signals) => {
-                if !matches!(ended, Ended::Overdue) {
+                if !matches!(ended, CommandEnd::Overdue) {
                     command.warn_if_killed(out);
                 }
                 return ended;
@@ -125,15 +127,15 @@ async fn supervise(
     match ended {
         _ if had_ended && !command.was_killed() => ended,
         // A caller must not repeat a job that was finished under the lock.
-        Ended::Status(status) if had_ended && status.code().is_some() => {
+        CommandEnd::Status(status) if had_ended && status.code().is_some() => {
             out.hint("warning: the command had ended under the lock; its remaining processes were killed");
             ended
         }
-        _ => Ended::Overdue,
+        _ => CommandEnd::Overdue,
     }
 }
 
-fn lost(place: &LockPlace, consequence: &str) -> Failure {
+fn lock_lost(place: &LockPlace, consequence: &str) -> Failure {
     let message = format!("lock {place} was broken, or could not be renewed in time; {consequence}");
     Failure {
         exit: Exit::Unknown,

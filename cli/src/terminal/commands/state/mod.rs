@@ -16,7 +16,7 @@ use crate::base::output::Output;
 use crate::operations::state::{failure, state_of};
 use crate::session::{Global, Session};
 
-/// Signs in, and opens the state of a room.
+/// Signs in, and opens the keys, locks and schedules of a room.
 async fn open(subject: &Subject, global: &Global, out: Output) -> Result<RoomState> {
     state_of(&Session::open(global, out)?.client, subject).await
 }

@@ -1,4 +1,4 @@
-//! `schedule`, and `pub` with `--in` or `--at`.
+//! The `schedule` commands, and `pub` with `--in` or `--at`, which make the cluster publish messages later.
 
 use serde_json::{Value, json};
 use unibus_client::state::{Entry, StateKind};
@@ -6,7 +6,7 @@ use unibus_client::{Comparison, ErrorCode};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 
-use super::entries::{describe, encoded, shown_due, shown_value};
+use super::entries::{describe, due_text, value_as_base64, value_text};
 use super::require_readable;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
@@ -120,8 +120,8 @@ fn row(entry: &Entry, with_body: bool, out: Output) -> Vec<String> {
     };
     let times = entry.when().as_ref().map(times_in_words).unwrap_or_default();
     let mut row =
-        vec![shown(&entry.name), times, shown_due(entry), entry.firings().to_string(), shown(&entry.user), state];
-    row.extend(with_body.then(|| shown_value(entry, out)));
+        vec![shown(&entry.name), times, due_text(entry), entry.firings().to_string(), shown(&entry.user), state];
+    row.extend(with_body.then(|| value_text(entry, out)));
     row
 }
 
@@ -130,7 +130,7 @@ fn describe_schedule(entry: &Entry, with_body: bool) -> Value {
     schedules::add_fields(entry, &mut object);
     object["headers"] = entry.headers().iter().map(|it| json!({ "name": it.name, "value": it.value })).collect();
     if with_body {
-        object["body"] = encoded(entry);
+        object["body"] = value_as_base64(entry);
     }
     object
 }

@@ -1,4 +1,4 @@
-//! `profile`.
+//! The `profile` commands, which manage the saved connection settings on this machine.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! `support-bundle`: what others need to help, in one file without secrets.
+//! The command `support-bundle`, which collects diagnostics for a bug report into one archive without secrets.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -22,12 +22,12 @@ use crate::terminal::commands::cluster::group;
 use crate::terminal::commands::cluster::node;
 use crate::terminal::commands::cluster::status;
 
-/// Entries of the audit log.
+/// Number of the newest audit log entries that a support bundle includes.
 const AUDIT_ENTRIES: u32 = 500;
-/// Most bytes that are read from the end of a log.
+/// Maximum number of bytes that are read from the end of a log file.
 const LOG_BYTES_MAX: u64 = 16 << 20;
-/// The units whose journal is read.
-const UNITS: [&str; 2] = ["unibus-node", "unibus-gate"];
+/// The systemd units whose journals a support bundle includes.
+const SYSTEMD_UNITS: [&str; 2] = ["unibus-node", "unibus-gate"];
 
 const README: &str = "\
 This bundle was written by `unibusctl support-bundle`. It holds no keys, tokens, passwords or messages.
@@ -44,12 +44,12 @@ log/            the end of the logs of this host, if it has any; what looks like
 missing.txt     what could not be collected, and why
 ";
 
-/// Runs `support-bundle`; the number is the exit code.
+/// Runs `support-bundle`, and returns the exit code.
 pub async fn run(args: &SupportBundleArgs, global: &Global, out: Output) -> Result<u8> {
     let time = rfc3339(now_ms());
     let name = format!("unibus-support-{}", &time.replace(['-', ':'], "")[..15]);
     let path = args.file.clone().unwrap_or_else(|| format!("{name}.tar.gz").into());
-    // The file is made first: what cannot be written need not be collected.
+    // Create the file first, so that nothing is collected if it cannot be written.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(|error| {
         let failure = Failure::local(format!("support bundle {}: {error}", path.display()));
         match error.kind() {
@@ -60,7 +60,7 @@ pub async fn run(args: &SupportBundleArgs, global: &Global, out: Output) -> Resu
         }
     })?;
     let collected = async {
-        let mut bundle = Bundle::default();
+        let mut bundle = SupportBundle::default();
         collect(&mut bundle, &time, global, out).await;
         bundle.add_logs(args);
         bundle.write(&name, file).map_err(|error| Failure::local(format!("write {}: {error}", path.display())))
@@ -88,12 +88,12 @@ pub async fn run(args: &SupportBundleArgs, global: &Global, out: Output) -> Resu
 
 /// The files of a bundle, and the reasons why others are missing.
 #[derive(Default)]
-struct Bundle {
+struct SupportBundle {
     parts: Vec<(String, String)>,
     missing: Vec<String>,
 }
 
-async fn collect(bundle: &mut Bundle, time: &str, global: &Global, out: Output) {
+async fn collect(bundle: &mut SupportBundle, time: &str, global: &Global, out: Output) {
     let mut about = json!({
         "time": time,
         "unibusctl": unibus_proto::version::VERSION,
@@ -102,8 +102,8 @@ async fn collect(bundle: &mut Bundle, time: &str, global: &Global, out: Output) 
     let session = match Session::open(global, out) {
         Ok(session) => session,
         Err(failure) => {
-            bundle.json("about.json", "about", about);
-            return bundle.lacks("everything from the cluster", &failure);
+            bundle.add_json("about.json", "about", about);
+            return bundle.record_missing("everything from the cluster", &failure);
         }
     };
     about["profile"] = session.chosen.map(|chosen| chosen.name.as_str()).into();
@@ -113,30 +113,38 @@ async fn collect(bundle: &mut Bundle, time: &str, global: &Global, out: Output) 
     let found = match answer {
         Ok(found) => found,
         Err(failure) => {
-            bundle.json("about.json", "about", about);
+            bundle.add_json("about.json", "about", about);
             // The other calls would wait as long for the same answer.
-            return bundle.lacks("everything from the cluster", &failure);
+            return bundle.record_missing("everything from the cluster", &failure);
         }
     };
     let version = |node: &unibus_proto::v1::NodeStatus| json!({ "node": node.name, "version": node.version, "feature_level": node.feature_level });
     about["nodes"] = found.nodes.iter().map(version).collect();
-    bundle.json("about.json", "about", about);
-    bundle.json("status.json", "status", status::describe(&found));
-    bundle.take("topology.json", "topology", client.topology().await.during("topology").map(|it| topology(&it)));
-    bundle.take("groups.json", "group_list", client.groups(None).await.during("groups").map(|it| group::describe(&it)));
+    bundle.add_json("about.json", "about", about);
+    bundle.add_json("status.json", "status", status::describe(&found));
+    bundle.add_result("topology.json", "topology", client.topology().await.during("topology").map(|it| topology(&it)));
+    bundle.add_result(
+        "groups.json",
+        "group_list",
+        client.groups(None).await.during("groups").map(|it| group::describe(&it)),
+    );
     let nodes = client.list_nodes().await.during("nodes");
     let nodes = nodes
         .map(|it| json!({ "nodes": it.nodes.iter().map(node::describe).collect::<Vec<_>>(), "moving": it.moving }));
-    bundle.take("nodes.json", "node_list", nodes);
+    bundle.add_result("nodes.json", "node_list", nodes);
     for node in &found.nodes {
         let (name, step) = (format!("config/{}.json", node.name), format!("configuration of {}", node.name));
         if node.reachable {
-            bundle.take(&name, "config", config(&client, &node.client_address).await.map_err(|it| it.during(step)));
+            bundle.add_result(
+                &name,
+                "config",
+                config(&client, &node.client_address).await.map_err(|it| it.during(step)),
+            );
         } else {
             bundle.missing.push(format!("{step}: it does not answer"));
         }
     }
-    bundle.take("audit.json", "audit", audit(&client).await);
+    bundle.add_result("audit.json", "audit", audit(&client).await);
 }
 
 fn topology(found: &GetTopologyResponse) -> Value {
@@ -150,7 +158,8 @@ fn topology(found: &GetTopologyResponse) -> Value {
     })
 }
 
-/// The configuration that a node reports. It has no secrets; an operator may have written one into a wrong place.
+/// Fetches a node's configuration as JSON. It should hold no secrets, but is redacted in case an operator has put one
+/// in the wrong place.
 async fn config(client: &Client, address: &str) -> Result<Value> {
     let found = client.node_config(Some(address)).await?;
     let value =
@@ -164,12 +173,12 @@ async fn audit(client: &Client) -> Result<Value> {
     let head = client.audit(u64::MAX, 1).await.during("audit log")?.head_sequence;
     let from = (head + 1).saturating_sub(AUDIT_ENTRIES.into());
     let found = client.audit(from, AUDIT_ENTRIES).await.during("audit log")?;
-    Ok(json!({ "head_sequence": head, "entries": found.entries.iter().map(anonymous).collect::<Vec<_>>() }))
+    Ok(json!({ "head_sequence": head, "entries": found.entries.iter().map(anonymized_entry).collect::<Vec<_>>() }))
 }
 
-/// An audit entry without what people have named. What was done to nodes says which, as their names are everywhere in
-/// the bundle.
-fn anonymous(entry: &AuditEntry) -> Value {
+/// Returns an audit entry as JSON without the names of users and rooms. Entries about nodes keep their target, because
+/// node names appear throughout the bundle anyway.
+fn anonymized_entry(entry: &AuditEntry) -> Value {
     let is_of_nodes = ["node.", "cluster."].iter().any(|kind| entry.verb.starts_with(kind));
     json!({
         "sequence": entry.sequence,
@@ -181,25 +190,25 @@ fn anonymous(entry: &AuditEntry) -> Value {
     })
 }
 
-impl Bundle {
-    fn json(&mut self, name: &str, schema: &str, value: Value) {
+impl SupportBundle {
+    fn add_json(&mut self, name: &str, schema: &str, value: Value) {
         let mut text = format!("{:#}", with_schema(schema, value));
         text.push('\n');
         self.parts.push((name.into(), text));
     }
 
-    fn take(&mut self, name: &str, schema: &str, value: Result<Value>) {
+    fn add_result(&mut self, name: &str, schema: &str, value: Result<Value>) {
         match value {
-            Ok(value) => self.json(name, schema, value),
+            Ok(value) => self.add_json(name, schema, value),
             Err(failure) => self.missing.push(failure.message),
         }
     }
 
-    fn lacks(&mut self, what: &str, failure: &Failure) {
+    fn record_missing(&mut self, what: &str, failure: &Failure) {
         self.missing.push(format!("{what}: {}", failure.message));
     }
 
-    /// Adds the logs that were named, and those that the journal of this host has.
+    /// Adds the log files that `--log` names, and the unibus units' journals on this host.
     fn add_logs(&mut self, args: &SupportBundleArgs) {
         for (number, path) in (1..).zip(&args.log) {
             let name = path.file_name().map_or_else(|| "log".into(), |name| name.to_string_lossy());
@@ -208,7 +217,7 @@ impl Bundle {
                 Err(error) => self.missing.push(format!("log {}: {error}", path.display())),
             }
         }
-        for unit in UNITS {
+        for unit in SYSTEMD_UNITS {
             if let Some(text) = journal(unit, args.lines) {
                 self.parts.push((format!("log/{unit}.txt"), redact(&text)));
             }
@@ -272,7 +281,7 @@ mod tests {
             origin: "device 00 through n1".into(),
             ..AuditEntry::default()
         };
-        let of = |verb, object| anonymous(&entry(verb, object)).to_string();
+        let of = |verb, object| anonymized_entry(&entry(verb, object)).to_string();
         let granted = of("grant.add", "bob subscribe on team.secrets");
         assert!(granted.contains("grant.add") && !granted.contains("bob") && !granted.contains("alice"), "{granted}");
         assert!(of("node.drain", "node 2").contains("node 2"));

@@ -1,4 +1,5 @@
-//! `backup extract`: the consumers of a saved room, with the sequences that their jobs have in its copy.
+//! Restores a saved room's consumers for `backup extract`, and translates their jobs' sequences to those of the new
+//! room.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -9,21 +10,21 @@ use unibus_proto::id::RoomId;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::v1::{Delivery, SavedConsumer, SavedJob, delivery::Entry};
 
-use super::extract::{Omissions, RESTORED, received};
-use super::moved_parts::MovedParts;
+use super::extract::{ORIGIN_HEADERS, Omissions, to_received};
+use super::moved_parts::SequenceMap;
 use super::saved_room::SavedRoom;
 use crate::base::exit::{Failure, Result};
 use crate::operations::origin::place;
 use crate::session::During;
 
-/// The name of a consumer on the command line.
+/// Formats a consumer's name for output, as `USER/NAME`.
 pub fn name(consumer: &SavedConsumer) -> String {
     format!("{}/{}", consumer.user, consumer.name)
 }
 
-/// Creates the consumers in the copy, paused, and returns those that wait for their positions. Consumers that workers
-/// have created are replaced only while the copy `is_empty`.
-pub async fn hold<'a>(
+/// Creates the saved consumers in the room `copy` in a paused state, and returns those whose positions must still be
+/// restored. A consumer that a worker has already created there is replaced only if the room `is_empty`.
+pub async fn create_paused<'a>(
     client: &Client,
     saved: &'a SavedRoom,
     copy: RoomId,
@@ -52,7 +53,7 @@ pub async fn hold<'a>(
     Ok(held)
 }
 
-/// Gives the held consumers their positions and jobs, once the copy has all messages.
+/// Restores the positions and jobs of the paused consumers in `held`. Call it once the room `copy` has all messages.
 pub async fn restore(
     client: &Client,
     saved: &SavedRoom,
@@ -63,7 +64,7 @@ pub async fn restore(
     if held.is_empty() {
         return Ok(());
     }
-    let places = Places::read(client, saved, unreadable, copy).await?;
+    let places = SequenceMapping::read(client, saved, unreadable, copy).await?;
     for consumer in held {
         let restored = client.restore_consumer(copy, &places.translate(consumer)).await;
         restored.during(format!("restore consumer {}", name(consumer)))?;
@@ -71,16 +72,17 @@ pub async fn restore(
     Ok(())
 }
 
-/// The sequences of the copy's messages.
+/// Maps the sequences of messages in the backup to their sequences in the new room.
 #[derive(Default)]
-struct Places {
-    copied: MovedParts,
-    /// Messages that running programs have published between the copied ones.
+struct SequenceMapping {
+    copied: SequenceMap,
+    /// Sequences of messages that running programs have published to the new room between the copied ones.
     others: Vec<u64>,
 }
 
-impl Places {
-    /// Reads the copy beside the backup, because earlier runs may have stored some of it.
+impl SequenceMapping {
+    /// Builds the mapping by reading the new room alongside the backup, because earlier runs may have copied some of
+    /// the messages.
     async fn read(client: &Client, saved: &SavedRoom, unreadable: &BTreeSet<u64>, copy: RoomId) -> Result<Self> {
         let mut places = Self::default();
         let mut page = VecDeque::new();
@@ -91,7 +93,8 @@ impl Places {
                 continue;
             }
             let origin = place(&saved.row.subject, sequence);
-            let (_, is_bare) = RESTORED.add(received(saved, sequence, time_ms, original)?, &saved.row.subject, None);
+            let (_, is_bare) =
+                ORIGIN_HEADERS.add(to_received(saved, sequence, time_ms, original)?, &saved.row.subject, None);
             loop {
                 if page.is_empty() {
                     page.extend(client.fetch(copy, next, PAGE_MAX).await.during("read the new room")?.deliveries);
@@ -102,7 +105,8 @@ impl Places {
                 })?;
                 next = found.sequence + 1;
                 let Some(Entry::Message(message)) = found.entry else { continue };
-                let names_origin = message.headers.iter().any(|it| it.name == RESTORED.from && it.value == origin);
+                let names_origin =
+                    message.headers.iter().any(|it| it.name == ORIGIN_HEADERS.from && it.value == origin);
                 if message.user == client.identity().handle.as_str() && (names_origin || is_bare) {
                     places.copied.push(sequence, found.sequence);
                     break;
@@ -113,7 +117,8 @@ impl Places {
         Ok(places)
     }
 
-    /// The consumer with the sequences of the copy. The other messages that its position passes become waiting jobs.
+    /// Returns `consumer` with its sequences translated to those of the new room. Messages of other publishers before
+    /// its new position become waiting jobs.
     fn translate(&self, consumer: &SavedConsumer) -> SavedConsumer {
         let next_sequence = self.copied.last_below(consumer.next_sequence).map_or(0, |(_, new)| new + 1);
         let copied = consumer.jobs.iter().filter_map(|job| {

@@ -1,4 +1,4 @@
-//! `backup create`.
+//! The command `backup create`, which downloads a backup to a folder or to standard output.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,20 +9,20 @@ use unibus_proto::backup::{BackupDir, BackupError, BackupLock, files_of};
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::v1::BackupRecord;
 
-use super::kept::kept;
-use super::place::Place;
-use super::{REPORT, is_stream};
+use super::kept::backups_to_keep;
+use super::place::BackupDestination;
+use super::{PROGRESS_INTERVAL, is_stream};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, count, with_schema};
 use crate::base::time::rfc3339;
 use crate::session::During;
 use crate::terminal::args::{BackupCreateArgs, KeepArgs};
 
-/// Backups that are begun by one command, each on another node if one fails.
-const ATTEMPTS: u32 = 4;
-/// Files that are asked for ahead, so that the node always has something to send.
-const AHEAD: usize = 8;
-/// Time limit for recording a backup, which covers a failover.
+/// Maximum number of attempts to take a backup. After a transient failure, the next attempt uses another node.
+const ATTEMPTS_MAX: u32 = 4;
+/// Number of files that are requested in advance, so that the node always has something to send.
+const PREFETCH_FILES: usize = 8;
+/// Timeout for telling the cluster that the backup is complete. It is long enough for a failover.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Writes one backup.
@@ -32,16 +32,16 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
         true => "back up to standard output".into(),
         false => format!("back up to {}", args.dir.display()),
     };
-    let mut place = Place::open(&args.dir, out).await.map_err(|failure| failure.during(&step))?;
+    let mut place = BackupDestination::open(&args.dir, out).await.map_err(|failure| failure.during(&step))?;
     let mut attempt = 1;
     let (name, record, fetched) = loop {
         match fetch(client, &mut place, args, out).await {
-            Err(Stopped::Cluster(error)) if attempt < ATTEMPTS && error.is_transient() => {
+            Err(FetchError::Cluster(error)) if attempt < ATTEMPTS_MAX && error.is_transient() => {
                 out.hint(format!("{}: going on with a new snapshot", error.message));
                 attempt += 1;
             }
-            Err(Stopped::Cluster(error)) => return Err(error).during(&step),
-            Err(Stopped::Here(failure)) => return Err(failure.during(&step)),
+            Err(FetchError::Cluster(error)) => return Err(error).during(&step),
+            Err(FetchError::Local(failure)) => return Err(failure.during(&step)),
             Ok(done) => break done,
         }
     };
@@ -52,18 +52,18 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
     let words = || format!("{name}: {size} in {files_in_words}, {} of them new", bytes(fetched));
     match &place {
         // Standard output has the backup.
-        Place::Pipe(_) => match out.json {
+        BackupDestination::Pipe(_) => match out.json {
             true => out.talk(with_schema("backup", value()).to_string()),
             false => out.talk(format!("{}\nnext, on the receiving machine: unibusctl backup verify - < FILE", words())),
         },
-        Place::Folder(folder) => {
+        BackupDestination::Folder(folder) => {
             out.either("backup", value, words)?;
-            if let Err(error) = tidy(folder.backups(), &folder.lock, &name, args.keep) {
+            if let Err(error) = prune_backups(folder.backups(), &folder.lock, &name, args.keep) {
                 out.talk(format!(
                     "warning: the backup is complete, but older backups could not be cleaned up: {error}"
                 ));
             }
-            folder.lost().iter().for_each(|what| {
+            folder.describe_unrepaired().iter().for_each(|what| {
                 out.talk(format!(
                     "warning: {what}; older backups need this damaged file and cannot be restored in full. The file \
                      cannot be downloaded again, because the cluster no longer has it. The new backup is not affected"
@@ -78,11 +78,16 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
     Ok(())
 }
 
-/// Removes backups that no rule keeps, and files that none of the others needs. The backup `new` stays even
-/// if a wrong clock has given an earlier backup a later time.
-fn tidy(backups: &BackupDir, lock: &BackupLock, new: &str, rules: KeepArgs) -> std::result::Result<(), BackupError> {
+/// Removes the backups that no retention rule keeps, and the files that no remaining backup needs. The backup `new`
+/// always stays, even if a wrong clock has given an earlier backup a later time.
+fn prune_backups(
+    backups: &BackupDir,
+    lock: &BackupLock,
+    new: &str,
+    rules: KeepArgs,
+) -> std::result::Result<(), BackupError> {
     let names = backups.names()?;
-    let kept = kept(&names, rules);
+    let kept = backups_to_keep(&names, rules);
     for name in names.iter().filter(|name| *name != new && !kept.contains(name.as_str())) {
         backups.remove(name, lock)?;
     }
@@ -90,56 +95,56 @@ fn tidy(backups: &BackupDir, lock: &BackupLock, new: &str, rules: KeepArgs) -> s
 }
 
 /// The reason why no backup was written.
-enum Stopped {
+enum FetchError {
     Cluster(Error),
-    Here(Failure),
+    Local(Failure),
 }
 
-impl From<Error> for Stopped {
+impl From<Error> for FetchError {
     fn from(error: Error) -> Self {
         Self::Cluster(error)
     }
 }
 
-impl From<Failure> for Stopped {
+impl From<Failure> for FetchError {
     fn from(failure: Failure) -> Self {
-        Self::Here(failure)
+        Self::Local(failure)
     }
 }
 
-/// Adds the remedy for a place that cannot be written.
-fn unwritten(place: &Place) -> impl Fn(BackupError) -> Stopped + use<> {
+/// Returns a function that converts a write error into a failure with the remedy for this kind of destination.
+fn write_error_mapper(place: &BackupDestination) -> impl Fn(BackupError) -> FetchError + use<> {
     let remedy = match place {
-        Place::Folder(_) => "then run the same command again; data that was already downloaded is kept",
-        Place::Pipe(_) => {
+        BackupDestination::Folder(_) => "then run the same command again; data that was already downloaded is kept",
+        BackupDestination::Pipe(_) => {
             "the program reading the pipe has exited or has no space: check its output, then run the pipeline again"
         }
     };
-    move |error| Stopped::Here(Failure::from(error).remedy(remedy))
+    move |error| FetchError::Local(Failure::from(error).remedy(remedy))
 }
 
 /// Writes one backup. Returns its name, its record and the number of bytes that were fetched.
 async fn fetch(
     client: &Client,
-    place: &mut Place,
+    place: &mut BackupDestination,
     args: &BackupCreateArgs,
     out: Output,
-) -> std::result::Result<(String, BackupRecord, u64), Stopped> {
+) -> std::result::Result<(String, BackupRecord, u64), FetchError> {
     let mut backup = client.create_backup().await?;
     let record = backup.record().clone();
     place.check_cluster(&record)?;
     let files = files_of(&record).map_err(Failure::local)?;
     let missing: Vec<FileSum> = files.into_iter().filter(|file| !place.has(*file)).collect();
-    place.replaces(&missing).iter().for_each(|what| out.talk(format!("warning: {what}; fetching it again")));
+    place.describe_damaged(&missing).iter().for_each(|what| out.talk(format!("warning: {what}; fetching it again")));
     let total: u64 = missing.iter().map(|file| file.length).sum();
     if !is_stream(&args.dir) {
         check_space(&args.dir, total)?;
     }
 
-    let failed = unwritten(place);
+    let failed = write_error_mapper(place);
     backup.set_rate(args.rate.unwrap_or(0));
     let (mut reported, mut fetched) = (Instant::now(), 0);
-    missing.iter().take(AHEAD).for_each(|file| backup.ask(&file.hash));
+    missing.iter().take(PREFETCH_FILES).for_each(|file| backup.ask(&file.hash));
     for (at, file) in missing.iter().enumerate() {
         place.begin(*file).map_err(&failed)?;
         let mut is_full = file.length == 0;
@@ -147,13 +152,13 @@ async fn fetch(
             let piece = backup.next().await?;
             fetched += piece.len() as u64;
             is_full = place.write(&piece).map_err(&failed)?;
-            if reported.elapsed() > REPORT {
+            if reported.elapsed() > PROGRESS_INTERVAL {
                 reported = Instant::now();
                 out.hint(format!("{} of {} are here", bytes(fetched), bytes(total)));
             }
         }
         place.finish(*file).map_err(&failed)?;
-        if let Some(later) = missing.get(at + AHEAD) {
+        if let Some(later) = missing.get(at + PREFETCH_FILES) {
             backup.ask(&later.hash);
         }
     }

@@ -1,11 +1,11 @@
-//! `backup extract`: one room of a backup, published to a new room of a running cluster.
+//! The command `backup extract`, which copies one room of a backup into a new room of a running cluster.
 //!
-//! The n-th entry of the backup gets the number n of a named producer, so a repeated command continues after the last
-//! one that is stored. Parts of blobs get other places on the new timeline, which the messages that name the blobs are
-//! told.
+//! The n-th entry of the backup is published with the number n of a named producer, so a repeated command continues
+//! after the last stored entry. The parts of files get different sequences in the new room, and the messages that refer
+//! to them are rewritten to match.
 //!
-//! Programs may be waiting for the room, so the order matters: consumers are held first, then come the keys, the
-//! messages, the consumers' positions and the schedules, and last the members.
+//! Programs may be waiting for the room, so the order matters. The consumers are first created in a paused state. Then
+//! come the keys, the messages, the consumers' positions, the schedules, and last the members.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
@@ -30,27 +30,29 @@ use unibus_proto::v1::{
 };
 
 use super::members::Members;
-use super::moved_parts::MovedParts;
+use super::moved_parts::SequenceMap;
 use super::saved_room::SavedRoom;
-use super::{REPORT, consumers, is_stream, state};
+use super::{PROGRESS_INTERVAL, consumers, is_stream, state};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, thousands};
 use crate::operations::origin::{Origin, place};
 use crate::session::{During, Session, bus, sealer, with_keys};
 use crate::terminal::args::{BackupExtractArgs, Global};
 
-/// Headers of the messages in the new room.
-pub const RESTORED: Origin =
+/// Names of the headers that record where each copied message came from, who published it, and when.
+pub const ORIGIN_HEADERS: Origin =
     Origin { from: "unibus-restored-from", user: "unibus-restored-user", time: "unibus-restored-time" };
 
-/// Messages that are opened and sealed at a time: the keys are saved and synced once for each batch.
-const TOGETHER_MAX: usize = 256;
-/// Bytes of their bodies.
-const TOGETHER_BYTES_MAX: usize = 4 << 20;
-/// Answers that are waited for at the same time; the publisher has fewer messages in flight.
-const ANSWERS_MAX: usize = 1_024;
-/// Names that a warning lists.
-const NAMED_MAX: usize = 20;
+/// Maximum number of messages that are decrypted and encrypted again as one batch. Keys are saved and synced once per
+/// batch.
+const BATCH_MESSAGES_MAX: usize = 256;
+/// A batch is full once its bodies have this many bytes.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of acknowledgements that may be pending after a batch. The publisher itself has fewer messages in
+/// flight.
+const PENDING_ACKS_MAX: usize = 1_024;
+/// Maximum number of names that one warning lists.
+const LISTED_NAMES_MAX: usize = 20;
 
 /// Copies the saved room. After an interruption the same command continues.
 pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Result<()> {
@@ -85,7 +87,8 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     let may_publish = |user: &str| {
         (!policy.encrypt || has_role(user, RoomRole::Member)) && members.left_out.iter().all(|other| other != user)
     };
-    let disowned = state::disowned_schedules(&client, if args.messages_only { &[] } else { &saved.state }).await?;
+    let disowned =
+        state::schedules_of_revoked_devices(&client, if args.messages_only { &[] } else { &saved.state }).await?;
     let may_fire = |schedule: &StateEntry| may_publish(&schedule.user) && !disowned.contains(&schedule.name);
     let entries = state::select(entries, may_fire, &mut omissions);
     omissions.note_uncopied(&saved, args);
@@ -93,7 +96,7 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     let id = create(&client, new, &saved, &roster).await?;
     let importer = open_importer(&client, new, &producer_name(&saved, &unreadable)).await?;
     let known = importer.published_before();
-    let done = if known == 0 { done_before(&client, new, &saved, &unreadable).await? } else { None };
+    let done = if known == 0 { find_completed_copy(&client, new, &saved, &unreadable).await? } else { None };
     let receipt = receipt_path(&saved, id);
     let was_complete = receipt.as_ref().is_some_and(|path| path.exists());
     if was_complete {
@@ -102,14 +105,14 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     let missing: &[StateEntry] = if was_complete { &[] } else { &entries };
     let held = match args.messages_only || was_complete {
         true => Vec::new(),
-        false => consumers::hold(&client, &saved, id, known == 0 && done.is_none(), &mut omissions).await?,
+        false => consumers::create_paused(&client, &saved, id, known == 0 && done.is_none(), &mut omissions).await?,
     };
     let fill = async {
         let keys = state::put(&client, new, missing, StateKind::Key).await?;
         let counts = match done {
             Some(counts) => counts,
             None => {
-                let mut copy = Copy::new(&client, &saved, new, importer, known).await?;
+                let mut copy = Copier::new(&client, &saved, new, importer, known).await?;
                 let copied = copy.run(&saved, &unreadable, new, out).await;
                 copied.map_err(|failure| failure.during(format!("publish to {new}")))?
             }
@@ -136,7 +139,7 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     counts.unreadable = unreadable.len() as u64;
     counts.message_ids = saved.message_ids;
     let wanted = (entries.len() + saved.consumers.len()) as u64 - omissions.count("consumer");
-    counts.others_known = wanted - counts.keys - counts.schedules - counts.consumers;
+    counts.already_present = wanted - counts.keys - counts.schedules - counts.consumers;
 
     if policy.sign {
         out.talk(format!("note: {room} was signed, but {new} is not, because a signature holds for one room only"));
@@ -150,8 +153,8 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     report(args, counts, &if args.with_members { members } else { Members::default() }, &omissions, out)
 }
 
-/// The empty file which records that a copy has got the keys, schedules and consumers of this backup. The copy itself
-/// cannot tell an entry that was deleted from one that it never had.
+/// Returns the path of the empty marker file which records that the room `copy` has received this backup's keys,
+/// schedules and consumers. The room itself does not show whether an entry was deleted or never copied.
 fn receipt_path(saved: &SavedRoom, copy: RoomId) -> Option<PathBuf> {
     let revision = saved.state.iter().map(|entry| entry.revision).max().unwrap_or_default();
     Some(data_dir()?.join("extracted").join(format!("{copy}-{}-{}-{revision}", saved.id, saved.row.next_sequence)))
@@ -204,22 +207,23 @@ async fn admit_guests(client: &Client, saved: &SavedRoom, new: &Subject) -> Resu
     Ok(())
 }
 
-/// The keys, locks, schedules, consumers and settings that the copy does not get.
+/// The keys, locks, schedules, consumers and settings that are not copied to the new room, collected for warnings.
 #[derive(Default)]
 pub struct Omissions {
-    /// Their names, by noun and reason.
+    /// The names of the omitted items, grouped by kind of item and reason.
     names: BTreeMap<(&'static str, &'static str), Vec<String>>,
-    /// The repeating schedules that were due since the backup.
-    pub skipping: Vec<String>,
+    /// Names of the repeating schedules that were due since the backup. Those occurrences are skipped.
+    pub skipped_schedules: Vec<String>,
 }
 
 impl Omissions {
-    /// Notes one thing; `why` follows the noun in a sentence.
+    /// Records that the item `name` of the kind `noun` is omitted. In the warning, `why` follows the noun.
     pub fn note(&mut self, noun: &'static str, why: &'static str, name: &str) {
         self.names.entry((noun, why)).or_default().push(name.into());
     }
 
-    /// Notes the things that the command does not try to copy.
+    /// Records the items that the command never tries to copy: retention settings and, with `--messages-only`, all
+    /// state and consumers.
     fn note_uncopied(&mut self, saved: &SavedRoom, args: &BackupExtractArgs) {
         if args.messages_only {
             let why = "because of --messages-only";
@@ -240,24 +244,25 @@ impl Omissions {
     }
 
     fn warn(&self, out: Output) {
-        let list = |names: &[String]| match names.len() > NAMED_MAX {
-            true => format!("{}, ...", names[..NAMED_MAX].join(", ")),
+        let list = |names: &[String]| match names.len() > LISTED_NAMES_MAX {
+            true => format!("{}, ...", names[..LISTED_NAMES_MAX].join(", ")),
             false => names.join(", "),
         };
         for ((noun, why), names) in &self.names {
             out.talk(format!("warning: left out {} {why}: {}", count(names.len() as u64, noun), list(names)));
         }
-        if !self.skipping.is_empty() {
-            let schedules = count(self.skipping.len() as u64, "repeating schedule");
+        if !self.skipped_schedules.is_empty() {
+            let schedules = count(self.skipped_schedules.len() as u64, "repeating schedule");
             out.talk(format!(
                 "warning: left out the occurrences since the backup of {schedules}: {}",
-                list(&self.skipping)
+                list(&self.skipped_schedules)
             ));
         }
     }
 }
 
-/// The name of the producer. A run that leaves out other messages numbers them differently, and so cannot continue.
+/// Returns the name of the producer that publishes the copies. The name depends on the skipped messages, because a run
+/// that skips other ones numbers its messages differently and must not continue this run.
 fn producer_name(saved: &SavedRoom, unreadable: &BTreeSet<u64>) -> String {
     let name = format!("extract {} {}", saved.id, saved.row.floor);
     if unreadable.is_empty() {
@@ -280,41 +285,43 @@ fn report(
     omissions: &Omissions,
     out: Output,
 ) -> Result<()> {
-    let added: Vec<&str> = members.returning.iter().map(|(user, ..)| user.as_str()).collect();
+    let added: Vec<&str> = members.eligible.iter().map(|(user, ..)| user.as_str()).collect();
     let (room, new) = (&args.room, &args.new_room);
     out.either(
         "backup_extract",
         || {
             json!({
-                "room": new.as_str(), "from": room.as_str(), "stored": counts.stored, "known": counts.known,
-                "left_out": counts.left_out, "unreadable": counts.unreadable, "files_without_content": counts.hollow,
+                "room": new.as_str(), "from": room.as_str(), "stored": counts.stored, "known": counts.already_stored,
+                "left_out": counts.skipped_with_ttl, "unreadable": counts.unreadable,
+                "files_without_content": counts.files_without_content,
                 "erased": counts.erased, "members": added, "members_left_out": members.left_out,
                 "keys_left_out": omissions.count("key"), "schedules_left_out": omissions.count("schedule"),
                 "locks_left_out": omissions.count("lock"), "consumers_left_out": omissions.count("consumer"),
-                "settings_left_out": omissions.count("setting"), "schedules_with_skipped_times": omissions.skipping,
+                "settings_left_out": omissions.count("setting"),
+                "schedules_with_skipped_times": omissions.skipped_schedules,
                 "keys": counts.keys, "schedules": counts.schedules, "consumers": counts.consumers,
-                "others_known": counts.others_known, "message_ids_left_out": counts.message_ids,
+                "others_known": counts.already_present, "message_ids_left_out": counts.message_ids,
             })
         },
         || {
             let stored = count(counts.stored, "message");
-            format!("{new}: {stored} of {room} stored now, {} known already", thousands(counts.known))
+            format!("{new}: {stored} of {room} stored now, {} known already", thousands(counts.already_stored))
         },
     )?;
-    if counts.left_out > 0 {
+    if counts.skipped_with_ttl > 0 {
         out.talk(format!(
             "warning: left out {} with a time to live (`pub --ttl`), because the copies would never expire; to get \
-             those that have not expired, {WHOLE}",
-            count(counts.left_out, "message")
+             those that have not expired, {FULL_RESTORE_REMEDY}",
+            count(counts.skipped_with_ttl, "message")
         ));
     }
-    if counts.keys + counts.schedules + counts.consumers + counts.others_known > 0 {
+    if counts.keys + counts.schedules + counts.consumers + counts.already_present > 0 {
         out.talk(format!(
             "{new}: {}, {} and {} restored now, {} there already and unchanged",
             count(counts.keys, "key"),
             count(counts.schedules, "schedule"),
             count(counts.consumers, "consumer"),
-            thousands(counts.others_known)
+            thousands(counts.already_present)
         ));
     }
     omissions.warn(out);
@@ -333,8 +340,8 @@ fn report(
             count(counts.unreadable, "message")
         ));
     }
-    if counts.hollow > 0 {
-        let files = count(counts.hollow, "file");
+    if counts.files_without_content > 0 {
+        let files = count(counts.files_without_content, "file");
         out.talk(format!(
             "warning: copied the names of {files} whose content is not in the backup, or has a time to live"
         ));
@@ -349,8 +356,8 @@ fn report(
             members.left_out.join(", ")
         ));
     }
-    if counts.bare > 0 {
-        let bare = count(counts.bare, "message");
+    if counts.without_origin > 0 {
+        let bare = count(counts.without_origin, "message");
         out.talk(format!(
             "warning: copied {bare} without the headers that record the original author and time, because adding them \
              would exceed the limits on message headers"
@@ -363,7 +370,7 @@ fn report(
     Ok(())
 }
 
-/// Creates the new room, or takes the one that an earlier run has created.
+/// Creates the new room, or reuses the one that an earlier run has created. Returns the room's id.
 async fn create(client: &Client, new: &Subject, saved: &SavedRoom, roster: &[RoomMember]) -> Result<RoomId> {
     let step = format!("create room {new}");
     // The copy has no members yet, and is of no use to them unless it shares its history.
@@ -385,19 +392,19 @@ async fn create(client: &Client, new: &Subject, saved: &SavedRoom, roster: &[Roo
     let there = client.room(new).await.during(&step)?;
     let id = id(&there.room_id)?;
     if !there.policy.is_some_and(|policy| policy.encrypt == encrypt && policy.persist) {
-        return Err(other_content(new, "a room with another policy"));
+        return Err(destination_conflict(new, "a room with another policy"));
     }
     if id == saved.id {
-        return Err(other_content(new, "the original room"));
+        return Err(destination_conflict(new, "the original room"));
     }
     if client.room_creation(new, id).await.during(&step)?.fingerprint != sha256(client.identity().user_key.as_bytes()) {
-        return Err(other_content(new, "a room that another user has created"));
+        return Err(destination_conflict(new, "a room that another user has created"));
     }
     Box::pin(client.complete_room(new)).await.during(&step)?;
     Ok(id)
 }
 
-fn other_content(new: &Subject, found: &str) -> Failure {
+fn destination_conflict(new: &Subject, found: &str) -> Failure {
     Failure::local(format!(
         "cannot copy the messages into {new}, which already exists: found {found}; the destination must be a new \
          room, or one that an earlier run of this command created; nothing was stored"
@@ -405,9 +412,9 @@ fn other_content(new: &Subject, found: &str) -> Failure {
     .remedy("choose another room with --as, or remove the existing one: unibusctl room remove ROOM")
 }
 
-/// Returns the counts if the new room, for which nodes remember no earlier run, has all messages. It must be
-/// empty otherwise.
-async fn done_before(
+/// Detects a complete copy by an earlier run whose producer the nodes have forgotten. Returns that run's counts if the
+/// new room has all messages, and `None` if it has no messages. Fails otherwise.
+async fn find_completed_copy(
     client: &Client,
     new: &Subject,
     saved: &SavedRoom,
@@ -417,9 +424,9 @@ async fn done_before(
     let Some(last) = client.look_back(new, |_| true).await.during(&step)? else { return Ok(None) };
     let range = client.fetch(new, last.sequence.0, 1).await.during(&step)?;
     let Some(Entry::Message(last)) = range.deliveries.into_iter().next().and_then(|last| last.entry) else {
-        return Err(other_content(new, "other messages"));
+        return Err(destination_conflict(new, "other messages"));
     };
-    let from = last.headers.iter().find(|header| header.name == RESTORED.from).map(|header| &*header.value);
+    let from = last.headers.iter().find(|header| header.name == ORIGIN_HEADERS.from).map(|header| &*header.value);
     let (mut newest, mut messages) = (None, 0);
     let mut entries = saved.entries();
     for entry in &mut entries {
@@ -434,20 +441,21 @@ async fn done_before(
     let is_firing = last.headers.iter().any(|header| header.name == SCHEDULE_HEADER);
     match newest.map_or(is_firing, |newest| from == Some(&*place(&saved.row.subject, newest))) {
         true => Ok(Some(Counts {
-            known: messages,
-            left_out: entries.skipped(),
+            already_stored: messages,
+            skipped_with_ttl: entries.skipped(),
             erased: entries.erased(),
             ..Counts::default()
         })),
-        false => Err(other_content(new, "other messages, or a partial copy that is more than a day old")),
+        false => Err(destination_conflict(new, "other messages, or a partial copy that is more than a day old")),
     }
 }
 
-/// The remedy for messages that are not copied.
-const WHOLE: &str = "restore the whole backup as a separate cluster: unibus-node restore DIR --hosts cluster.toml";
+/// The advice on how to recover messages that `backup extract` does not copy.
+const FULL_RESTORE_REMEDY: &str =
+    "restore the whole backup as a separate cluster: unibus-node restore DIR --hosts cluster.toml";
 
-/// Opens all messages of an encrypted room once, before anything is published. Returns the sequences of those that cannot
-/// be read if they `may_be_skipped`, and fails otherwise.
+/// Decrypts all messages of an encrypted room as a trial, before anything is published. Returns the sequences of the
+/// unreadable ones if `may_be_skipped` is set, and otherwise fails if there are any.
 async fn find_unreadable(client: &Client, saved: &SavedRoom, may_be_skipped: bool) -> Result<BTreeSet<u64>> {
     let reader = bus(client.clone())?.reader().with_saved_keys(saved.keys.clone());
     let mut unreadable = BTreeSet::new();
@@ -456,7 +464,7 @@ async fn find_unreadable(client: &Client, saved: &SavedRoom, may_be_skipped: boo
     let mut entries = saved.entries().peekable();
     while let Some(delivery) = entries.next() {
         if let Delivery { sequence, time_ms, entry: Some(Entry::Message(message)) } = delivery? {
-            batch.push(received(saved, sequence, time_ms, message)?);
+            batch.push(to_received(saved, sequence, time_ms, message)?);
         }
         if !batch.is_full() && entries.peek().is_some() {
             continue;
@@ -484,7 +492,7 @@ fn undecryptable(message: &Received, refusal: Refusal) -> Failure {
     )
 }
 
-/// Messages that are opened together.
+/// A batch of messages that are decrypted together.
 #[derive(Default)]
 struct Batch {
     messages: Vec<Received>,
@@ -498,7 +506,7 @@ impl Batch {
     }
 
     fn is_full(&self) -> bool {
-        self.messages.len() >= TOGETHER_MAX || self.bytes >= TOGETHER_BYTES_MAX
+        self.messages.len() >= BATCH_MESSAGES_MAX || self.bytes >= BATCH_BYTES_MAX
     }
 
     fn take(&mut self) -> Vec<Received> {
@@ -506,8 +514,8 @@ impl Batch {
     }
 }
 
-/// Opens messages of the saved room; those of a plaintext room stay as they are.
-async fn open(reader: &Reader, messages: Vec<Received>) -> Result<Vec<Received>> {
+/// Decrypts messages of the saved room, and fails if one is unreadable. Plaintext messages are returned unchanged.
+async fn decrypt_all(reader: &Reader, messages: Vec<Received>) -> Result<Vec<Received>> {
     let mut opened = Vec::with_capacity(messages.len());
     for Opened { message, refusal, .. } in reader.open(messages).await.during("open a sealed message")? {
         match refusal {
@@ -518,8 +526,8 @@ async fn open(reader: &Reader, messages: Vec<Received>) -> Result<Vec<Received>>
     Ok(opened)
 }
 
-/// A message of the backup, as a subscription would have delivered it.
-pub fn received(saved: &SavedRoom, sequence: u64, time_ms: u64, message: StoredMessage) -> Result<Received> {
+/// Converts a stored message of the backup to the form in which a subscription would have delivered it.
+pub fn to_received(saved: &SavedRoom, sequence: u64, time_ms: u64, message: StoredMessage) -> Result<Received> {
     let invalid = |error: unibus_proto::id::InvalidId| Failure::local(format!("sequence {sequence}: {error}"));
     Ok(Received {
         room_id: saved.id,
@@ -536,57 +544,66 @@ pub fn received(saved: &SavedRoom, sequence: u64, time_ms: u64, message: StoredM
     })
 }
 
-/// The result of a run.
+/// The numbers of items that one run of `backup extract` has copied or left out.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
     /// Messages that this run has stored.
     stored: u64,
-    /// Messages that were there before.
-    known: u64,
-    /// Messages without headers of their origin.
-    bare: u64,
+    /// Messages that an earlier run had already stored.
+    already_stored: u64,
+    /// Messages copied without the origin headers, which would have exceeded the limits on headers.
+    without_origin: u64,
     /// Messages that are not copied because they have a time to live.
-    left_out: u64,
+    skipped_with_ttl: u64,
     /// Messages that were erased before the backup.
     erased: u64,
     /// Messages that are not copied because this device cannot decrypt them.
     unreadable: u64,
-    /// Ids that the saved room remembered, and the copy does not.
+    /// Message ids that the saved room remembered for deduplication. They are not copied.
     message_ids: u64,
     /// Files that this run has copied without their content.
-    hollow: u64,
-    /// Keys that this run has put.
+    files_without_content: u64,
+    /// Keys that this run has restored.
     keys: u64,
-    /// Schedules that this run has put.
+    /// Schedules that this run has restored.
     schedules: u64,
-    /// Consumers that this run has given their positions.
+    /// Consumers whose positions this run has restored.
     consumers: u64,
-    /// Keys, schedules and consumers that were there before, and stay as they are.
-    others_known: u64,
+    /// Keys, schedules and consumers that the new room already had. They are left unchanged.
+    already_present: u64,
 }
 
-/// The new room while messages are published to it.
-struct Copy {
+/// Publishes the saved room's messages and file parts to the new room.
+struct Copier {
     importer: Importer,
     /// Decrypts the saved messages, if the saved room is encrypted.
     reader: Option<Reader>,
     batch: Batch,
-    /// Pending answers, with the old sequence of a part.
-    answers: VecDeque<(Option<u64>, AckFuture)>,
-    parts: MovedParts,
-    /// Entries that an earlier run has stored.
-    before: u64,
-    /// Places of the new room's roster events, if an earlier run has stored something.
+    /// Pending acknowledgements, oldest first. For a file part, the entry also has the part's sequence in the backup.
+    pending_acks: VecDeque<(Option<u64>, AckFuture)>,
+    parts: SequenceMap,
+    /// Number of entries that earlier runs have already stored.
+    entries_stored_before: u64,
+    /// Sequences of the new room's roster events. Empty unless an earlier run has stored entries.
     roster: Vec<u64>,
-    /// The new room also has messages of others.
-    is_shared: bool,
+    /// Whether the new room also has entries that no run of this command has stored.
+    has_foreign_entries: bool,
     counts: Counts,
 }
 
-impl Copy {
-    async fn new(client: &Client, saved: &SavedRoom, new: &Subject, importer: Importer, before: u64) -> Result<Self> {
-        let (roster, head) =
-            if before > 0 { places(client, new).await.during(format!("read {new}"))? } else { (vec![], 0) };
+impl Copier {
+    async fn new(
+        client: &Client,
+        saved: &SavedRoom,
+        new: &Subject,
+        importer: Importer,
+        entries_stored_before: u64,
+    ) -> Result<Self> {
+        let (roster, head) = if entries_stored_before > 0 {
+            roster_sequences_and_head(client, new).await.during(format!("read {new}"))?
+        } else {
+            (vec![], 0)
+        };
         let is_encrypted = saved.row.policy.is_some_and(|policy| policy.encrypt);
         Ok(Self {
             importer,
@@ -596,10 +613,10 @@ impl Copy {
                 None
             },
             batch: Batch::default(),
-            answers: VecDeque::new(),
-            parts: MovedParts::default(),
-            is_shared: before > 0 && head + 1 != before + roster.len() as u64,
-            before,
+            pending_acks: VecDeque::new(),
+            parts: SequenceMap::default(),
+            has_foreign_entries: entries_stored_before > 0 && head + 1 != entries_stored_before + roster.len() as u64,
+            entries_stored_before,
             roster,
             counts: Counts::default(),
         })
@@ -622,66 +639,66 @@ impl Copy {
                 _ => continue,
             };
             entries += 1;
-            if entries <= self.before {
-                self.counts.known += u64::from(!is_part);
-                if is_part && self.is_shared {
-                    return Err(other_content(new, "other messages mixed with those of an earlier run"));
+            if entries <= self.entries_stored_before {
+                self.counts.already_stored += u64::from(!is_part);
+                if is_part && self.has_foreign_entries {
+                    return Err(destination_conflict(new, "other messages mixed with those of an earlier run"));
                 }
                 if is_part {
-                    self.parts.push(sequence, place_of(entries, &self.roster));
+                    self.parts.push(sequence, sequence_of_entry(entries, &self.roster));
                 }
             } else if is_part {
                 self.flush(saved).await?;
                 let answer = self.importer.enqueue_part(message.body).await?;
-                self.answers.push_back((Some(sequence), answer));
+                self.pending_acks.push_back((Some(sequence), answer));
             } else {
-                self.batch.push(received(saved, sequence, time_ms, message)?);
+                self.batch.push(to_received(saved, sequence, time_ms, message)?);
                 if self.batch.is_full() {
                     self.flush(saved).await?;
                 }
             }
-            if reported.elapsed() > REPORT {
+            if reported.elapsed() > PROGRESS_INTERVAL {
                 reported = Instant::now();
                 out.hint(format!("at sequence {sequence} of {}", saved.row.next_sequence - 1));
             }
         }
         self.flush(saved).await?;
-        self.settle(0).await?;
-        Ok(Counts { left_out: deliveries.skipped(), erased: deliveries.erased(), ..self.counts })
+        self.wait_for_acks(0).await?;
+        Ok(Counts { skipped_with_ttl: deliveries.skipped(), erased: deliveries.erased(), ..self.counts })
     }
 
     /// Publishes the messages of the batch.
     async fn flush(&mut self, saved: &SavedRoom) -> Result<()> {
         let mut messages = self.batch.take();
         if let Some(reader) = &self.reader {
-            messages = open(reader, messages).await?;
+            messages = decrypt_all(reader, messages).await?;
         }
         let mut restored = Vec::with_capacity(messages.len());
         for mut message in messages {
             if let Some(mut blob) = message.blob() {
                 // All parts come before the message.
-                self.settle(0).await?;
-                let places = self.parts.places(&blob.parts);
-                self.counts.hollow += u64::from(places.is_empty() && !blob.parts.is_empty());
+                self.wait_for_acks(0).await?;
+                let places = self.parts.translate_parts(&blob.parts);
+                self.counts.files_without_content += u64::from(places.is_empty() && !blob.parts.is_empty());
                 blob.parts = places;
                 message.body = blob.encode_to_vec().into();
             }
-            let (message, is_bare) = RESTORED.add(message, &saved.row.subject, None);
-            self.counts.bare += u64::from(is_bare);
+            let (message, is_bare) = ORIGIN_HEADERS.add(message, &saved.row.subject, None);
+            self.counts.without_origin += u64::from(is_bare);
             restored.push(message);
         }
         self.counts.stored += restored.len() as u64;
         if !restored.is_empty() {
             let answers = self.importer.enqueue(restored).await?;
-            self.answers.extend(answers.into_iter().map(|answer| (None, answer)));
+            self.pending_acks.extend(answers.into_iter().map(|answer| (None, answer)));
         }
-        self.settle(ANSWERS_MAX).await
+        self.wait_for_acks(PENDING_ACKS_MAX).await
     }
 
-    /// Waits until at most `left` answers are pending.
-    async fn settle(&mut self, left: usize) -> Result<()> {
-        while self.answers.len() > left {
-            let Some((part, answer)) = self.answers.pop_front() else { break };
+    /// Waits until at most `left` acknowledgements are pending, and records the new sequences of file parts.
+    async fn wait_for_acks(&mut self, left: usize) -> Result<()> {
+        while self.pending_acks.len() > left {
+            let Some((part, answer)) = self.pending_acks.pop_front() else { break };
             let ack = answer.await?;
             if let Some(part) = part {
                 self.parts.push(part, ack.sequence.0);
@@ -691,8 +708,8 @@ impl Copy {
     }
 }
 
-/// The places of a room's roster events, and the place of its newest entry.
-async fn places(client: &Client, room: &Subject) -> std::result::Result<(Vec<u64>, u64), Error> {
+/// Returns the sequences of a room's roster events, and the sequence of its newest entry.
+async fn roster_sequences_and_head(client: &Client, room: &Subject) -> std::result::Result<(Vec<u64>, u64), Error> {
     let roster = whole_roster(client, room).await?;
     Ok((roster.iter().map(|entry| entry.sequence).collect(), client.room(room).await?.head))
 }
@@ -709,7 +726,8 @@ async fn whole_roster(client: &Client, room: &Subject) -> std::result::Result<Ve
     }
 }
 
-/// The sequence of the n-th entry, from 1 on, of a room that has roster events at these places.
-fn place_of(number: u64, roster: &[u64]) -> u64 {
+/// Returns the sequence of the `number`-th published entry, counting from 1, in a room whose roster events occupy the
+/// sequences in `roster`.
+fn sequence_of_entry(number: u64, roster: &[u64]) -> u64 {
     roster.iter().fold(number - 1, |place, event| if *event <= place { place + 1 } else { place })
 }

@@ -1,4 +1,4 @@
-//! The choice of the backups that `backup create` keeps.
+//! Applies the `--keep` options of `backup create`, which decide which old backups stay.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
@@ -7,12 +7,12 @@ use jiff::civil::Date;
 
 use crate::terminal::args::KeepArgs;
 
-/// The period of a backup, if its name is a time.
+/// A function that maps a backup's name to its hour, day, week or month, or to `None` if the name is not a timestamp.
 type PeriodOf = fn(&str) -> Option<String>;
 
-/// The backups that a rule keeps; all, if there is none. The names are the backups' times in UTC, oldest
-/// first. Backups that people have renamed always stay, and no rule counts them.
-pub fn kept(names: &[String], rules: KeepArgs) -> BTreeSet<&str> {
+/// Returns the backups that `rules` keep, or all backups if no rule is set. `names` are the backups' UTC timestamps,
+/// oldest first. A backup that somebody has renamed is always kept, and counts towards no rule.
+pub fn backups_to_keep(names: &[String], rules: KeepArgs) -> BTreeSet<&str> {
     let KeepArgs { keep, keep_hourly, keep_daily, keep_weekly, keep_monthly } = rules;
     let periods: [(Option<NonZeroUsize>, PeriodOf); 4] = [
         (keep_hourly, |name| date(name).and(name.get(..13)).map(str::to_owned)),
@@ -38,7 +38,8 @@ pub fn kept(names: &[String], rules: KeepArgs) -> BTreeSet<&str> {
     kept
 }
 
-/// The day of a backup that has its first name, as in `2026-01-05T00-10-00.000Z`.
+/// Parses the date from a generated backup name such as `2026-01-05T00-10-00.000Z`. Returns `None` for a renamed
+/// backup.
 fn date(name: &str) -> Option<Date> {
     let (day, time) = name.split_once('T')?;
     day.parse().ok().filter(|_| time.len() == "00-10-00.000Z".len() && time.ends_with('Z'))
@@ -60,10 +61,10 @@ mod tests {
         "2026-01-05T00-20-00.000Z before the move",
     ];
 
-    /// The places of the kept ones.
+    /// Returns the indexes of the backups that the rules keep.
     fn places(rules: KeepArgs) -> Vec<usize> {
         let names = NAMES.map(String::from);
-        let kept = kept(&names, rules);
+        let kept = backups_to_keep(&names, rules);
         (0..names.len()).filter(|at| kept.contains(NAMES[*at])).collect()
     }
 

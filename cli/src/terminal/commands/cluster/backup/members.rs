@@ -1,4 +1,4 @@
-//! `backup extract --with-members`: the members of a saved room, added to its copy.
+//! Adds the members of a saved room to the new room, for `backup extract --with-members`.
 
 use unibus_client::Client;
 use unibus_proto::code::ErrorCode;
@@ -13,9 +13,10 @@ use crate::session::{During, sealer};
 /// The members of the saved room, other than the caller.
 #[derive(Default)]
 pub struct Members {
-    /// Those who can be members of the copy, with their roles and the fingerprints of their keys.
-    pub returning: Vec<(Handle, RoomRole, [u8; 32])>,
-    /// Those who cannot: their user is revoked, missing or not certified, or has another key than in the backup.
+    /// The users who can become members of the new room, with their roles and key fingerprints.
+    pub eligible: Vec<(Handle, RoomRole, [u8; 32])>,
+    /// The users who cannot become members, because they are revoked, missing or not certified, or have another key
+    /// than in the backup.
     pub left_out: Vec<String>,
 }
 
@@ -40,23 +41,23 @@ impl Members {
                 };
             }
             match key.filter(|fingerprint| member.key_fingerprint == fingerprint[..]) {
-                Some(fingerprint) => members.returning.push((user, member.role(), fingerprint)),
+                Some(fingerprint) => members.eligible.push((user, member.role(), fingerprint)),
                 None => members.left_out.push(member.user.clone()),
             }
         }
         Ok(members)
     }
 
-    /// Adds the members to the copy and gives them its keys. Safe to repeat: a user whom the copy's `events` name is not
-    /// added again.
+    /// Adds the eligible members to the room `new`, and shares its history with them. Safe to repeat: a user who
+    /// already appears in the room's roster `events` is not added again.
     pub async fn add(&mut self, client: &Client, new: &Subject, events: &[RosterEvent]) -> Result<()> {
         let sealer = sealer(client.clone())?;
         let present = client.members(new).await.during(format!("list the members of {new}"))?;
         let is_present = |user: &Handle| present.iter().any(|member| member.user == user.as_str());
         let is_new = |user: &Handle| events.iter().all(|event| event.subject_user != user.as_str());
-        self.returning.retain(|(user, ..)| is_present(user) || is_new(user));
+        self.eligible.retain(|(user, ..)| is_present(user) || is_new(user));
 
-        for (user, role, fingerprint) in &self.returning {
+        for (user, role, fingerprint) in &self.eligible {
             let step = format!("add {user} to {new}");
             if !is_present(user) {
                 client.add_known_member(new, user, *role, *fingerprint).await.during(&step)?;

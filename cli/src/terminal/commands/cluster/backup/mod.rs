@@ -1,4 +1,4 @@
-//! `backup`.
+//! The `backup` commands, which create, list and verify backups, and extract a room from one.
 
 mod consumers;
 mod create;
@@ -27,7 +27,7 @@ use crate::session::Session;
 use crate::terminal::args::{BackupCommand, Global, KeepArgs};
 
 /// Interval at which progress is reported.
-const REPORT: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
@@ -35,17 +35,17 @@ impl From<BackupError> for Failure {
     }
 }
 
-/// True for `-`, which means standard output or input.
+/// Returns whether `dir` is `-`, which stands for standard output or input.
 fn is_stream(dir: &Path) -> bool {
     dir.as_os_str() == "-"
 }
 
-/// True for a file that `backup create -` may have written: any file but the record of a backup in a folder.
+/// Returns whether `path` may be an archive written by `backup create -`, that is, any file except a `.backup` record.
 fn is_archive(path: &Path) -> bool {
     path.is_file() && path.extension().is_none_or(|extension| extension != "backup")
 }
 
-/// Runs a command of `backup`; the number is the exit code.
+/// Runs a `backup` command, and returns the exit code.
 pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Result<u8> {
     match command {
         BackupCommand::Create(args) => {
@@ -123,10 +123,10 @@ fn verify(backups: &BackupDir, name: Option<&str>, out: Output) -> Result<u8> {
     let wrong = files.iter().filter_map(|file| backups.verify(*file).err());
     let wrong: Vec<String> = wrong.map(|error| error.to_string()).collect();
     let remedy = "run `unibusctl backup create` again; it replaces these files if the cluster still has them";
-    told(&name, files.len(), &wrong, remedy, out)
+    report_verification(&name, files.len(), &wrong, remedy, out)
 }
 
-/// Verifies a backup while it comes from standard input.
+/// Verifies a backup archive while reading it from standard input. Returns the exit code.
 fn verify_stdin(name: Option<&str>, out: Output) -> Result<u8> {
     if io::stdin().is_terminal() {
         let why = "backup verify -: standard input is a terminal, expected an archive written by `backup create -`";
@@ -149,10 +149,10 @@ fn verify_archive(archive: impl Read, source: &str, name: Option<&str>, out: Out
     let wrong: Vec<_> =
         wrong.iter().map(|file| format!("files/{}: missing or altered", hex::encode(file.hash))).collect();
     let files = files_of(record).map_err(Failure::local)?.len();
-    told(name, files, &wrong, "use another copy, or run `unibusctl backup create` again", out)
+    report_verification(name, files, &wrong, "use another copy, or run `unibusctl backup create` again", out)
 }
 
-fn told(name: &str, files: usize, wrong: &[String], remedy: &str, out: Output) -> Result<u8> {
+fn report_verification(name: &str, files: usize, wrong: &[String], remedy: &str, out: Output) -> Result<u8> {
     let total = count(files as u64, "file");
     out.either(
         "backup_verify",

@@ -1,37 +1,38 @@
-//! The new places of copied entries: the parts of blobs, or messages.
+//! Maps the sequences of copied messages or file parts in the saved room to their sequences in the new room.
 
 use unibus_proto::v1::PartRun;
 
-/// Places of parts in one room, with their places in another.
+/// A map from the sequences of entries in one room to the sequences of their copies in another room.
 #[derive(Debug, Default)]
-pub struct MovedParts(Vec<Moved>);
+pub struct SequenceMap(Vec<MappedRun>);
 
-/// Parts that are consecutive in both rooms.
+/// A run of entries whose sequences are consecutive in both rooms.
 #[derive(Clone, Copy, Debug)]
-struct Moved {
+struct MappedRun {
     from: u64,
     to: u64,
     count: u64,
 }
 
-impl MovedParts {
-    /// Records the new sequence of a part; `from` ascends.
+impl SequenceMap {
+    /// Records that the entry at `from` was copied to `to`. Calls must come in ascending order of `from`.
     pub fn push(&mut self, from: u64, to: u64) {
         match self.0.last_mut() {
             Some(last) if last.from + last.count == from && last.to + last.count == to => last.count += 1,
-            _ => self.0.push(Moved { from, to, count: 1 }),
+            _ => self.0.push(MappedRun { from, to, count: 1 }),
         }
     }
 
-    /// The old and the new sequence of the last entry below an old sequence.
+    /// Returns the old and the new sequence of the last entry whose old sequence is below `end`.
     pub fn last_below(&self, end: u64) -> Option<(u64, u64)> {
         let moved = self.0[..self.0.partition_point(|moved| moved.from < end)].last()?;
         let passed = moved.count.min(end - moved.from) - 1;
         Some((moved.from + passed, moved.to + passed))
     }
 
-    /// The new places of the parts of a blob; none if a part is missing.
-    pub fn places(&self, parts: &[PartRun]) -> Vec<PartRun> {
+    /// Translates the sequences of a file's parts to those in the new room. Returns an empty list if any part is
+    /// missing.
+    pub fn translate_parts(&self, parts: &[PartRun]) -> Vec<PartRun> {
         let mut places = Vec::new();
         for part in parts {
             let (mut from, mut left) = (part.first_sequence, u64::from(part.count));
@@ -59,12 +60,12 @@ mod tests {
 
     #[test]
     fn parts_are_found_where_they_went() {
-        let mut moved = MovedParts::default();
+        let mut moved = SequenceMap::default();
         [(5, 1), (6, 2), (7, 3), (9, 4), (10, 8)].into_iter().for_each(|(from, to)| moved.push(from, to));
-        assert_eq!(moved.places(&runs(&[(5, 3), (9, 1)])), runs(&[(1, 3), (4, 1)]));
-        assert_eq!(moved.places(&runs(&[(6, 1), (9, 2)])), runs(&[(2, 1), (4, 1), (8, 1)]));
+        assert_eq!(moved.translate_parts(&runs(&[(5, 3), (9, 1)])), runs(&[(1, 3), (4, 1)]));
+        assert_eq!(moved.translate_parts(&runs(&[(6, 1), (9, 2)])), runs(&[(2, 1), (4, 1), (8, 1)]));
         for missing in [(4, 1), (7, 2), (8, 1), (10, u32::MAX), (u64::MAX, 1)] {
-            assert_eq!(moved.places(&runs(&[(5, 1), missing])), [], "{missing:?}");
+            assert_eq!(moved.translate_parts(&runs(&[(5, 1), missing])), [], "{missing:?}");
         }
     }
 }

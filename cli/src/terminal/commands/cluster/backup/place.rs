@@ -1,4 +1,4 @@
-//! The place that a backup is written to: a folder, or standard output.
+//! The destination of a backup: a folder, or standard output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,15 +16,15 @@ use unibus_proto::backup::{BackupDir, BackupError, BackupLock, NewFile, cluster_
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::v1::BackupRecord;
 
-use super::REPORT;
+use super::PROGRESS_INTERVAL;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes};
 use crate::base::time::now_ms;
 
-/// Files that are read back at the same time.
-const READERS: usize = 4;
+/// Number of existing files in the folder that are verified concurrently.
+const VERIFY_CONCURRENCY: usize = 4;
 
-/// A damaged file.
+/// Describes how a file in the backup folder differs from what was expected.
 struct Damage {
     path: PathBuf,
     found: String,
@@ -37,30 +37,30 @@ impl fmt::Display for Damage {
     }
 }
 
-/// The place of a backup.
-pub enum Place {
-    /// A folder, which shares files between backups.
+/// The destination to which a backup is written.
+pub enum BackupDestination {
+    /// A folder, in which successive backups share identical files.
     Folder(Folder),
-    /// A pipe or a file behind standard output.
+    /// Standard output, which is a pipe or a redirected file.
     Pipe(BackupWriter<File>),
 }
 
 /// A folder that is locked for this backup.
 pub struct Folder {
     backups: BackupDir,
-    /// Held until the end.
+    /// The folder's lock, which is held until the command ends.
     pub lock: BackupLock,
-    /// Files that were read back and are whole.
-    whole: BTreeSet<FileSum>,
+    /// The files in the folder that have passed verification.
+    intact: BTreeSet<FileSum>,
     /// Damaged files, by the hash that they should have.
     damaged: BTreeMap<[u8; 32], Damage>,
     new: Option<NewFile>,
-    /// The file before, which is written to the disk while the next one arrives.
+    /// The previous file, which a thread verifies and syncs to disk while the next file is downloaded.
     finishing: Option<(FileSum, JoinHandle<std::result::Result<(), BackupError>>)>,
 }
 
-impl Place {
-    /// Opens a folder and reads its files back, or standard output for `-`.
+impl BackupDestination {
+    /// Opens the folder `dir` and verifies the files in it, or opens standard output if `dir` is `-`.
     pub async fn open(dir: &Path, out: Output) -> Result<Self> {
         if !super::is_stream(dir) {
             return Folder::open(dir, out).await.map(Self::Folder);
@@ -69,7 +69,7 @@ impl Place {
             let why = "standard output is a terminal, expected a pipe or a file";
             return Err(Failure::usage(why).remedy("unibusctl backup create - | ssh HOST 'cat > unibus.tar'"));
         }
-        // Without the buffer of `Stdout`, which looks for lines.
+        // Duplicating the descriptor bypasses the line buffering of `Stdout`.
         let opened = io::stdout().as_fd().try_clone_to_owned();
         let opened = opened.map_err(|error| Failure::local(format!("open standard output: {error}")))?;
         Ok(Self::Pipe(BackupWriter::new(File::from(opened), "standard output", now_ms() / 1_000)))
@@ -87,23 +87,25 @@ impl Place {
         Err(Failure::local(why).remedy("name another folder"))
     }
 
-    /// True if a file is there and whole, or about to be: if it fails, the next one does.
+    /// Returns whether the destination has an intact copy of the file. A file that is still being finished counts: if
+    /// finishing it fails, the next `finish` or `save` reports the error.
     pub fn has(&self, sum: FileSum) -> bool {
         match self {
             Self::Folder(folder) => {
-                folder.whole.contains(&sum) || folder.finishing.as_ref().is_some_and(|(finishing, _)| *finishing == sum)
+                folder.intact.contains(&sum)
+                    || folder.finishing.as_ref().is_some_and(|(finishing, _)| *finishing == sum)
             }
             Self::Pipe(writer) => writer.has(sum),
         }
     }
 
-    /// The damage of files that are about to be replaced.
-    pub fn replaces(&self, files: &[FileSum]) -> Vec<String> {
+    /// Describes each of `files` whose existing copy in the destination is damaged.
+    pub fn describe_damaged(&self, files: &[FileSum]) -> Vec<String> {
         let Self::Folder(Folder { damaged, .. }) = self else { return Vec::new() };
         files.iter().filter_map(|file| damaged.get(&file.hash)).map(ToString::to_string).collect()
     }
 
-    /// Begins a file.
+    /// Starts writing the file with the hash and length in `sum`.
     pub fn begin(&mut self, sum: FileSum) -> std::result::Result<(), BackupError> {
         match self {
             Self::Folder(folder) => folder.backups.begin(sum).map(|new| folder.new = Some(new)),
@@ -111,7 +113,7 @@ impl Place {
         }
     }
 
-    /// Appends bytes to the file. True if that were the last ones.
+    /// Appends `piece` to the current file. Returns whether the file is now complete.
     pub fn write(&mut self, piece: &[u8]) -> std::result::Result<bool, BackupError> {
         match self {
             Self::Folder(Folder { new: Some(new), .. }) => new.write(piece).map(|()| new.is_full()),
@@ -120,11 +122,12 @@ impl Place {
         }
     }
 
-    /// Ends the file, and verifies it. In a folder that is done when the next file ends, or the backup.
+    /// Ends the current file and verifies it. In a folder this runs in the background, and the next `finish` or `save`
+    /// waits for the result.
     pub fn finish(&mut self, sum: FileSum) -> std::result::Result<(), BackupError> {
         match self {
             Self::Folder(folder) => {
-                folder.settle()?;
+                folder.wait_for_previous_file()?;
                 folder.finishing = folder.new.take().map(|new| (sum, thread::spawn(|| new.finish())));
                 Ok(())
             }
@@ -132,11 +135,11 @@ impl Place {
         }
     }
 
-    /// Writes the record.
+    /// Writes the backup's record under `name`, which completes the backup.
     pub fn save(&mut self, name: &str, record: &BackupRecord) -> std::result::Result<(), BackupError> {
         match self {
             Self::Folder(folder) => {
-                folder.settle()?;
+                folder.wait_for_previous_file()?;
                 folder.backups.save(name, record)
             }
             Self::Pipe(writer) => writer.save(name, record),
@@ -148,13 +151,14 @@ impl Folder {
     async fn open(dir: &Path, out: Output) -> Result<Self> {
         let (backups, lock) = BackupDir::create(dir)?;
         let mut folder =
-            Self { backups, lock, whole: BTreeSet::new(), damaged: BTreeMap::new(), new: None, finishing: None };
-        folder.read_back(out).await?;
+            Self { backups, lock, intact: BTreeSet::new(), damaged: BTreeMap::new(), new: None, finishing: None };
+        folder.verify_existing_files(out).await?;
         Ok(folder)
     }
 
-    /// Reads every file once, before the cluster takes a snapshot: a node keeps that only while it is fetched.
-    async fn read_back(&mut self, out: Output) -> Result<()> {
+    /// Verifies every file in the folder. This runs before the cluster takes a snapshot, because a node keeps a
+    /// snapshot only while it is being downloaded.
+    async fn verify_existing_files(&mut self, out: Output) -> Result<()> {
         let files = self.backups.stored()?;
         let total: u64 = files.iter().map(|file| file.length).sum();
         let verify = |file: FileSum| {
@@ -162,33 +166,33 @@ impl Folder {
             let verified = tokio::task::spawn_blocking(move || backups.verify(file));
             async move { (file, verified.await) }
         };
-        let mut verified = stream::iter(files.iter().copied()).map(verify).buffer_unordered(READERS);
+        let mut verified = stream::iter(files.iter().copied()).map(verify).buffer_unordered(VERIFY_CONCURRENCY);
         let (mut reported, mut read) = (Instant::now(), 0);
-        let (mut whole, mut damaged) = (BTreeSet::new(), BTreeMap::new());
+        let (mut intact, mut damaged) = (BTreeSet::new(), BTreeMap::new());
         while let Some((file, verdict)) = verified.next().await {
             match verdict.map_err(|error| Failure::local(error.to_string()))? {
-                Ok(()) => drop(whole.insert(file)),
+                Ok(()) => drop(intact.insert(file)),
                 Err(BackupError::Damaged { path, found, expected }) => {
                     damaged.insert(file.hash, Damage { path, found, expected });
                 }
                 Err(error) => return Err(error.into()),
             }
             read += file.length;
-            if reported.elapsed() > REPORT {
+            if reported.elapsed() > PROGRESS_INTERVAL {
                 reported = Instant::now();
                 out.hint(format!("verified {} of {} that the folder already holds", bytes(read), bytes(total)));
             }
         }
         drop(verified);
-        (self.whole, self.damaged) = (whole, damaged);
+        (self.intact, self.damaged) = (intact, damaged);
         Ok(())
     }
 
-    /// Waits until the file before is whole and on disk.
-    fn settle(&mut self) -> std::result::Result<(), BackupError> {
+    /// Waits until the previous file is verified and on disk.
+    fn wait_for_previous_file(&mut self) -> std::result::Result<(), BackupError> {
         let Some((sum, finishing)) = self.finishing.take() else { return Ok(()) };
         finishing.join().unwrap_or_else(|panic| resume_unwind(panic))?;
-        self.whole.insert(sum);
+        self.intact.insert(sum);
         self.damaged.remove(&sum.hash);
         Ok(())
     }
@@ -198,8 +202,8 @@ impl Folder {
         &self.backups
     }
 
-    /// Damaged files that only older backups need.
-    pub fn lost(&self) -> Vec<String> {
+    /// Describes the damaged files that older backups need and the new backup has not replaced.
+    pub fn describe_unrepaired(&self) -> Vec<String> {
         if self.damaged.is_empty() {
             return Vec::new();
         }

@@ -1,4 +1,4 @@
-//! A room of a backup: its state, and its entries one after another.
+//! Reads one room from a backup: its state, and its entries in order.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -24,47 +24,47 @@ use unibus_proto::stored::{FileOwner, manifest, rows, segment};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{BackupRecord, Delivery, RoomMember, SavedConsumer, StateEntry, delivery::Entry};
 
-use super::REPORT;
+use super::PROGRESS_INTERVAL;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes};
 
-/// Bytes per read.
-const PIECE_BYTES: u64 = 1 << 20;
-/// Rooms that an error lists.
-const LISTED_MAX: usize = 10;
+/// Number of bytes that are read from a segment file at a time.
+const READ_CHUNK_BYTES: u64 = 1 << 20;
+/// Maximum number of rooms that the error for a missing room lists.
+const LISTED_ROOMS_MAX: usize = 10;
 
-/// A room of a backup. The files with its entries were verified when it was opened.
+/// A room as a backup has stored it. Opening it verifies the files that hold its entries.
 pub struct SavedRoom {
     /// The room's id.
     pub id: RoomId,
-    /// Its state when the backup was taken.
+    /// The room's stored record, with its policy and sequences, at the time of the backup.
     pub row: RoomRow,
-    /// Its keyrings.
+    /// The room's saved keyrings, which are needed to decrypt its messages.
     pub keys: Arc<SavedKeys>,
-    /// Its members by handle, as the nodes had recorded them.
+    /// The room's members as the nodes had recorded them, sorted by handle.
     pub members: Vec<RoomMember>,
-    /// Its keys, locks and schedules.
+    /// The room's keys, locks and schedules.
     pub state: Vec<StateEntry>,
-    /// The consumers of all users.
+    /// The room's consumers, whichever user owns them.
     pub consumers: Vec<SavedConsumer>,
-    /// Number of message ids that it remembered.
+    /// Number of message ids that the room remembered for deduplication.
     pub message_ids: u64,
-    /// The erased messages whose content the backup may still have.
-    erasing: BTreeSet<u64>,
+    /// Sequences of messages that were erased but not yet wiped, so the backup may still have their content.
+    erased_unwiped: BTreeSet<u64>,
     owner: FileOwner,
-    files: Vec<SavedFile>,
+    files: Vec<SegmentFile>,
 }
 
 /// A segment file with entries of the room.
-struct SavedFile {
+struct SegmentFile {
     path: PathBuf,
     segment: u64,
-    /// Size of header and records.
+    /// Offset at which the file's records end, in bytes.
     end: u64,
 }
 
 impl SavedRoom {
-    /// Finds a room in the backup `name`, or else in the newest one of the folder.
+    /// Opens the room `subject` in the backup `name` of the folder `dir`, or in the newest backup if `name` is `None`.
     pub fn open(dir: &Path, name: Option<&str>, subject: &Subject, out: Output) -> Result<Self> {
         let backups = BackupDir::open(dir);
         let (name, record) = backups.load(name)?;
@@ -82,7 +82,7 @@ impl SavedRoom {
 
         let meta = snapshot(GroupId(0))?;
         let Some(found) = meta.row::<SubjectRow>(&Key::Subject(subject.as_str()))? else {
-            return Err(absent(subject, &name, &meta.subjects()?));
+            return Err(room_not_found(subject, &name, &meta.subjects()?));
         };
         let id = RoomId::from_bytes(&found.room_id).map_err(|error| Failure::local(error.to_string()))?;
         let shard = meta.row::<DirectoryRow>(&Key::Directory(id))?.unwrap_or_default().shard;
@@ -100,7 +100,7 @@ impl SavedRoom {
         let state = shard.state(id)?;
         let consumers = shard.consumers(id)?;
         let message_ids = shard.row::<RoomIdsRow>(&Key::RoomIds(id))?.map_or(0, |ids| ids.count);
-        let erasing = shard.erasing(id)?;
+        let erased_unwiped = shard.erased_unwiped(id)?;
         Ok(Self {
             id,
             row,
@@ -109,23 +109,30 @@ impl SavedRoom {
             state,
             consumers,
             message_ids,
-            erasing,
+            erased_unwiped,
             owner: shard.owner,
             files,
         })
     }
 
-    /// Its entries, from the oldest one that was kept, without messages that were erased or had a time to live: they were to
-    /// be gone.
+    /// Iterates over the room's entries, starting at the oldest retained one. Skips messages that were erased or had a
+    /// time to live, because those were meant to disappear.
     pub fn entries(&self) -> Entries<'_> {
-        Entries { room: self, files: self.files.iter(), reading: None, next: self.row.floor, skipped: 0, erased: 0 }
+        Entries {
+            room: self,
+            files: self.files.iter(),
+            reading: None,
+            next_sequence: self.row.floor,
+            skipped: 0,
+            erased: 0,
+        }
     }
 }
 
-fn absent(subject: &Subject, name: &str, there: &[String]) -> Failure {
+fn room_not_found(subject: &Subject, name: &str, there: &[String]) -> Failure {
     let near = |room: &&String| room.split('.').next() == subject.as_str().split('.').next();
     let (near, others): (Vec<_>, Vec<_>) = there.iter().partition(near);
-    let listed: Vec<&str> = near.into_iter().chain(others).take(LISTED_MAX).map(String::as_str).collect();
+    let listed: Vec<&str> = near.into_iter().chain(others).take(LISTED_ROOMS_MAX).map(String::as_str).collect();
     let more = if there.len() > listed.len() { ", ..." } else { "" };
     let rooms = there.len();
     Failure::local(format!(
@@ -137,7 +144,7 @@ fn absent(subject: &Subject, name: &str, there: &[String]) -> Failure {
     )
 }
 
-/// The snapshot of a group in a backup.
+/// The snapshot of one Raft group in a backup.
 struct Snapshot<'a> {
     backups: &'a BackupDir,
     owner: FileOwner,
@@ -154,7 +161,7 @@ impl<'a> Snapshot<'a> {
         Ok(Self { backups, owner, manifest })
     }
 
-    /// Decodes the row of a key.
+    /// Reads and decodes the row stored under `key`. Returns `None` if there is none.
     fn row<M: Message + Default>(&self, key: &Key<'_>) -> Result<Option<M>> {
         let (key, mut found) = (key.encode(), None);
         self.rows_from(&key, |at, value| {
@@ -211,7 +218,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The sequences of a room's erased messages that were not wiped yet.
-    fn erasing(&self, room: RoomId) -> Result<BTreeSet<u64>> {
+    fn erased_unwiped(&self, room: RoomId) -> Result<BTreeSet<u64>> {
         let mut sequences = BTreeSet::new();
         self.rows_from(&Key::Erasing(room, 0).encode(), |key, _| match Key::parse(key) {
             Some(Key::Erasing(of, sequence)) if of == room => sequences.insert(sequence),
@@ -233,7 +240,8 @@ impl<'a> Snapshot<'a> {
         Ok(subjects)
     }
 
-    /// Visits the rows from a key on until `visit` returns false. Each file is verified first.
+    /// Calls `visit` for each row in key order, starting at `key`, until it returns false. Each file is verified before
+    /// it is read.
     fn rows_from(&self, key: &[u8], mut visit: impl FnMut(&Bytes, &Bytes) -> bool) -> Result<()> {
         let files = &self.manifest.rows;
         let first = files.partition_point(|file| *file.first_key <= *key).saturating_sub(1);
@@ -258,24 +266,24 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Finds and verifies the segment files with entries of a room.
-    fn files_of(&self, room: RoomId, out: Output) -> Result<Vec<SavedFile>> {
+    fn files_of(&self, room: RoomId, out: Output) -> Result<Vec<SegmentFile>> {
         let mut found = Vec::new();
         for file in &self.manifest.segments {
             let sum = sum_of(file.length, &file.hash)?;
             if !self.backups.has(sum) {
-                // Says what is wrong with it.
+                // Verifying the file produces an error that says what is wrong with it.
                 self.backups.verify(sum)?;
             }
             let path = self.backups.path(sum);
             let end = self.records_end(file, &path, room)?;
-            found.extend(end.map(|end| (sum, SavedFile { path, segment: file.id, end })));
+            found.extend(end.map(|end| (sum, SegmentFile { path, segment: file.id, end })));
         }
         let total: u64 = found.iter().map(|(sum, _)| sum.length).sum();
         let (mut reported, mut read) = (Instant::now(), 0);
         for (sum, _) in &found {
             self.backups.verify(*sum)?;
             read += sum.length;
-            if reported.elapsed() > REPORT {
+            if reported.elapsed() > PROGRESS_INTERVAL {
                 reported = Instant::now();
                 out.hint(format!("{} of {} with its messages were verified", bytes(read), bytes(total)));
             }
@@ -283,8 +291,8 @@ impl<'a> Snapshot<'a> {
         Ok(found.into_iter().map(|(_, file)| file).collect())
     }
 
-    /// Returns where the records of a segment file end, if it may have some of the room. The file that was open when
-    /// the backup was taken has no footer to tell.
+    /// Returns the offset at which a segment file's records end, or `None` if its footer shows that it has no entries
+    /// of `room`. The segment that was open during the backup has no footer, so it always counts.
     fn records_end(&self, file: &SnapshotSegment, path: &Path, room: RoomId) -> Result<Option<u64>> {
         if !file.sealed {
             return Ok(Some(file.length));
@@ -307,24 +315,24 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// The entries of a room, ascending by sequence. Reads the files piece by piece.
+/// An iterator over a saved room's entries in ascending order of sequence. It reads the files in chunks.
 pub struct Entries<'a> {
     room: &'a SavedRoom,
-    files: std::slice::Iter<'a, SavedFile>,
-    reading: Option<Reading<'a>>,
+    files: std::slice::Iter<'a, SegmentFile>,
+    reading: Option<SegmentReader<'a>>,
     /// Sequence of the next entry.
-    next: u64,
+    next_sequence: u64,
     skipped: u64,
     erased: u64,
 }
 
-/// The file that is being read.
-struct Reading<'a> {
-    from: &'a SavedFile,
+/// The read position in the segment file that is being read.
+struct SegmentReader<'a> {
+    from: &'a SegmentFile,
     file: File,
-    /// Bytes that were read and not decoded yet; they begin at offset `at`.
-    rest: Bytes,
-    at: u64,
+    /// Bytes that have been read but not yet decoded. They begin at the file offset `offset`.
+    buffer: Bytes,
+    offset: u64,
 }
 
 impl Iterator for Entries<'_> {
@@ -352,33 +360,33 @@ impl Entries<'_> {
             let Some(reading) = &mut self.reading else {
                 let Some(from) = self.files.next() else { return self.end() };
                 let (file, at) = (File::open(&from.path)?, segment::HEADER_BYTES);
-                self.reading = Some(Reading { from, file, rest: Bytes::new(), at });
+                self.reading = Some(SegmentReader { from, file, buffer: Bytes::new(), offset: at });
                 continue;
             };
-            let record = owner.decode_record(reading.from.segment, reading.at, &reading.rest);
+            let record = owner.decode_record(reading.from.segment, reading.offset, &reading.buffer);
             let Some(record) = record.map_err(|found| damaged(&reading.from.path, found, "a record"))? else {
-                if !reading.more()? {
+                if !reading.read_chunk()? {
                     self.reading = None;
                 }
                 continue;
             };
-            reading.at += record.size;
-            reading.rest = reading.rest.slice(record.size as usize..);
+            reading.offset += record.size;
+            reading.buffer = reading.buffer.slice(record.size as usize..);
             let sequence = record.delivery.sequence.0;
             if record.room != id || sequence < floor {
                 continue;
             }
-            if sequence != self.next {
-                let (found, expected) = (format!("sequence {sequence}"), format!("sequence {}", self.next));
+            if sequence != self.next_sequence {
+                let (found, expected) = (format!("sequence {sequence}"), format!("sequence {}", self.next_sequence));
                 return Err(damaged(&reading.from.path, found, &expected));
             }
-            self.next += 1;
+            self.next_sequence += 1;
             let expires = expires_ms(&record.delivery.bytes) > 0;
             let delivery = Delivery::decode(record.delivery.bytes);
             let delivery = delivery.map_err(|error| damaged(&reading.from.path, error.to_string(), "an entry"))?;
             // A wipe leaves a part without content in place of a message. The parts of a file are never empty.
             let is_wiped = matches!(&delivery.entry, Some(Entry::Part(part)) if part.body.is_empty());
-            if self.room.erasing.contains(&sequence) || (is_wiped && !expires) {
+            if self.room.erased_unwiped.contains(&sequence) || (is_wiped && !expires) {
                 self.erased += 1;
             } else if expires {
                 self.skipped += u64::from(is_wiped || matches!(delivery.entry, Some(Entry::Message(_))));
@@ -388,9 +396,9 @@ impl Entries<'_> {
         }
     }
 
-    /// Checks that the last entry was read.
+    /// Ends the iteration. Fails if the files ended before the room's last entry.
     fn end(&mut self) -> Result<Option<Delivery>> {
-        let (found, expected) = (self.next, self.room.row.next_sequence);
+        let (found, expected) = (self.next_sequence, self.room.row.next_sequence);
         match found == expected {
             true => Ok(None),
             false => Err(Failure::local(format!(
@@ -402,21 +410,21 @@ impl Entries<'_> {
     }
 }
 
-impl Reading<'_> {
-    /// Reads the next piece; returns whether there was one.
-    fn more(&mut self) -> Result<bool> {
-        let from = self.at + self.rest.len() as u64;
-        let piece = PIECE_BYTES.min(self.from.end.saturating_sub(from)) as usize;
+impl SegmentReader<'_> {
+    /// Appends the next chunk of the file to the buffer. Returns false at the end of the records.
+    fn read_chunk(&mut self) -> Result<bool> {
+        let from = self.offset + self.buffer.len() as u64;
+        let piece = READ_CHUNK_BYTES.min(self.from.end.saturating_sub(from)) as usize;
         if piece == 0 {
-            return match self.rest.is_empty() {
+            return match self.buffer.is_empty() {
                 true => Ok(false),
                 false => Err(damaged(&self.from.path, "a record that is cut off".into(), "a whole one")),
             };
         }
-        let mut joined = BytesMut::zeroed(self.rest.len() + piece);
-        joined[..self.rest.len()].copy_from_slice(&self.rest);
-        self.file.read_exact_at(&mut joined[self.rest.len()..], from)?;
-        self.rest = joined.freeze();
+        let mut joined = BytesMut::zeroed(self.buffer.len() + piece);
+        joined[..self.buffer.len()].copy_from_slice(&self.buffer);
+        self.file.read_exact_at(&mut joined[self.buffer.len()..], from)?;
+        self.buffer = joined.freeze();
         Ok(true)
     }
 }

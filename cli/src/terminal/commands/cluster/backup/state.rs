@@ -1,4 +1,4 @@
-//! `backup extract`: the keys and schedules of a saved room, put into its copy.
+//! Copies the keys and schedules of a saved room to the new room, for `backup extract`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,10 +18,11 @@ use crate::operations::people::device::devices;
 use crate::operations::state::state_of;
 use crate::session::During;
 
-/// Concurrent writes, so that a distant client does not pay a round trip for each key.
-const WRITES_MAX: usize = 32;
+/// Maximum number of concurrent writes. With them, a distant client does not wait a round trip for each key.
+const CONCURRENT_WRITES_MAX: usize = 32;
 
-/// Returns the entries that the copy gets, and notes the others. `may_fire` tells whether a schedule still may.
+/// Returns the entries to copy, and records the others in `omissions`. `may_fire` returns whether a schedule's author
+/// may still publish.
 pub fn select(mut entries: Vec<Entry>, may_fire: impl Fn(&Entry) -> bool, omissions: &mut Omissions) -> Vec<Entry> {
     entries.retain(|entry| {
         let why = match entry.kind() {
@@ -42,14 +43,14 @@ pub fn select(mut entries: Vec<Entry>, may_fire: impl Fn(&Entry) -> bool, omissi
             .when()
             .is_some_and(|when| matches!(when.timetable().times, Some(Times::EveryMs(_) | Times::Calendar(_))))
         {
-            omissions.skipping.push(entry.name.clone());
+            omissions.skipped_schedules.push(entry.name.clone());
         }
     }
     entries
 }
 
 /// The names of the schedules whose device was revoked since the backup, or belongs to a user key that was replaced.
-pub async fn disowned_schedules(client: &Client, saved: &[StateEntry]) -> Result<BTreeSet<String>> {
+pub async fn schedules_of_revoked_devices(client: &Client, saved: &[StateEntry]) -> Result<BTreeSet<String>> {
     let mut by_author = BTreeMap::<&str, Vec<&StateEntry>>::new();
     for schedule in saved.iter().filter(|entry| entry.kind() == StateKind::Schedule) {
         by_author.entry(&schedule.user).or_default().push(schedule);
@@ -75,7 +76,7 @@ fn is_due(entry: &Entry) -> bool {
     entry.due_ms.is_some_and(|due_ms| due_ms <= now_ms())
 }
 
-/// The word for an entry of this kind.
+/// Returns the noun that messages use for an entry of this kind: "key", "schedule" or "lock".
 pub fn noun(kind: StateKind) -> &'static str {
     match kind {
         StateKind::Key => "key",
@@ -84,7 +85,7 @@ pub fn noun(kind: StateKind) -> &'static str {
     }
 }
 
-/// Puts the entries of one kind that the copy lacks, and returns their number.
+/// Writes those `entries` of one kind that the room `new` does not have yet, and returns how many it wrote.
 pub async fn put(client: &Client, new: &Subject, entries: &[Entry], kind: StateKind) -> Result<u64> {
     let entries: Vec<&Entry> = entries.iter().filter(|entry| entry.kind() == kind).collect();
     if entries.is_empty() {
@@ -92,7 +93,7 @@ pub async fn put(client: &Client, new: &Subject, entries: &[Entry], kind: StateK
     }
     let state = state_of(client, new).await?;
     let mut stored = 0;
-    for batch in entries.chunks(WRITES_MAX) {
+    for batch in entries.chunks(CONCURRENT_WRITES_MAX) {
         let writes: Vec<_> = batch.iter().map(|entry| state.put_copy(entry)).collect();
         let written = try_join_all(writes).await.during(format!("copy the {}s to {new}", noun(kind)))?;
         stored += written.into_iter().map(u64::from).sum::<u64>();

@@ -1,4 +1,4 @@
-//! The file in which a failing command names the delay of its job's retry.
+//! The file to which a failing job's command can write how many seconds to wait before the retry.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -10,11 +10,11 @@ use unibus_proto::limits::DELAY_MS_MAX;
 use crate::base::output::hex;
 use crate::base::random::fill;
 
-/// Bytes that are read, which is more than any valid number has.
+/// Maximum number of bytes that are read from the file. Any valid delay is shorter.
 const BYTES_MAX: u64 = 64;
 
-/// A path that nobody can guess. Only the command creates the file, so other jobs need no writable disk. Dropping the
-/// value deletes the file.
+/// The unguessable path to which a job's command may write its retry delay. Only the command creates the file, so other
+/// jobs need no writable disk. Dropping this value deletes the file.
 pub struct RetryFile(PathBuf);
 
 impl RetryFile {

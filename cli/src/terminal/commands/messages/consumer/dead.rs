@@ -1,4 +1,4 @@
-//! `consumer dead list` and `consumer dead show`.
+//! The commands `consumer dead list` and `consumer dead show`, which print a consumer's dead letters.
 
 use serde_json::{Value, json};
 use unibus_client::{Client, Item};
@@ -12,7 +12,7 @@ use crate::base::time::rfc3339;
 use crate::operations::consumers::dead::{letters, named, reason, without_content};
 use crate::operations::consumers::{owner_flag, subjects_with};
 use crate::session::During;
-use crate::terminal::commands::messages::sink::{Form, Sink};
+use crate::terminal::commands::messages::sink::{MessageForm, Sink};
 
 fn describe(dead: &DeadMessage) -> Value {
     json!({
@@ -74,7 +74,7 @@ pub async fn show(client: &Client, subject: &Subject, name: &ConsumerName, seque
         .await
         .during(&step)?
         .ok_or_else(|| without_content(&named, &[sequence]).during(&step))?;
-    let mut sink = Sink::new(Form::Full, out)?;
+    let mut sink = Sink::new(MessageForm::Full, out)?;
     match found.refusal {
         Some(refusal) => sink.write_unreadable(&found.message, refusal)?,
         None => sink.write(&Item::Message(found.message))?,

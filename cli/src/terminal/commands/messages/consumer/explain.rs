@@ -1,4 +1,4 @@
-//! `explain --consumer`: the reason why a consumer does or does not deliver a message.
+//! The command `explain --consumer`, which tells why a consumer does or does not deliver a message.
 
 use serde_json::json;
 use unibus_client::{Client, Error};
@@ -18,7 +18,7 @@ use crate::operations::explain::Explanation;
 use crate::operations::stored;
 use crate::session::{During, bus};
 
-/// Prints the state of a message in a consumer, and what changes it.
+/// Prints the state that a message has in a consumer, and what the user can do to change it.
 pub async fn explain(
     client: &Client,
     (subject, name): (&Subject, &ConsumerName),
@@ -31,11 +31,16 @@ pub async fn explain(
     let named = dead::named(client, subject, name);
     let (state, mut words) = match sequence > head {
         true => ("absent", format!("the room ends at sequence {head}")),
-        false if is_to_come(found.state()) && !holds_job(client, subject, sequence).await.during(&step)? => (
-            "done",
-            "it holds no job: it is a change of the room or a part of a file, or it has expired or was erased".into(),
-        ),
-        false => in_words(&found, sequence, &named),
+        false
+            if is_still_deliverable(found.state()) && !holds_job(client, subject, sequence).await.during(&step)? =>
+        {
+            (
+                "done",
+                "it holds no job: it is a change of the room or a part of a file, or it has expired or was erased"
+                    .into(),
+            )
+        }
+        false => explain_state(&found, sequence, &named),
     };
     if matches!(state, "waiting" | "set_aside")
         && let Some(why) = Box::pin(why_unreadable(client, subject, sequence, &step)).await
@@ -57,7 +62,8 @@ pub async fn explain(
     out.either("explain_delivery", value, || format!("{state}: {words}"))
 }
 
-/// The reason why this device cannot read a message, with the remedy; `None` if it can, or cannot tell.
+/// Explains why this device cannot read a message, with the remedy. Returns `None` if the message is readable, or if
+/// the lookup fails.
 async fn why_unreadable(client: &Client, subject: &Subject, sequence: u64, step: &str) -> Option<String> {
     let bus = bus(client.clone()).ok()?;
     let place = MessagePlace { subject: subject.clone(), sequence: sequence.into() };
@@ -66,7 +72,7 @@ async fn why_unreadable(client: &Client, subject: &Subject, sequence: u64, step:
 }
 
 /// Returns whether a consumer would still deliver an entry in this state, if it were a job.
-fn is_to_come(state: State) -> bool {
+fn is_still_deliverable(state: State) -> bool {
     matches!(state, State::New | State::Waiting | State::BehindKey)
 }
 
@@ -75,13 +81,15 @@ async fn holds_job(client: &Client, subject: &Subject, sequence: u64) -> std::re
     Ok(found.iter().any(|delivery| matches!(delivery.entry, Some(Entry::Message(_)))))
 }
 
-/// The state's name and its explanation. `named` stands for the consumer in commands.
-fn in_words(found: &ExplainDeliveryResponse, sequence: u64, named: &str) -> (&'static str, String) {
+/// Returns the name of a message's delivery state, and a sentence that explains it. `named` is the text that identifies
+/// the consumer in suggested commands.
+fn explain_state(found: &ExplainDeliveryResponse, sequence: u64, named: &str) -> (&'static str, String) {
     let consumer = found.consumer.clone().unwrap_or_default();
     let deliveries = found.deliveries;
     let due = rfc3339(found.due_ms);
     let is_due = found.due_ms <= now_ms();
-    let or_ready = |is_new| obstacle(&consumer, is_new, named).unwrap_or_else(|| "it needs a running worker".into());
+    let or_ready =
+        |is_new| delivery_obstacle(&consumer, is_new, named).unwrap_or_else(|| "it needs a running worker".into());
     match found.state() {
         State::New => {
             let before = thousands(sequence.saturating_sub(consumer.next_sequence));
@@ -146,8 +154,9 @@ fn in_words(found: &ExplainDeliveryResponse, sequence: u64, named: &str) -> (&'s
     }
 }
 
-/// The reason why a consumer hands out no more messages, or no new ones.
-fn obstacle(consumer: &Consumer, is_new: bool, named: &str) -> Option<String> {
+/// Explains what holds up a consumer's deliveries, such as a pause or a limit. `is_new` says whether the message in
+/// question was never delivered, to which more limits apply.
+fn delivery_obstacle(consumer: &Consumer, is_new: bool, named: &str) -> Option<String> {
     let unacked_max = consumer.settings.unwrap_or_default().unacked_max;
     if consumer.paused {
         Some(format!("the consumer is paused. To resume it: unibusctl consumer resume {named}"))

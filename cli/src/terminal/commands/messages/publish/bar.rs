@@ -10,17 +10,17 @@ use crate::base::output::{bytes, thousands};
 use crate::operations::publish::Tally;
 
 /// Time after which the bar appears.
-const BAR_AFTER: Duration = Duration::from_millis(500);
+const PROGRESS_BAR_DELAY: Duration = Duration::from_millis(500);
 
-/// The bar on a terminal: bytes of a file, or else a count.
-pub(super) struct Bar {
+/// The progress bar of `pub` on a terminal. It counts bytes if the input is a file, and messages otherwise.
+pub(super) struct PublishProgress {
     started: Instant,
     total: Option<u64>,
     bar: Option<ProgressBar>,
 }
 
-impl Bar {
-    /// Creates a bar that appears if the run takes longer.
+impl PublishProgress {
+    /// Creates a progress bar that stays hidden until [`PROGRESS_BAR_DELAY`] has passed.
     pub fn new() -> Self {
         let stdin = std::io::stdin().as_fd().try_clone_to_owned().map(File::from);
         let metadata = stdin.and_then(|file| file.metadata()).ok();
@@ -31,19 +31,19 @@ impl Bar {
     /// Updates the progress.
     pub fn show(&mut self, tally: &Tally) {
         let elapsed = self.started.elapsed();
-        if self.bar.is_none() && elapsed < BAR_AFTER {
+        if self.bar.is_none() && elapsed < PROGRESS_BAR_DELAY {
             return;
         }
         let total = self.total;
-        let bar = self.bar.get_or_insert_with(|| draw(total));
+        let bar = self.bar.get_or_insert_with(|| new_progress_bar(total));
         bar.set_position(if total.is_some() { tally.bytes } else { tally.total() });
-        bar.set_message(words(tally, total, elapsed));
+        bar.set_message(status_text(tally, total, elapsed));
     }
 }
 
-/// Rate and remaining time, averaged over the whole run: steadier than over the last moment, and correct from the
-/// start.
-fn words(tally: &Tally, total: Option<u64>, elapsed: Duration) -> String {
+/// Formats the rate, the remaining time and the last stored sequence. The rate is averaged over the whole run, which is
+/// steadier than a recent rate and correct from the start.
+fn status_text(tally: &Tally, total: Option<u64>, elapsed: Duration) -> String {
     let seconds = elapsed.as_secs_f64().max(0.001);
     let place = format!("fsynced up to sequence {}", tally.last);
     let Some(total) = total else {
@@ -54,7 +54,7 @@ fn words(tally: &Tally, total: Option<u64>, elapsed: Duration) -> String {
     format!("{}/s, {}s left, {place}", bytes(rate as u64), left.as_secs())
 }
 
-fn draw(total: Option<u64>) -> ProgressBar {
+fn new_progress_bar(total: Option<u64>) -> ProgressBar {
     let template = match total {
         Some(_) => "{bar:20} {binary_bytes}/{binary_total_bytes} {wide_msg}",
         None => "{spinner} {human_pos} messages {wide_msg}",
@@ -63,7 +63,7 @@ fn draw(total: Option<u64>) -> ProgressBar {
     ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr_with_hz(10)).with_style(style)
 }
 
-impl Drop for Bar {
+impl Drop for PublishProgress {
     fn drop(&mut self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
@@ -79,8 +79,8 @@ mod tests {
     fn rate_and_rest_are_of_the_whole_run() {
         let tally = Tally { bytes: 1 << 20, stored: 1_000, last: 1_000, ..Tally::default() };
         let elapsed = Duration::from_secs(2);
-        let shown = words(&tally, Some(3 << 20), elapsed);
+        let shown = status_text(&tally, Some(3 << 20), elapsed);
         assert_eq!(shown, "512.0 KiB/s, 4s left, fsynced up to sequence 1000");
-        assert_eq!(words(&tally, None, elapsed), "500/s, fsynced up to sequence 1000");
+        assert_eq!(status_text(&tally, None, elapsed), "500/s, fsynced up to sequence 1000");
     }
 }

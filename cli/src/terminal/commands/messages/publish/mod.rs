@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::io::BufReader;
 use unibus_proto::limits::BODY_BYTES_MAX;
 
-use self::bar::Bar;
+use self::bar::PublishProgress;
 use crate::base::again::Again;
 use crate::base::exit::{Failure, Result};
 use crate::base::os::stdin_path;
@@ -16,14 +16,14 @@ use crate::base::stop::interrupted;
 use crate::operations::publish::{Ended, Flow, Publish, Report, Source, too_long};
 use crate::session::Global;
 use crate::terminal::args::{IdScope, PubArgs};
-use crate::terminal::lines::{Decoded, LineError, Lines, find_too_long};
+use crate::terminal::lines::{LineError, Lines, Utf8Reader, find_too_long};
 use crate::terminal::pace::Pace;
 use crate::terminal::{context, value};
 
-/// Lines of an encrypted room that are sealed at a time.
-const TOGETHER_MAX: usize = 1_024;
+/// Maximum number of input lines that are encrypted and sent as one batch in an encrypted room.
+const BATCH_LINES_MAX: usize = 1_024;
 /// Bytes read from standard input at a time.
-const READ_BYTES: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// Runs `pub`.
 pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
@@ -38,11 +38,11 @@ pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     let step = format!("publish to {}", args.subject);
     let input = Publish::from(args);
     if args.lines && !args.skip_long {
-        check_lines(&input.source, args.from_line.unwrap_or(1)).map_err(|failure| failure.during(&step))?;
+        check_line_lengths(&input.source, args.from_line.unwrap_or(1)).map_err(|failure| failure.during(&step))?;
     }
 
     let cx = context(global, out)?;
-    let mut bar = (args.lines && out.err_tty && !out.json).then(Bar::new);
+    let mut bar = (args.lines && out.err_tty && !out.json).then(PublishProgress::new);
     let mut flow = Flow::open(&cx, &input, move |tally| bar.iter_mut().for_each(|bar| bar.show(tally))).await?;
     let ended = match args.lines {
         false => publish_one(&mut flow, args, out).await,
@@ -76,8 +76,9 @@ impl From<&PubArgs> for Publish {
     }
 }
 
-/// Checks a file first: if one line cannot be stored, none is.
-fn check_lines(source: &Source, from: u64) -> Result<()> {
+/// If standard input is a regular file, fails if a line from number `from` on is too long. The command then stores
+/// nothing, instead of stopping halfway.
+fn check_line_lengths(source: &Source, from: u64) -> Result<()> {
     let file = value::stdin_file()?;
     if !file.metadata()?.is_file() {
         return Ok(());
@@ -100,7 +101,7 @@ async fn publish_one(flow: &mut Flow, args: &PubArgs, out: Output) -> Ended {
 }
 
 async fn publish_lines(flow: &mut Flow, args: &PubArgs) -> Ended {
-    let stdin = BufReader::with_capacity(READ_BYTES, Decoded::new(tokio::io::stdin()));
+    let stdin = BufReader::with_capacity(READ_BUFFER_BYTES, Utf8Reader::new(tokio::io::stdin()));
     let mut lines = Lines::new(stdin, BODY_BYTES_MAX);
     let known = flow.publisher.published_before();
     let mut pace = args.rate.map(Pace::new);
@@ -115,7 +116,7 @@ async fn publish_lines(flow: &mut Flow, args: &PubArgs) -> Ended {
             line = lines.next() => line,
         };
         let first = lines.number();
-        let mut some = match line {
+        let mut batch = match line {
             Ok(Some(_)) if args.from_line.is_some_and(|from| first < from) => continue,
             Ok(Some(line)) if skipped < known => {
                 skipped += 1;
@@ -143,9 +144,13 @@ async fn publish_lines(flow: &mut Flow, args: &PubArgs) -> Ended {
         };
         let mut ended = None;
         let are_due = |count| pace.as_ref().is_none_or(|pace| pace.are_due(count));
-        while flow.publisher.is_encrypted() && are_due(some.len() + 1) && some.len() < TOGETHER_MAX && ended.is_none() {
+        while flow.publisher.is_encrypted()
+            && are_due(batch.len() + 1)
+            && batch.len() < BATCH_LINES_MAX
+            && ended.is_none()
+        {
             match lines.next().now_or_never() {
-                Some(Ok(Some(line))) => some.push(line),
+                Some(Ok(Some(line))) => batch.push(line),
                 Some(Ok(None)) => ended = Some(Ended::Input),
                 Some(Err(LineError::TooLong { line, .. })) if args.skip_long => {
                     flow.tally.lock().left_out.push(line);
@@ -158,11 +163,11 @@ async fn publish_lines(flow: &mut Flow, args: &PubArgs) -> Ended {
         }
         let send = async {
             if let Some(pace) = &mut pace {
-                for _ in &some {
+                for _ in &batch {
                     pace.next().await;
                 }
             }
-            flow.send(first, some).await
+            flow.send(first, batch).await
         };
         tokio::select! {
             biased;

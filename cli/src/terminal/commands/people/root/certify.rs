@@ -14,31 +14,32 @@ use crate::terminal::confirm_loss;
 
 const STEP: &str = "certify users";
 
-/// The names of the users who lacked a certificate.
+/// The outcome of certifying the users who lacked a certificate.
 #[derive(Default)]
-pub struct Users {
-    /// Users who have one now.
+pub struct CertifiedUsers {
+    /// Names of the users who were certified.
     pub certified: Vec<String>,
-    /// Users whose key was refused or not confirmed.
-    pub left: Vec<String>,
+    /// Names of the users who remain uncertified, because their key was refused or not confirmed.
+    pub uncertified: Vec<String>,
 }
 
-/// Certifies the `named` users, or all if none is named.
-pub async fn missing(bus: &Unibus, named: &[Handle], global: &Global, out: Output) -> Result<Users> {
+/// Certifies the `named` users who lack a certificate, or all such users if `named` is empty. Asks for confirmation
+/// first.
+pub async fn certify_missing(bus: &Unibus, named: &[Handle], global: &Global, out: Output) -> Result<CertifiedUsers> {
     let client = bus.client();
     client.check_can_certify(STEP).await.during(STEP)?;
     let mut reported = client.list_uncertified().await.during(STEP)?;
     reported.retain(|it| named.is_empty() || named.iter().any(|user| user.as_str() == it.user));
 
-    let mut users = Users::default();
+    let mut users = CertifiedUsers::default();
     let mut shown = Vec::new();
     for reported in reported {
-        let (user, certificate) = parse(reported)?;
+        let (user, certificate) = validate_reported(reported)?;
         let warning = former_root_warning(client, &user).await;
         warning.iter().for_each(|warning| out.talk(warning));
         if warning.is_some() && !named.contains(&user) {
             out.talk(format!("{user} is not certified unless you name it: unibusctl trust init --user {user}"));
-            users.left.push(certificate.user);
+            users.uncertified.push(certificate.user);
             continue;
         }
         let origin = match bus.keys().known(&user).await.during(STEP)? {
@@ -47,7 +48,7 @@ pub async fn missing(bus: &Unibus, named: &[Handle], global: &Global, out: Outpu
                     "warning: {user} is not certified, because the nodes report another key than this device knows; ask \
                      {user} for their device id, run `unibusctl device verify ID {user}`, and repeat this command"
                 ));
-                users.left.push(certificate.user);
+                users.uncertified.push(certificate.user);
                 continue;
             }
             Some(_) => "this device knows the key",
@@ -67,7 +68,7 @@ pub async fn missing(bus: &Unibus, named: &[Handle], global: &Global, out: Outpu
     );
     if let Err(failure) = confirm_loss(global, out, &consequence, "certify") {
         out.talk(format!("{}\nto certify only some of them: unibusctl trust init --user NAME", failure.message));
-        users.left.extend(shown.into_iter().map(|certificate| certificate.user));
+        users.uncertified.extend(shown.into_iter().map(|certificate| certificate.user));
         return Ok(users);
     }
     for certificate in shown {
@@ -79,8 +80,9 @@ pub async fn missing(bus: &Unibus, named: &[Handle], global: &Global, out: Outpu
     Ok(users)
 }
 
-/// Keeps only the fields that are shown, and refuses text with which a node could disguise them on a terminal.
-fn parse(reported: UserCertificate) -> Result<(Handle, UserCertificate)> {
+/// Validates a certificate that a node proposes, and keeps only the fields that the user is shown. Rejects text with
+/// which a node could disguise those fields on a terminal.
+fn validate_reported(reported: UserCertificate) -> Result<(Handle, UserCertificate)> {
     let UserCertificate { user, key_fingerprint, is_admin, creates, .. } = reported;
     let has_filters = creates.iter().all(|filter| filter.parse::<SubjectFilter>().is_ok());
     let handle =

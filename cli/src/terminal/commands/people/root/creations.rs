@@ -1,4 +1,4 @@
-//! Certificates of single rooms: `trust room`, and the offer of `trust init`.
+//! Certifies individual rooms, for `trust room` and for the rooms that `trust init` offers to certify.
 
 use serde_json::json;
 use unibus_client::{Client, ErrorCode, RoomCreation, Unibus};
@@ -17,7 +17,8 @@ use crate::terminal::args::{Global, TrustRoomArgs};
 use crate::terminal::confirm_loss;
 
 const STEP: &str = "certify rooms";
-const CONSEQUENCE: &str = "all services and agents will accept these rooms, whose members read what they publish there";
+const CERTIFY_CONSEQUENCE: &str =
+    "all services and agents will accept these rooms, whose members read what they publish there";
 
 /// Runs `trust room`.
 pub async fn certify_rooms(args: &TrustRoomArgs, global: &Global, out: Output) -> Result<Exit> {
@@ -34,24 +35,25 @@ pub async fn certify_rooms(args: &TrustRoomArgs, global: &Global, out: Output) -
         Box::pin(show(&bus, &creation, out)).await?;
         creations.push(creation);
     }
-    confirm_loss(global, out, CONSEQUENCE, "certify")?;
+    confirm_loss(global, out, CERTIFY_CONSEQUENCE, "certify")?;
 
     let rooms = sign(client, &creations, out).await?;
     out.either("trust_room", || json!({ "rooms": rooms }), || rooms.join("\n"))?;
     Ok(Exit::Done)
 }
 
-/// The caller's rooms, and the trust that the caller had in them before `trust init`.
-pub struct Earlier<'a> {
-    /// The client with the credentials' earlier root, if they had one.
+/// The caller's rooms, and which of them the caller trusted before `trust init` ran.
+pub struct PriorTrust<'a> {
+    /// A client with the root that the credentials had before, if any.
     client: &'a Client,
     rooms: Vec<Subject>,
-    /// Empty if the credentials had a root: a person's device also pins the rooms that services rightly refuse.
+    /// The rooms that this device had pinned. Empty if the credentials already had a root, because a person's device
+    /// also pins rooms that services rightly refuse.
     pinned: Vec<Subject>,
 }
 
-impl<'a> Earlier<'a> {
-    /// Reads the pins. Call it before any step that looks at a room, and thereby pins it.
+impl<'a> PriorTrust<'a> {
+    /// Lists the caller's rooms and their pins. Call it before any step that opens a room, because that pins the room.
     pub async fn read(client: &'a Client) -> Result<Self> {
         let mut listed = client.list_rooms(None).await.during("list your rooms")?;
         listed.retain(|room| !is_own(&room.subject));
@@ -66,8 +68,8 @@ impl<'a> Earlier<'a> {
         Ok(Self { client, rooms, pinned })
     }
 
-    /// Offers to certify the rooms that no certificate of a user can cover, and returns the certified ones. The rooms of
-    /// `uncertified` users wait for those users.
+    /// Offers to certify the rooms that certifying their creator cannot cover, and returns the subjects of the
+    /// certified rooms. Skips rooms that were created by the `uncertified` users, who must be certified first.
     pub async fn offer(
         self,
         bus: &Unibus,
@@ -78,7 +80,7 @@ impl<'a> Earlier<'a> {
         let users = bus.client().list_users().await.during(STEP)?;
         let mut offered = Vec::new();
         let mut left = Vec::new();
-        for creation in unentitled(bus.client(), self.rooms).await? {
+        for creation in rooms_needing_certificate(bus.client(), self.rooms).await? {
             let subject = &creation.subject;
             let before = self.client.creation_of(subject).await.during(STEP)?;
             let was_entitled = before.is_entitled && before.hash == creation.hash;
@@ -96,7 +98,7 @@ impl<'a> Earlier<'a> {
             }
         }
 
-        if !offered.is_empty() && confirm_loss(global, out, CONSEQUENCE, "certify").is_err() {
+        if !offered.is_empty() && confirm_loss(global, out, CERTIFY_CONSEQUENCE, "certify").is_err() {
             left.append(&mut offered);
         }
         if !left.is_empty() {
@@ -111,8 +113,8 @@ impl<'a> Earlier<'a> {
     }
 }
 
-/// The creations of those rooms that need a certificate before services accept them.
-pub async fn unentitled(client: &Client, rooms: Vec<Subject>) -> Result<Vec<RoomCreation>> {
+/// Returns the creation records of those `rooms` that need a certificate before services accept them.
+pub async fn rooms_needing_certificate(client: &Client, rooms: Vec<Subject>) -> Result<Vec<RoomCreation>> {
     let mut creations = Vec::new();
     for subject in rooms {
         match client.creation_of(&subject).await {
@@ -137,7 +139,8 @@ pub async fn sign(client: &Client, creations: &[RoomCreation], out: Output) -> R
     Ok(subjects)
 }
 
-/// Prints a room's creator and members. Returns false if the caller may not see the room, so that no pin was compared.
+/// Prints a room's creator and members. Returns false if the caller may not see the members, so that the roster could
+/// not be compared with a pin.
 async fn show(bus: &Unibus, creation: &RoomCreation, out: Output) -> Result<bool> {
     let RoomCreation { subject, creator, policy, .. } = creation;
     let kind = if policy.encrypt { "encrypted" } else { "plaintext" };

@@ -1,4 +1,4 @@
-//! `trust init`.
+//! The command `trust init`, which creates or replaces the cluster's root of trust.
 //!
 //! The root's bundle is saved before the cluster hears of it, and the caller's credentials get the root last. A repeated
 //! run therefore finds the bundle, and continues with the same key.
@@ -28,7 +28,7 @@ use crate::terminal::confirm_loss;
 use crate::terminal::context;
 
 const STEP: &str = "set up the root";
-const USER: &str = "recovery";
+const ROOT_USER_NAME: &str = "recovery";
 
 /// Runs `trust init`.
 pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<Exit> {
@@ -40,22 +40,22 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
         let message = format!("--user {unknown}: there is no such user; nothing was changed");
         return Err(Failure::usage(message).remedy("unibusctl user list"));
     }
-    let reported = client.cluster_root().await.during(STEP)?;
-    let reported = reported.and_then(|root| root.fingerprint[..].try_into().ok()).map(Root);
+    let reported_root = client.cluster_root().await.during(STEP)?;
+    let reported_root = reported_root.and_then(|root| root.fingerprint[..].try_into().ok()).map(Root);
 
-    let (root, file) = match client.root().filter(|own| reported == Some(*own) && !args.replace) {
+    let (root, file) = match client.root().filter(|own| reported_root == Some(*own) && !args.replace) {
         Some(root) => (root, None),
         None => {
             let default = if args.replace { "new-recovery.credentials" } else { "recovery.credentials" };
             let file = args.out.clone().unwrap_or_else(|| PathBuf::from(default));
-            let creation = Creation { cx, args, file: &file, users: &users, reported };
+            let creation = RootCreation { cx, args, file: &file, users: &users, reported_root };
             (Box::pin(creation.run(global, out)).await?, Some(file.display().to_string()))
         }
     };
     let bus = super::with_root(cx, root)?;
     let certificate = super::certificate(bus.client(), STEP).await?;
-    let earlier = creations::Earlier::read(client).await.map_err(Failure::partly)?;
-    let is_removed = rooms::remove_earlier(&bus, client.root().filter(|own| *own != root), out).await?;
+    let earlier = creations::PriorTrust::read(client).await.map_err(Failure::partly)?;
+    let is_removed = rooms::remove_replaced_root(&bus, client.root().filter(|own| *own != root), out).await?;
     if client.root() != Some(root) {
         match super::identity_file(cx) {
             Some(identity) => save_beside(&identity, Some(root)).map_err(Failure::partly)?,
@@ -64,13 +64,13 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
     }
     out.hint(super::describe(&certificate));
 
-    let users = certify::missing(&bus, &args.users, global, out).await.map_err(Failure::partly)?;
+    let users = certify::certify_missing(&bus, &args.users, global, out).await.map_err(Failure::partly)?;
     let certified_rooms = match args.users.is_empty() {
-        true => Box::pin(earlier.offer(&bus, &users.left, global, out)).await.map_err(Failure::partly)?,
+        true => Box::pin(earlier.offer(&bus, &users.uncertified, global, out)).await.map_err(Failure::partly)?,
         false => Vec::new(),
     };
     let offered = match args.no_spare_admin || !args.users.is_empty() {
-        true => rooms::Offered::default(),
+        true => rooms::SpareAdminOutcome::default(),
         false => rooms::offer(&bus, &certificate, global, out).await.map_err(Failure::partly)?,
     };
 
@@ -80,7 +80,7 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
         "spare_admin": certificate.is_spare_admin,
         "credentials_file": file,
         "certified": users.certified,
-        "uncertified": users.left,
+        "uncertified": users.uncertified,
         "certified_rooms": certified_rooms,
         "rooms": offered.added,
     });
@@ -95,20 +95,20 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
             if args.replace { " --replace" } else { "" }
         ));
     }
-    Ok(if is_removed && users.left.is_empty() && !offered.has_failed { Exit::Done } else { Exit::Partly })
+    Ok(if is_removed && users.uncertified.is_empty() && !offered.has_failed { Exit::Done } else { Exit::Partly })
 }
 
-/// The creation of a root, or the rest of an interrupted one.
-struct Creation<'a> {
+/// The inputs for creating a root of trust, or for finishing an interrupted creation.
+struct RootCreation<'a> {
     cx: &'a Context,
     args: &'a TrustInitArgs,
     file: &'a Path,
     users: &'a [User],
     /// The cluster's root according to a node.
-    reported: Option<Root>,
+    reported_root: Option<Root>,
 }
 
-impl Creation<'_> {
+impl RootCreation<'_> {
     async fn run(&self, global: &Global, out: Output) -> Result<Root> {
         let client = &self.cx.client;
         let file = self.file.display();
@@ -118,7 +118,7 @@ impl Creation<'_> {
         let name = &bundle.identity.handle;
         let root = Root::of(&bundle.identity);
         let earlier: Vec<Root> =
-            [client.root(), self.reported].into_iter().flatten().filter(|it| *it != root).collect();
+            [client.root(), self.reported_root].into_iter().flatten().filter(|it| *it != root).collect();
         self.check(root, &earlier)?;
 
         let holders = self.users.iter().filter(|user| earlier.contains(&Root(sha256(&user.user_key))));
@@ -126,7 +126,7 @@ impl Creation<'_> {
         for user in &revoked {
             Box::pin(warn_of_last_admin(self.cx, user)).await;
         }
-        if self.reported == Some(root) {
+        if self.reported_root == Some(root) {
             out.talk(format!("note: {file} has the cluster's root already, so no other root is created"));
         } else {
             out.talk(self.consequences(name, &revoked));
@@ -137,7 +137,7 @@ impl Creation<'_> {
             bundle.save(self.file).map_err(|error| Failure::local(format!("{STEP}: {error}")))?;
         }
         let again = format!("keep {file}, and run the same command again to finish");
-        let replaced = self.reported.filter(|reported| *reported != root);
+        let replaced = self.reported_root.filter(|reported_root| *reported_root != root);
         if let Err(failure) =
             client.create_root(&bundle.identity, !self.args.no_spare_admin, replaced).await.during(STEP)
         {
@@ -157,11 +157,12 @@ impl Creation<'_> {
         Ok(root)
     }
 
-    /// Refuses to put `root` in the place of `earlier` ones unasked, or to give the earlier root's key new rights.
+    /// Fails if `root` would replace the `earlier` roots without `--replace`, or if an earlier root's key would gain
+    /// new rights.
     fn check(&self, root: Root, earlier: &[Root]) -> Result<()> {
         let client = &self.cx.client;
         let is_revoked = |user: &User| sha256(&user.user_key) == root.0 && user.status() == UserStatus::Revoked;
-        let (found, remedy) = match (client.root(), self.reported) {
+        let (found, remedy) = match (client.root(), self.reported_root) {
             _ if self.users.iter().any(is_revoked) => (
                 format!("{} has an earlier root, whose user is revoked", self.file.display()),
                 "move that file away, and run the same command again".into(),
@@ -231,13 +232,14 @@ impl Creation<'_> {
         Err(Failure::local(message).remedy("choose another file with --out, or move the existing file away"))
     }
 
-    /// A bundle with new keys, under the first free name. It pins no rooms, because it may lie unused for years.
+    /// Generates a root's credential bundle with new keys, under the first unused name of `recovery`, `recovery-2` and
+    /// so on. The bundle pins no rooms, because it may lie unused for years.
     fn generate(&self) -> CredentialBundle {
-        let mut name = USER.to_owned();
+        let mut name = ROOT_USER_NAME.to_owned();
         let mut number = 1;
         while self.users.iter().any(|user| user.handle == name) {
             number += 1;
-            name = format!("{USER}-{number}");
+            name = format!("{ROOT_USER_NAME}-{number}");
         }
         let identity = Identity::generate(name.parse().expect("a handle"), DeviceKind::Person, now_ms(), fill);
         let root = Root::of(&identity);
@@ -249,7 +251,8 @@ impl Creation<'_> {
     }
 }
 
-/// Names the rooms that lose their last working admin with the earlier root. They must not hold up the end of a leak.
+/// Warns about the rooms whose only working admin is the `root` that is about to be revoked. This is only a warning,
+/// because it must not delay replacing a leaked root.
 async fn warn_of_last_admin(cx: &Context, root: &Handle) {
     let mut rooms = try_list(cx, root).await.unwrap_or_default();
     rooms.retain(|room| room.role() == RoomRole::Admin && room.other_admins.is_empty());

@@ -22,7 +22,7 @@ use crate::terminal::context;
 pub use creations::certify_rooms;
 pub use init::init;
 
-/// `trust root`.
+/// Runs `trust root`, which saves a root of trust in the caller's credentials, or prints the saved one.
 pub async fn adopt(args: &TrustRootArgs, global: &Global, out: Output) -> Result<Exit> {
     const STEP: &str = "trust the root";
     let cx = &context(global, out)?;
@@ -42,7 +42,7 @@ pub async fn adopt(args: &TrustRootArgs, global: &Global, out: Output) -> Result
     let bus = with_root(cx, root)?;
     let certificate = certificate(bus.client(), STEP).await?;
 
-    let is_removed = rooms::remove_earlier(&bus, earlier, out).await?;
+    let is_removed = rooms::remove_replaced_root(&bus, earlier, out).await?;
     if let Some(file) = file.filter(|_| is_new) {
         save_beside(&file, Some(root))?;
     }
@@ -67,7 +67,8 @@ fn show(cx: &Context, out: Output) -> Result<()> {
     out.either("trust_root", || json!({ "root": root.to_string() }), || root.to_string())
 }
 
-/// Warns if the root that an invitation has brought is not the cluster's. This is only advice, so a failure is ignored.
+/// Warns if the root in an invitation is not the cluster's current root. This is only advice, so a failed lookup is
+/// ignored.
 pub async fn warn_if_outdated(client: &Client, invited: Option<Root>, out: Output) {
     let Ok(Some(reported)) = client.cluster_root().await else { return };
     let (found, option) = match invited {
@@ -87,12 +88,12 @@ fn identity_file(cx: &Context) -> Option<PathBuf> {
     }
 }
 
-/// The caller's bus, with this root in place of the one in its credentials.
+/// Returns an SDK handle for the caller that trusts `root` instead of the root in the credentials.
 fn with_root(cx: &Context, root: Root) -> Result<Unibus> {
     bus(cx.client.as_user(cx.client.identity().clone().with_root(Some(root))))
 }
 
-/// The root's verified certificate of itself.
+/// Fetches and verifies the root's self-signed certificate. Fails if the credentials have no root.
 async fn certificate(client: &Client, step: &str) -> Result<Certified> {
     let found = client.root_certificate().await.during(step)?;
     found.ok_or_else(|| Failure::local(format!("{step}: your credentials have no root")).remedy(ADOPT))

@@ -1,4 +1,4 @@
-//! The root as the spare admin of the caller's existing rooms.
+//! Adds the root as the spare admin to the caller's existing rooms, and removes a replaced root from them.
 
 use unibus_client::{Certified, Error, Unibus};
 use unibus_proto::files::Root;
@@ -12,18 +12,18 @@ use crate::session::During;
 use crate::terminal::args::Global;
 use crate::terminal::confirm_loss;
 
-/// The result of an offer.
+/// The outcome of offering to add the spare admin to the caller's rooms.
 #[derive(Default)]
-pub struct Offered {
-    /// The rooms that have the spare admin now.
+pub struct SpareAdminOutcome {
+    /// Subjects of the rooms to which the spare admin was added.
     pub added: Vec<String>,
-    /// True if a confirmed room did not get the spare admin, or did not share its keys.
+    /// Whether adding the spare admin, or sharing the keys with it, failed in any confirmed room.
     pub has_failed: bool,
 }
 
 /// Lists the caller's rooms that lack the spare admin, and adds it if the caller agrees.
-pub async fn offer(bus: &Unibus, root: &Certified, global: &Global, out: Output) -> Result<Offered> {
-    let mut offered = Offered::default();
+pub async fn offer(bus: &Unibus, root: &Certified, global: &Global, out: Output) -> Result<SpareAdminOutcome> {
+    let mut offered = SpareAdminOutcome::default();
     let mut rooms = bus.client().rooms_without_spare_admin().await.during("list your rooms")?;
     rooms.retain(|subject| !is_own(subject.as_str()));
     if rooms.is_empty() {
@@ -68,7 +68,7 @@ pub async fn offer(bus: &Unibus, root: &Certified, global: &Global, out: Output)
 }
 
 /// Removes a replaced root from the rooms that the caller administers. Returns false if it may remain in one.
-pub async fn remove_earlier(bus: &Unibus, earlier: Option<Root>, out: Output) -> Result<bool> {
+pub async fn remove_replaced_root(bus: &Unibus, earlier: Option<Root>, out: Output) -> Result<bool> {
     let Some(earlier) = earlier.filter(|earlier| *earlier != Root::of(bus.identity())) else { return Ok(true) };
     let mut rooms = bus.client().list_rooms(None).await.during("list your rooms")?;
     rooms.retain(|room| room.own_role() == RoomRole::Admin);

@@ -1,4 +1,4 @@
-//! `service refresh`.
+//! The command `service refresh`, which updates the settings and pins in credential bundles, and keeps their secrets.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::operations::people::bundle::{client_of, is_unfinished, local, renewed
 use crate::session::During;
 use crate::terminal::args::ServiceRefreshArgs;
 
-/// Runs `service refresh`; the number is the exit code.
+/// Runs `service refresh`, and returns the exit code.
 pub async fn run(cx: &Context, args: &ServiceRefreshArgs, out: Output) -> Result<u8> {
     let bundles = args.files.iter().map(|path| CredentialBundle::load(path).map_err(local));
     let bundles = bundles.collect::<Result<Vec<_>>>()?;

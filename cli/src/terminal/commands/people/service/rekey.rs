@@ -1,4 +1,4 @@
-//! The rotation of a service whose user key was deployed, lost or leaked: a new keeper brings a new user key.
+//! Rotates a service whose user key was deployed, lost or leaked, by creating a new keeper with a new user key.
 
 use unibus_client::{ErrorCode, RoomCreation, Unibus, keeper_identity};
 use unibus_proto::files::{CredentialBundle, Identity};
@@ -15,7 +15,8 @@ use crate::operations::people::{device, user};
 use crate::session::{During, bus};
 use crate::terminal::commands::people::{root, succession};
 
-/// Asks for confirmation, prepares the rooms, and saves a keeper whose key the cluster does not have yet.
+/// Creates and saves a keeper with a new user key, which the cluster does not know yet. It first asks for confirmation,
+/// and prepares the service's rooms for the change.
 pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> {
     let Rotation { cx, args, keeper_file, .. } = rotation;
     let client = &cx.client;
@@ -27,10 +28,10 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
         return Err(Failure::of_code(ErrorCode::Forbidden, message).remedy("name the keeper with --keeper FILE"));
     }
     client.check_can_certify("replace its key").await?;
-    let identity = generate(rotation).await?;
+    let identity = generate_keeper(rotation).await?;
 
     let rooms = rooms_to_rejoin(rotation).await?;
-    let service = earlier_service(rotation).await?;
+    let service = sign_in_with_old_secret(rotation).await?;
     let mut consequence =
         format!("{no_keeper}, so {name} gets a new user key, and its current secret stops working at once");
     if rotation.user.status() == UserStatus::Revoked {
@@ -56,7 +57,7 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
         }
         entrusted.extend(subject.parse::<Subject>().ok().filter(|_| is_own || is_adopted).map(|it| (it, is_adopted)));
     }
-    let created = Box::pin(own_creations(rotation, &rooms)).await?;
+    let created = Box::pin(self_created_rooms(rotation, &rooms)).await?;
     for creation in &created {
         consequence += &format!("; you certify its room {}, which all services then accept", creation.subject);
     }
@@ -78,23 +79,24 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
     Ok(keeper)
 }
 
-/// The rooms that the service uses only because its key has created them. After a leak, a thief may have created some, so
-/// a person must certify each.
-async fn own_creations(rotation: &Rotation<'_>, rooms: &[Dependency]) -> Result<Vec<RoomCreation>> {
+/// Returns the rooms that the service accepts only because its own key created them, and that need a certificate once
+/// the key changes. Returns none after a leak: a thief may have created some, so a person must certify each.
+async fn self_created_rooms(rotation: &Rotation<'_>, rooms: &[Dependency]) -> Result<Vec<RoomCreation>> {
     let client = &rotation.cx.client;
-    let Some((earlier, _)) = &rotation.earlier else { return Ok(Vec::new()) };
+    let Some((earlier, _)) = &rotation.old_identity else { return Ok(Vec::new()) };
     let key = earlier.user_key.as_bytes();
     if client.root().is_none() || rotation.args.leaked || rotation.user.user_key != key[..] {
         return Ok(Vec::new());
     }
     let subjects = rooms.iter().filter_map(|room| room.subject.parse().ok()).collect();
-    let mut created = root::creations::unentitled(client, subjects).await?;
+    let mut created = root::creations::rooms_needing_certificate(client, subjects).await?;
     created.retain(|creation| creation.fingerprint == sha256(key));
     Ok(created)
 }
 
-/// A keeper of the same kind as the user's devices. An agent whose identity is elsewhere becomes the caller's.
-async fn generate(rotation: &Rotation<'_>) -> Result<Identity> {
+/// Generates a keeper identity of the same kind as the user's devices. If the user is an agent whose identity is not on
+/// this machine, the caller becomes its owner.
+async fn generate_keeper(rotation: &Rotation<'_>) -> Result<Identity> {
     let client = &rotation.cx.client;
     let name = &rotation.args.name;
     let caller = &client.identity().handle;
@@ -105,7 +107,7 @@ async fn generate(rotation: &Rotation<'_>) -> Result<Identity> {
             .remedy(format!("unibusctl user rekey {name} --key {name}.pub")));
     }
 
-    let (kind, owner) = match &rotation.earlier {
+    let (kind, owner) = match &rotation.old_identity {
         Some((earlier, _)) => (earlier.kind, earlier.owner.clone()),
         None if kinds.contains(&DeviceKind::Agent) => {
             rotation
@@ -120,9 +122,10 @@ async fn generate(rotation: &Rotation<'_>) -> Result<Identity> {
     Ok(identity)
 }
 
-/// The service with the secret that is replaced, if that is on this machine and still signs in.
-pub async fn earlier_service(rotation: &Rotation<'_>) -> Result<Option<Unibus>> {
-    let Some((identity, trust)) = &rotation.earlier else { return Ok(None) };
+/// Signs in as the service with its old secret. Returns `None` if that secret is not on this machine, or no longer
+/// works.
+pub async fn sign_in_with_old_secret(rotation: &Rotation<'_>) -> Result<Option<Unibus>> {
+    let Some((identity, trust)) = &rotation.old_identity else { return Ok(None) };
     let client = bundle::client_of(&rotation.cx.client, identity);
     match client.who_am_i().await {
         Ok(_) => Ok(Some(Unibus::from_client(client).keys_in_memory().trusting(trust.clone()))),
@@ -131,7 +134,8 @@ pub async fn earlier_service(rotation: &Rotation<'_>) -> Result<Option<Unibus>> 
     }
 }
 
-/// The rooms whose rosters have the user's key. An agent's answers move to new rooms by themselves.
+/// Returns the rooms to which the service must be readmitted with its new key. An agent's answer rooms are left out,
+/// because answers move to new rooms automatically.
 async fn rooms_to_rejoin(rotation: &Rotation<'_>) -> Result<Vec<Dependency>> {
     let mut rooms = rotation.cx.client.dependencies(&rotation.args.name).await.during("list its rooms")?;
     let is_for_answers = |subject: &str| subject.starts_with("agent.") && subject.split('.').nth(2) == Some("to");
@@ -139,7 +143,8 @@ async fn rooms_to_rejoin(rotation: &Rotation<'_>) -> Result<Vec<Dependency>> {
     Ok(rooms)
 }
 
-/// Gives the user the keeper's key, also in the caller's rooms. Returns the steps that are left to others.
+/// Replaces the service's user key with the keeper's, and readmits the service to the caller's rooms. Returns
+/// descriptions of the steps that remain for others.
 pub async fn replace_key(rotation: &Rotation<'_>, keeper: &Identity) -> Result<Vec<String>> {
     let client = &rotation.cx.client;
     let name = &keeper.handle;
@@ -147,7 +152,7 @@ pub async fn replace_key(rotation: &Rotation<'_>, keeper: &Identity) -> Result<V
     let mut left = Vec::new();
     let is_repeated = rotation.user.user_key == card.user_key[..];
     if is_repeated && rotation.user.status() == UserStatus::Revoked {
-        // Nodes revoke a user while they replace the key, and an interruption leaves it at that.
+        // Nodes revoke a user while they replace the key, so an interrupted run leaves the user revoked.
         client.reinstate_user(name).await.during("reinstate it")?;
     }
     let missing = match client.rekey_user(&card).await {
@@ -162,7 +167,7 @@ pub async fn replace_key(rotation: &Rotation<'_>, keeper: &Identity) -> Result<V
     let mut done =
         bus(client.clone())?.readmit(name, sha256(&card.user_key)).await.during("add it to its rooms again")?;
     let rooms = rooms_to_rejoin(rotation).await?;
-    succession::note_outside_jobs(client, &rooms, name, &mut done).await?;
+    succession::record_unreadable_jobs(client, &rooms, name, &mut done).await?;
     left.extend(done.left.iter().map(|(room, error)| format!("room {room}: {}", error.message)));
     left.extend(done.lacking_keys.iter().map(|room| {
         format!(

@@ -1,4 +1,4 @@
-//! `service rotate`.
+//! The command `service rotate`, which replaces the secret of a service or an agent.
 
 use std::path::{Path, PathBuf};
 
@@ -25,35 +25,35 @@ use crate::session::profile::Store;
 use crate::terminal::args::ServiceRotateArgs;
 use crate::terminal::commands::messages::sink::roster_words;
 
-/// Characters of a schedule's body that are shown for confirmation.
-const BODY_SHOWN: usize = 200;
+/// Maximum number of characters of a schedule's body that the confirmation shows.
+const BODY_PREVIEW_CHARACTERS: usize = 200;
 
-/// The place of the new secret.
-enum Target {
+/// Where a rotation writes the new secret.
+enum SecretDestination {
     Print,
     Bundle(PathBuf),
     /// The identity file of the user's profile, as `agent new` writes it.
     Identity(PathBuf),
 }
 
-/// A rotation whose files and user were checked.
+/// The checked inputs of `service rotate`: its files, and the service's user.
 pub struct Rotation<'a> {
-    /// The command's surroundings.
+    /// The caller's client and credentials, and the means to ask for confirmation.
     pub cx: &'a Context,
     /// The command's arguments.
     pub args: &'a ServiceRotateArgs,
-    /// The command's output.
+    /// Prints the command's results and messages.
     pub out: Output,
     /// The service's user before the rotation, as nodes report it.
     pub user: User,
-    /// The keeper's file, which may not exist yet.
+    /// Path of the keeper's file, which may not exist yet.
     pub keeper_file: PathBuf,
-    /// The identity that is replaced and its trust file, if they are on this machine.
-    pub earlier: Option<(Identity, Trust)>,
-    target: Target,
+    /// The identity that is being replaced, with its trust file, if they are on this machine.
+    pub old_identity: Option<(Identity, Trust)>,
+    target: SecretDestination,
 }
 
-/// Runs `service rotate`; the number is the exit code.
+/// Runs `service rotate`, and returns the exit code.
 pub async fn run(cx: &Context, args: &ServiceRotateArgs, out: Output) -> Result<u8> {
     let name = &args.name;
     let keeper_file = args.keeper.clone().unwrap_or_else(|| format!("{name}.keeper").into());
@@ -70,13 +70,13 @@ pub async fn run(cx: &Context, args: &ServiceRotateArgs, out: Output) -> Result<
             Failure::local(format!("--finish: found no complete keeper in {}", keeper_file.display()))
                 .remedy("name the keeper with --keeper FILE, or run the command without --finish first")
         })?;
-        if let Some((saved, _)) = earlier.as_ref().filter(|_| !matches!(target, Target::Print)) {
+        if let Some((saved, _)) = earlier.as_ref().filter(|_| !matches!(target, SecretDestination::Print)) {
             Box::pin(check_saved(&cx.client, keeper, saved)).await?;
         }
         return finish(cx, keeper, out).await;
     }
 
-    let rotation = Rotation { cx, args, out, user, keeper_file, earlier, target };
+    let rotation = Rotation { cx, args, out, user, keeper_file, old_identity: earlier, target };
     let keeper = match keeper {
         Some(keeper) => keeper,
         None => Box::pin(rekey::create_keeper(&rotation)).await?,
@@ -138,12 +138,13 @@ async fn finish(cx: &Context, keeper: &CredentialBundle, out: Output) -> Result<
     out.summary(&summary).map(|()| summary.exit)
 }
 
-/// Chooses the place of the new secret, and reads the earlier one. Refuses to replace any other file.
+/// Chooses where to write the new secret, and loads the old identity and its trust file if they are here. Refuses to
+/// overwrite a file that is not this service's bundle.
 fn find_target(
     args: &ServiceRotateArgs,
     output: Option<PathBuf>,
     user: &User,
-) -> Result<(Target, Option<(Identity, Trust)>)> {
+) -> Result<(SecretDestination, Option<(Identity, Trust)>)> {
     let name = &args.name;
     let is_replaceable = |identity: &Identity| {
         let key = identity.user_key.as_bytes();
@@ -166,7 +167,7 @@ fn find_target(
             return Err(Failure::local(format!("--out: the directory {} does not exist", folder.display())));
         }
     }
-    let target = output.map_or(Target::Print, Target::Bundle);
+    let target = output.map_or(SecretDestination::Print, SecretDestination::Bundle);
     if let Some(bundle) = found.or_else(|| load(&bundle::output_file(name, None)?)) {
         let trust = bundle::trust_of(&bundle)?;
         return Ok((target, Some((bundle.identity, trust))));
@@ -179,7 +180,7 @@ fn find_target(
         return Ok((target, None));
     };
     let earlier = Some((identity, Credentials::trust_beside(&profile.identity)?));
-    Ok((if args.out.is_none() { Target::Identity(profile.identity) } else { target }, earlier))
+    Ok((if args.out.is_none() { SecretDestination::Identity(profile.identity) } else { target }, earlier))
 }
 
 impl Rotation<'_> {
@@ -198,10 +199,11 @@ impl Rotation<'_> {
         let identity = if is_new_key { keeper.current().await } else { keeper.rotate().await };
         let identity = identity.during("add the new device")?;
 
-        let trust = self.earlier_trust(&stored)?;
+        let trust = self.merged_trust(&stored)?;
         let bundle = Box::pin(bundle::renewed(self.cx, identity, trust)).await?;
         let overlaps = !(is_new_key || self.args.leaked);
-        let was_dead = overlaps && self.earlier.is_some() && Box::pin(rekey::earlier_service(self)).await?.is_none();
+        let was_dead =
+            overlaps && self.old_identity.is_some() && Box::pin(rekey::sign_in_with_old_secret(self)).await?.is_none();
         self.save(&bundle)?;
         let service = bundle::bus_of(client, &bundle)?;
         let rooms = service.client().list_rooms(None).await.during("list its rooms")?;
@@ -221,10 +223,10 @@ impl Rotation<'_> {
         self.report(&bundle, &ended, overlaps, was_dead, &left)
     }
 
-    /// The keeper's trust file, with the further pins and rules of the identity that is replaced.
-    fn earlier_trust(&self, keeper: &CredentialBundle) -> Result<Trust> {
+    /// Returns the keeper's trust file, merged with the pins and rules of the identity that is being replaced.
+    fn merged_trust(&self, keeper: &CredentialBundle) -> Result<Trust> {
         let mut trust = bundle::trust_of(keeper)?;
-        if let Some((_, earlier)) = &self.earlier {
+        if let Some((_, earlier)) = &self.old_identity {
             trust.keep_pins_of(earlier.clone());
             trust.keep_rules_of(earlier.clone());
         }
@@ -233,9 +235,9 @@ impl Rotation<'_> {
 
     fn save(&self, bundle: &CredentialBundle) -> Result<()> {
         match &self.target {
-            Target::Print => Ok(()),
-            Target::Bundle(path) => bundle.replace(path).map_err(local),
-            Target::Identity(path) => {
+            SecretDestination::Print => Ok(()),
+            SecretDestination::Bundle(path) => bundle.replace(path).map_err(local),
+            SecretDestination::Identity(path) => {
                 trust::write(&trust_path(path), &bundle::trust_of(bundle)?.to_text())?;
                 bundle.identity.root().map_or(Ok(()), |root| root.save_beside(path)).map_err(local)?;
                 bundle.identity.replace(path, None, fill).map_err(local)
@@ -243,7 +245,8 @@ impl Rotation<'_> {
         }
     }
 
-    /// Warns of the rooms that the new bundle cannot use as before. After a leak, shows the user's changes of rooms.
+    /// Warns about the rooms that the new bundle cannot use as before. After a leak, also lists the roster changes made
+    /// in the service's name.
     async fn review_rooms(&self, service: &Unibus, bundle: &CredentialBundle, rooms: &[Room]) -> Result<()> {
         let name = self.args.name.as_str();
         for room in rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings) {
@@ -276,7 +279,8 @@ impl Rotation<'_> {
         Ok(())
     }
 
-    /// Shows the service's schedules, and signs them with the new secret once they are confirmed. Returns what is left.
+    /// Lists the service's schedules and, after confirmation, signs them with the new secret. Returns a message for
+    /// each schedule or room that still needs attention.
     async fn sign_schedules(&self, service: &Unibus, rooms: &[Room]) -> Vec<String> {
         let name = self.args.name.as_str();
         let mut left = Vec::new();
@@ -293,7 +297,7 @@ impl Rotation<'_> {
 
         for (state, entry) in &schedules {
             let body = entry.value().map(|body| String::from_utf8_lossy(body)).unwrap_or_default();
-            let body: String = body.chars().take(BODY_SHOWN).collect();
+            let body: String = body.chars().take(BODY_PREVIEW_CHARACTERS).collect();
             let when = entry.when().map(|when| times_in_words(&when)).unwrap_or_default();
             self.out.talk(format!("schedule {:?} in {}, {when}: {body:?}", entry.name, state.subject()));
         }
@@ -327,8 +331,8 @@ impl Rotation<'_> {
         let keeper = self.keeper_file.display().to_string();
         let line = bundle.to_text();
         let file = match &self.target {
-            Target::Print => None,
-            Target::Bundle(path) | Target::Identity(path) => Some(path.display().to_string()),
+            SecretDestination::Print => None,
+            SecretDestination::Bundle(path) | SecretDestination::Identity(path) => Some(path.display().to_string()),
         };
         let value = || {
             json!({

@@ -1,20 +1,21 @@
-//! `.env` files. The format has no standard, so a file is read by the rules of both python-dotenv and Node's dotenv, and
-//! must give the same values.
+//! Parses and writes `.env` files. The format has no standard, so each file is parsed by the rules of both
+//! python-dotenv and Node's dotenv, and is accepted only if the two agree.
 
 use adotenv::{DiagnosticCode, Dialect, Entry, Quote, Severity, parse_with};
 
-use super::{Values, key_of, value_of};
+use super::{Values, checked_key, checked_value};
 
-const NO_ASSIGNMENT: &str = "expected NAME=VALUE; a value of several lines needs quotes";
-const WRAPPED: &str = "this looks like the end of a base64 value that is wrapped over several lines; put that whole \
-                       value in quotes, or this line's value if it is a key of its own";
-/// The column at which `openssl` wraps base64; other programs write longer lines.
+const NO_ASSIGNMENT_ERROR: &str = "expected NAME=VALUE; a value of several lines needs quotes";
+const WRAPPED_BASE64_ERROR: &str = "this looks like the end of a base64 value that is wrapped over several lines; \
+    put that whole value in quotes, or this line's value if it is a key of its own";
+/// The line length at which `openssl` wraps base64. Other programs write longer lines.
 const WRAP_COLUMN: usize = 64;
-/// Length from which a line is more likely a secret in base64 than an empty variable without an underscore.
+/// Minimum length at which a name with an empty value is suspected to be the last line of a base64 secret.
 const SECRET_CHARS_MIN: usize = 19;
-const NAME_RULE: &str = "expected a name of ASCII letters, digits, `_`, `.` and `-`";
+const INVALID_NAME_ERROR: &str = "expected a name of ASCII letters, digits, `_`, `.` and `-`";
 
-/// Parses a file. The last assignment to a name counts, and an error names the first bad line.
+/// Parses a `.env` file, and prepends `prefix` to each name. The last assignment to a name wins. An error names the
+/// first bad line.
 pub fn parse(text: &str, prefix: &str) -> Result<Values, String> {
     // Both libraries do this when they read a file, also inside quotes.
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
@@ -34,10 +35,13 @@ pub fn parse(text: &str, prefix: &str) -> Result<Values, String> {
         let is_bare = matches!(entry.quote(), Quote::None);
         let is_suspect = follows_full_line || entry.key().len() >= SECRET_CHARS_MIN;
         if is_bare && (value == "=" || (value.is_empty() && is_suspect && could_end_base64(entry.key()))) {
-            return Err(in_line(WRAPPED.into()));
+            return Err(in_line(WRAPPED_BASE64_ERROR.into()));
         }
         follows_full_line = is_bare && value.len() >= WRAP_COLUMN;
-        values.insert(key_of(prefix, entry.key()).map_err(in_line)?, value_of(value.as_bytes()).map_err(in_line)?);
+        values.insert(
+            checked_key(prefix, entry.key()).map_err(in_line)?,
+            checked_value(value.as_bytes()).map_err(in_line)?,
+        );
     }
 
     match (malformed, node_entries.next()) {
@@ -48,9 +52,9 @@ pub fn parse(text: &str, prefix: &str) -> Result<Values, String> {
 }
 
 fn agreed_value<'a>(python: Entry<'a>, node: Option<Entry<'_>>) -> Result<&'a str, String> {
-    let value = python.value().ok_or(NO_ASSIGNMENT)?;
+    let value = python.value().ok_or(NO_ASSIGNMENT_ERROR)?;
     if !is_name(python.key()) {
-        return Err(NAME_RULE.into());
+        return Err(INVALID_NAME_ERROR.into());
     }
     if node.is_some_and(|node| node.key() == python.key() && node.value() == Some(value)) {
         return Ok(value);
@@ -68,11 +72,12 @@ fn explain(code: DiagnosticCode) -> &'static str {
     match code {
         DiagnosticCode::UnterminatedQuote => "the value has no closing quote, or a backslash before it",
         DiagnosticCode::TrailingText => "found text after a closing quote; check the quotes here and in earlier lines",
-        _ => NO_ASSIGNMENT,
+        _ => NO_ASSIGNMENT_ERROR,
     }
 }
 
-/// Returns whether `NAME=` could be a line of base64. A name in upper case is far more likely that of a variable.
+/// Returns whether `NAME=` could be the last line of a base64 value. An all-uppercase name is far more likely a
+/// variable.
 fn could_end_base64(name: &str) -> bool {
     name.len() % 4 == 3 && name.chars().all(|c| c.is_ascii_alphanumeric()) && name.contains(char::is_lowercase)
 }
@@ -81,7 +86,7 @@ fn is_name(name: &str) -> bool {
     !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
 }
 
-/// The text of a file, without a final newline. An error names the first key that the format cannot hold.
+/// Formats `values` as a `.env` file without a final newline. An error names the first key that the format cannot hold.
 pub fn render(values: &Values) -> Result<String, String> {
     if values.is_empty() {
         return Ok("# no keys".into());
@@ -89,12 +94,13 @@ pub fn render(values: &Values) -> Result<String, String> {
     let lines = values.iter().map(|(name, value)| match is_name(name) {
         true => assignment(name, value)
             .ok_or_else(|| format!("the value of {name:?} has no form that all readers of .env files agree on")),
-        false => Err(format!("a .env file cannot hold the key {name:?}: {NAME_RULE}")),
+        false => Err(format!("a .env file cannot hold the key {name:?}: {INVALID_NAME_ERROR}")),
     });
     Ok(lines.collect::<Result<Vec<_>, _>>()?.join("\n"))
 }
 
-/// An assignment that [`parse`] reads back, and in whose value a shell would expand and execute nothing.
+/// Formats `NAME=VALUE` so that [`parse`] reads it back unchanged and a shell expands and executes nothing in it.
+/// Returns `None` if no quoting achieves that.
 fn assignment(name: &str, value: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(value).ok()?;
     let line = if text.contains(|c: char| c.is_control() && !"\t\n\r".contains(c)) {

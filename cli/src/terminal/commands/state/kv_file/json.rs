@@ -1,4 +1,4 @@
-//! Keys as one JSON object. A value that is not UTF-8 is written as `{"base64": "..."}`.
+//! Parses and writes a room's keys as one JSON object. A value that is not UTF-8 is written as `{"base64": "..."}`.
 //!
 //! Names and values are checked while they are parsed, so that serde_json adds the line to each error.
 
@@ -9,21 +9,21 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, Visitor};
 use serde_json::{Map, Value, json};
 
-use super::{EXPORTED, Values, key_of, value_of};
+use super::{EXPORT_SCHEMA, Values, checked_key, checked_value};
 use crate::base::output::with_schema;
 
 /// Parses an object of keys, or the output of `kv export --json`.
 pub fn parse(text: &str, prefix: &str) -> Result<Values, String> {
     let whole: Value = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
-    let is_wrapped = whole["schema"] == with_schema(EXPORTED, json!({}))["schema"] && whole["keys"].is_object();
+    let is_wrapped = whole["schema"] == with_schema(EXPORT_SCHEMA, json!({}))["schema"] && whole["keys"].is_object();
     let parsed = match is_wrapped {
-        true => (&whole["keys"]).deserialize_map(Keys { prefix }),
-        false => serde_json::Deserializer::from_str(text).deserialize_map(Keys { prefix }),
+        true => (&whole["keys"]).deserialize_map(KeysVisitor { prefix }),
+        false => serde_json::Deserializer::from_str(text).deserialize_map(KeysVisitor { prefix }),
     };
     parsed.map_err(|error| error.to_string())
 }
 
-/// The object for these values.
+/// Returns a JSON object with one member for each key and its value.
 pub fn render(values: &Values) -> Value {
     let member = |(name, value): (&String, &Vec<u8>)| {
         let value = std::str::from_utf8(value).map_or_else(|_| json!({ "base64": BASE64.encode(value) }), Value::from);
@@ -32,11 +32,11 @@ pub fn render(values: &Values) -> Value {
     Value::Object(values.iter().map(member).collect::<Map<_, _>>())
 }
 
-struct Keys<'a> {
+struct KeysVisitor<'a> {
     prefix: &'a str,
 }
 
-impl<'de> Visitor<'de> for Keys<'_> {
+impl<'de> Visitor<'de> for KeysVisitor<'_> {
     type Value = Values;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -46,19 +46,19 @@ impl<'de> Visitor<'de> for Keys<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Values, A::Error> {
         let mut values = Values::new();
         while let Some(name) = map.next_key::<String>()? {
-            let key = key_of(self.prefix, &name).map_err(A::Error::custom)?;
+            let key = checked_key(self.prefix, &name).map_err(A::Error::custom)?;
             if values.contains_key(&key) {
                 return Err(A::Error::custom(format!("found the name {name:?} a second time")));
             }
-            values.insert(key, map.next_value_seed(OneValue)?);
+            values.insert(key, map.next_value_seed(ValueVisitor)?);
         }
         Ok(values)
     }
 }
 
-struct OneValue;
+struct ValueVisitor;
 
-impl<'de> DeserializeSeed<'de> for OneValue {
+impl<'de> DeserializeSeed<'de> for ValueVisitor {
     type Value = Vec<u8>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Vec<u8>, D::Error> {
@@ -66,7 +66,7 @@ impl<'de> DeserializeSeed<'de> for OneValue {
     }
 }
 
-impl<'de> Visitor<'de> for OneValue {
+impl<'de> Visitor<'de> for ValueVisitor {
     type Value = Vec<u8>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -74,7 +74,7 @@ impl<'de> Visitor<'de> for OneValue {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Vec<u8>, E> {
-        value_of(text.as_bytes()).map_err(E::custom)
+        checked_value(text.as_bytes()).map_err(E::custom)
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<Vec<u8>, E> {
@@ -103,6 +103,6 @@ impl<'de> Visitor<'de> for OneValue {
         if map.next_key::<String>()?.is_some() {
             return Err(nested());
         }
-        value_of(&bytes).map_err(A::Error::custom)
+        checked_value(&bytes).map_err(A::Error::custom)
     }
 }

@@ -1,4 +1,4 @@
-//! `kv import` and `kv export`. No error quotes a value.
+//! The commands `kv import` and `kv export`. Their errors never quote a value, because it may be a secret.
 
 mod dotenv;
 mod json;
@@ -27,10 +27,11 @@ use crate::terminal::value::is_piped;
 
 /// Maximum size of an imported file, which is parsed in memory.
 const FILE_BYTES_MAX: usize = 16 << 20;
-/// Writes in flight. A usual file fits, so that `kv run` restarts its command once.
+/// Number of keys that are written concurrently. A typical file fits in one batch, so that `kv run` restarts its
+/// command only once.
 const BATCH_SIZE: usize = 64;
-/// The schema of `kv export --json`.
-const EXPORTED: &str = "keys_exported";
+/// Name of the JSON schema of the output of `kv export --json`.
+const EXPORT_SCHEMA: &str = "keys_exported";
 
 /// Values by their keys.
 type Values = BTreeMap<String, Vec<u8>>;
@@ -52,7 +53,7 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
     let state = open(subject, global, out).await?;
     let snapshot = state.list(prefix).await.during(&step)?;
     let stored: BTreeMap<_, _> = snapshot.entries.iter().map(|entry| (&entry.name, entry)).collect();
-    values.retain(|key, value| !stored.get(key).is_some_and(|entry| holds_for_good(entry, value)));
+    values.retain(|key, value| !stored.get(key).is_some_and(|entry| has_permanent_value(entry, value)));
     warn_of_references(&values, &state, out);
     if !args.dry_run {
         write(&state, &values).await.map_err(|failure| failure.during(&step))?;
@@ -75,7 +76,7 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
     Ok(())
 }
 
-/// Reads a file, or else standard input.
+/// Reads and parses the keys to import from the file `path`, or from standard input if `path` is `None`.
 fn read(path: Option<&Path>, prefix: &str) -> Result<Values> {
     let bytes = match path {
         Some(path) => File::open(path).and_then(|file| read_at_most(file, FILE_BYTES_MAX)),
@@ -97,25 +98,26 @@ fn parse(bytes: &[u8], prefix: &str) -> std::result::Result<Values, String> {
     }
 }
 
-/// The key for a name in a file.
-fn key_of(prefix: &str, name: &str) -> std::result::Result<String, String> {
+/// Prepends `prefix` to a name from the imported file, and checks that the result is a valid key.
+fn checked_key(prefix: &str, name: &str) -> std::result::Result<String, String> {
     let key = format!("{prefix}{name}");
     StateKind::Key.check_name(&key)?;
     Ok(key)
 }
 
-/// The bytes of a value that is within its limit.
-fn value_of(bytes: &[u8]) -> std::result::Result<Vec<u8>, String> {
+/// Returns a copy of `bytes`, or an error if they exceed the size limit of a value.
+fn checked_value(bytes: &[u8]) -> std::result::Result<Vec<u8>, String> {
     Limit::VALUE.check(bytes).map_err(|failure| failure.message)?;
     Ok(bytes.to_vec())
 }
 
 /// Returns whether a key has this value, and no time to live.
-fn holds_for_good(entry: &Entry, value: &[u8]) -> bool {
+fn has_permanent_value(entry: &Entry, value: &[u8]) -> bool {
     entry.due_ms.is_none() && entry.value().is_ok_and(|stored| stored[..] == *value)
 }
 
-/// Warns of `${NAME}`, which some readers of .env files replace.
+/// Warns about values that contain `${NAME}`. Some readers of `.env` files expand such references, but this command
+/// does not.
 fn warn_of_references(values: &Values, state: &RoomState, out: Output) {
     let referring = values.iter().filter(|(_, value)| std::str::from_utf8(value).is_ok_and(|text| text.contains("${")));
     let keys = some_names(referring.map(|(key, _)| key), &format!("unibusctl kv list {}", state.subject()));
@@ -124,7 +126,7 @@ fn warn_of_references(values: &Values, state: &RoomState, out: Output) {
     }
 }
 
-/// Puts the values, and stops after the first batch with a failure.
+/// Writes the values to the room in batches, and stops after the first batch with a failure.
 async fn write(state: &RoomState, values: &Values) -> Result<()> {
     let mut written = 0;
     for batch in values.iter().collect::<Vec<_>>().chunks(BATCH_SIZE) {
@@ -158,7 +160,7 @@ pub async fn export(args: &KvExportArgs, global: &Global, out: Output) -> Result
         values.insert(entry.name.strip_prefix(prefix).unwrap_or(&entry.name).into(), value.to_vec());
     }
     if out.json {
-        return out.object(EXPORTED, json!({ "subject": subject.as_str(), "keys": json::render(&values) }));
+        return out.object(EXPORT_SCHEMA, json!({ "subject": subject.as_str(), "keys": json::render(&values) }));
     }
 
     let text = match args.format {

@@ -1,4 +1,4 @@
-//! Comparison of a run with an earlier one.
+//! Compares the results of a benchmark with those of an earlier run, for `--compare`.
 
 use std::path::Path;
 
@@ -9,8 +9,9 @@ use crate::base::exit::{Failure, Result};
 use crate::base::input::read_file;
 use crate::base::output::{Output, thousands};
 
-/// Compared figures: path, whether more is better, and whether a change for the worse is a regression.
-const FIGURES: [(&str, bool, bool); 8] = [
+/// The metrics to compare. Each has its JSON path, whether higher is better, and whether a worse value counts as a
+/// regression.
+const COMPARED_METRICS: [(&str, bool, bool); 8] = [
     ("messages_per_second", true, true),
     ("deliveries_per_second", true, true),
     ("rooms_per_second", true, true),
@@ -21,8 +22,8 @@ const FIGURES: [(&str, bool, bool); 8] = [
     // A single stall of the machine affects these.
     ("latency_us.p99_9", false, false),
 ];
-/// Settings that must be equal for figures to be comparable.
-const SETTINGS: [&str; 13] = [
+/// The report fields that must be equal in both runs for their results to be comparable.
+const MATCHING_SETTINGS: [&str; 13] = [
     "schema",
     "size_bytes",
     "publishers",
@@ -38,19 +39,19 @@ const SETTINGS: [&str; 13] = [
     "replier_node",
 ];
 
-/// A figure of both runs.
+/// The values of one metric in the earlier run and in this one.
 #[derive(Debug, PartialEq)]
-pub struct Compared {
+pub struct MetricComparison {
     name: &'static str,
     old: f64,
     new: f64,
-    is_worse: bool,
+    is_regression: bool,
 }
 
-/// An earlier run.
-pub struct Earlier(Value);
+/// The JSON report of an earlier run, with which this run is compared.
+pub struct Baseline(Value);
 
-impl Earlier {
+impl Baseline {
     /// Reads the output of a run with `--json`.
     pub fn read(path: &Path) -> Result<Self> {
         let wrong = |why: String| Failure::usage(format!("--compare {}: {why}", path.display()));
@@ -62,9 +63,9 @@ impl Earlier {
         Ok(Self(value))
     }
 
-    /// Compares the figures with those of a new run; fails if that was another kind of run.
-    pub fn compare(&self, new: &Value, tolerance_percent: u32) -> Result<Vec<Compared>> {
-        for setting in SETTINGS {
+    /// Compares this baseline's metrics with those in the report `new`. Fails if the two runs used different settings.
+    pub fn compare(&self, new: &Value, tolerance_percent: u32) -> Result<Vec<MetricComparison>> {
+        for setting in MATCHING_SETTINGS {
             let (old, new) = (&self.0[setting], &new[setting]);
             if old != new {
                 let message = format!(
@@ -75,27 +76,28 @@ impl Earlier {
             }
         }
         let tolerance = 1.0 + f64::from(tolerance_percent) / 100.0;
-        let compared = FIGURES.iter().filter_map(|&(name, more_is_better, decides)| {
+        let compared = COMPARED_METRICS.iter().filter_map(|&(name, more_is_better, decides)| {
             let of = |value: &Value| name.split('.').try_fold(value, |value, key| value.get(key))?.as_f64();
             let (old, new) = (of(&self.0)?, of(new)?);
-            let is_worse = if more_is_better { new * tolerance < old } else { new > old * tolerance };
-            Some(Compared { name, old, new, is_worse: is_worse && decides })
+            let is_regression = if more_is_better { new * tolerance < old } else { new > old * tolerance };
+            Some(MetricComparison { name, old, new, is_regression: is_regression && decides })
         });
         Ok(compared.collect())
     }
 }
 
-/// Prints how the figures changed; an error if one got worse.
-pub fn judge(compared: &[Compared], out: Output) -> Result<()> {
-    let row = |c: &Compared| {
-        let verdict = if c.is_worse { "worse" } else { "" };
+/// Prints how the metrics have changed, and fails if one of them is a regression.
+pub fn report_regressions(compared: &[MetricComparison], out: Output) -> Result<()> {
+    let row = |c: &MetricComparison| {
+        let verdict = if c.is_regression { "worse" } else { "" };
         vec![c.name.into(), thousands(c.old as u64), thousands(c.new as u64), ratio(c), verdict.to_owned()]
     };
     if !out.json {
         let rows: Vec<_> = compared.iter().map(row).collect();
         out.table(&[("figure", 0), ("before", 0), ("now", 0), ("ratio", 0), ("", 0)], &rows)?;
     }
-    let worse: Vec<_> = compared.iter().filter(|c| c.is_worse).map(|c| format!("{} {}", c.name, ratio(c))).collect();
+    let worse: Vec<_> =
+        compared.iter().filter(|c| c.is_regression).map(|c| format!("{} {}", c.name, ratio(c))).collect();
     if worse.is_empty() {
         return Ok(());
     }
@@ -103,13 +105,14 @@ pub fn judge(compared: &[Compared], out: Output) -> Result<()> {
     Err(Failure { code: "REGRESSION".into(), ..failure })
 }
 
-/// The comparison for programs.
-pub fn describe(compared: &[Compared]) -> Value {
-    let one = |c: &Compared| json!({ "figure": c.name, "before": c.old, "now": c.new, "worse": c.is_worse });
+/// Returns the comparison as a JSON array.
+pub fn describe(compared: &[MetricComparison]) -> Value {
+    let one =
+        |c: &MetricComparison| json!({ "figure": c.name, "before": c.old, "now": c.new, "worse": c.is_regression });
     compared.iter().map(one).collect()
 }
 
-fn ratio(compared: &Compared) -> String {
+fn ratio(compared: &MetricComparison) -> String {
     format!("{:.2}x", compared.new / compared.old.max(f64::MIN_POSITIVE))
 }
 
@@ -123,8 +126,8 @@ mod tests {
     }
 
     fn worse(old: Value, new: Value, tolerance: u32) -> Vec<&'static str> {
-        let compared = Earlier(old).compare(&new, tolerance).unwrap();
-        compared.into_iter().filter(|c| c.is_worse).map(|c| c.name).collect()
+        let compared = Baseline(old).compare(&new, tolerance).unwrap();
+        compared.into_iter().filter(|c| c.is_regression).map(|c| c.name).collect()
     }
 
     #[test]
@@ -141,14 +144,14 @@ mod tests {
         let run = |rooms: u64, users: u64, parallel: u64| json!({ "rooms": 1_000, "parallel": parallel, "rooms_per_second": rooms, "users_per_second": users });
         assert_eq!(worse(run(500, 90, 64), run(490, 95, 64), 10), [""; 0]);
         assert_eq!(worse(run(500, 90, 64), run(400, 50, 64), 10), ["rooms_per_second", "users_per_second"]);
-        assert!(Earlier(run(500, 90, 64)).compare(&run(500, 90, 8), 10).is_err());
+        assert!(Baseline(run(500, 90, 64)).compare(&run(500, 90, 8), 10).is_err());
     }
 
     #[test]
     fn another_kind_of_run_is_refused() {
         let mut other = run(1, 1, 1);
         other["size_bytes"] = 1_024.into();
-        let failure = Earlier(other).compare(&run(1, 1, 1), 10).unwrap_err();
+        let failure = Baseline(other).compare(&run(1, 1, 1), 10).unwrap_err();
         assert!(failure.message.contains("size_bytes was 1024 in the earlier run"), "{}", failure.message);
     }
 
@@ -157,9 +160,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("old.json");
         std::fs::write(&path, format!("{}\n{}\n\n", run(1, 1, 1), run(7, 1, 1))).unwrap();
-        assert_eq!(Earlier::read(&path).unwrap().0["messages_per_second"], 7);
+        assert_eq!(Baseline::read(&path).unwrap().0["messages_per_second"], 7);
         std::fs::write(&path, "8 publishers").unwrap();
-        assert_eq!(Earlier::read(&path).err().unwrap().exit, crate::base::exit::Exit::Usage);
-        assert!(Earlier::read(&dir.path().join("none")).is_err());
+        assert_eq!(Baseline::read(&path).err().unwrap().exit, crate::base::exit::Exit::Usage);
+        assert!(Baseline::read(&dir.path().join("none")).is_err());
     }
 }

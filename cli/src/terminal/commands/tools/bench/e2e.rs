@@ -1,4 +1,4 @@
-//! `bench e2e`.
+//! The command `bench e2e`, which measures the latency from publishing a message to its arrival at subscribers.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -7,11 +7,11 @@ use unibus_client::{Client, Received};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::NodeEndpoint;
 
-use super::load::{self, Plan};
-use super::measure::Measured;
-use super::read::{Note, Readers};
-use super::report::{Report, volume};
-use super::{Rooms, drive, ended, nodes};
+use super::load::{self, LoadPlan};
+use super::measure::Measurement;
+use super::read::{MessageObserver, Subscribers};
+use super::report::{Report, throughput_text};
+use super::{BenchRooms, nodes, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
 use crate::base::time::human;
@@ -19,19 +19,19 @@ use crate::session::During;
 use crate::terminal::args::{BenchE2eArgs, Global};
 
 /// Measures latency from the time stamps in the messages.
-struct Clock {
-    plan: Arc<Plan>,
-    measured: Measured,
+struct LatencyRecorder {
+    plan: Arc<LoadPlan>,
+    measured: Measurement,
 }
 
-impl Clone for Clock {
+impl Clone for LatencyRecorder {
     fn clone(&self) -> Self {
-        Self { plan: self.plan.clone(), measured: Measured::new().expect("its bounds were good before") }
+        Self { plan: self.plan.clone(), measured: Measurement::new().expect("its bounds were good before") }
     }
 }
 
-impl Note for Clock {
-    fn note(&mut self, message: &Received, now: Instant) {
+impl MessageObserver for LatencyRecorder {
+    fn on_message(&mut self, message: &Received, now: Instant) {
         if let Some(due) = self.plan.due(&message.body) {
             self.measured.record(due, now, self.plan.measure_from);
         }
@@ -41,29 +41,30 @@ impl Note for Clock {
 /// Runs `bench e2e`.
 pub async fn run(args: &BenchE2eArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
-    let rooms = Rooms::prepare(&client, &args.run.common, 1).await?;
-    let (leader, others) = places(&client, &rooms.subjects[0]).await?;
-    let readers = Readers::open(global, &rooms, &others, args.subscribers).await?;
+    let rooms = BenchRooms::prepare(&client, &args.run.common, 1).await?;
+    let (leader, others) = leader_and_followers(&client, &rooms.subjects[0]).await?;
+    let readers = Subscribers::open(global, &rooms, &others, args.subscribers).await?;
     let publishers = rooms.publishers(&client, args.publishers).await?;
-    let plan = Plan::new(args.size, 1, args.run.time.warmup, args.run.time.duration).stamped();
+    let plan = LoadPlan::new(args.size, 1, args.run.time.warmup, args.run.time.duration).stamped();
     let plan = Arc::new(plan);
-    let places = format!("published through {}, read at {}", leader.name, readers.places);
-    let reading = readers.start(&Clock { plan: plan.clone(), measured: Measured::new()? });
-    let (stored, was_interrupted) = drive(load::run(publishers, Some(args.rate), &plan), &plan, out).await?;
+    let places = format!("published through {}, read at {}", leader.name, readers.node_names);
+    let reading = readers.start(&LatencyRecorder { plan: plan.clone(), measured: Measurement::new()? });
+    let (stored, was_interrupted) =
+        run_with_progress(load::run(publishers, Some(args.rate), &plan), &plan, out).await?;
     let (clocks, missing) = reading.finish(plan.acked()).await?;
-    let mut total = Measured::new()?;
+    let mut total = Measurement::new()?;
     clocks.into_iter().for_each(|clock| total.add(clock.measured));
     total.failure = stored.failure;
     if missing > 0 {
         total.fail(Failure::local(format!("{missing} subscribers did not receive every acknowledged message in time")));
     }
     let printed = describe(args, &rooms, &places, &total).print(&args.run.common.earlier, out);
-    ended(total.failure, !total.latency.is_empty(), was_interrupted)?;
+    run_outcome(total.failure, !total.latency.is_empty(), was_interrupted)?;
     printed
 }
 
 /// The node that leads the room's shard, and the other nodes.
-async fn places(client: &Client, room: &Subject) -> Result<(NodeEndpoint, Vec<NodeEndpoint>)> {
+async fn leader_and_followers(client: &Client, room: &Subject) -> Result<(NodeEndpoint, Vec<NodeEndpoint>)> {
     let found = client.room(room).await.during(format!("bench, room {room}"))?;
     let (leader, others): (Vec<_>, Vec<_>) =
         nodes(client).await?.into_iter().partition(|node| node.node_id == found.leader);
@@ -74,15 +75,15 @@ async fn places(client: &Client, room: &Subject) -> Result<(NodeEndpoint, Vec<No
     }
 }
 
-fn describe(args: &BenchE2eArgs, rooms: &Rooms, places: &str, measured: &Measured) -> Report {
+fn describe(args: &BenchE2eArgs, rooms: &BenchRooms, places: &str, measured: &Measurement) -> Report {
     let per_second = measured.per_second();
     let headline = format!(
         "{} deliveries/s, {}: {} messages of {} in {}, {places}",
         thousands(per_second as u64),
-        volume(per_second, args.size),
+        throughput_text(per_second, args.size),
         thousands(measured.latency.len()),
         bytes(args.size as u64),
-        human(measured.took()),
+        human(measured.elapsed()),
     );
     Report::new("bench_e2e", headline)
         .set("room", rooms.filter.as_str())
@@ -94,7 +95,7 @@ fn describe(args: &BenchE2eArgs, rooms: &Rooms, places: &str, measured: &Measure
         .set("places", places)
         .set("deliveries", measured.latency.len())
         .set("deliveries_per_second", per_second as u64)
-        .set("duration_ms", measured.took().as_millis() as u64)
+        .set("duration_ms", measured.elapsed().as_millis() as u64)
         .set("failed", measured.failure.is_some())
         .latency(measured)
         .note(rooms.describe())

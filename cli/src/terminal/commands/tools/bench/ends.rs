@@ -1,5 +1,5 @@
-//! The two ends of a benchmark. In plaintext rooms they are the SDK's lowest layer, so that the nodes are measured; in
-//! encrypted rooms they are those of an application.
+//! The publishers and subscribers that benchmarks use. Plaintext rooms use the SDK's lowest layer, so that the result
+//! measures the nodes. Encrypted rooms use the same API as an application.
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -14,10 +14,10 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use crate::base::exit::Result;
 use crate::session::bus;
 
-/// The pending answer to a message.
-pub type Answer = Either<Receipt, AckFuture>;
+/// A future for the acknowledgement of a published message.
+pub type PendingAck = Either<Receipt, AckFuture>;
 
-/// A publisher.
+/// A benchmark's publisher, for either a plaintext or an encrypted room.
 pub enum Sender {
     Plain(Publisher),
     Encrypted(RoomPublisher),
@@ -32,8 +32,9 @@ impl Sender {
         })
     }
 
-    /// Hands over one message, and waits only while too many are in flight.
-    pub async fn enqueue(&self, body: Bytes) -> std::result::Result<Answer, Error> {
+    /// Queues one message, and returns the future for its acknowledgement. Waits only while too many messages are in
+    /// flight.
+    pub async fn enqueue(&self, body: Bytes) -> std::result::Result<PendingAck, Error> {
         Ok(match self {
             Self::Plain(publisher) => Either::Left(publisher.enqueue(body).await?),
             Self::Encrypted(publisher) => {
@@ -43,7 +44,7 @@ impl Sender {
     }
 }
 
-/// A subscription.
+/// A benchmark's subscription, to either plaintext or encrypted rooms.
 pub enum Receiver {
     Plain(Box<Subscription<TokioPlatform>>),
     Encrypted(Box<Messages>),
@@ -79,8 +80,8 @@ impl Receiver {
         }
     }
 
-    /// The next item, if it has arrived already.
-    pub fn received(&mut self) -> Option<std::result::Result<Item, Error>> {
+    /// Returns the next item if it has already arrived, without waiting.
+    pub fn try_next(&mut self) -> Option<std::result::Result<Item, Error>> {
         match self {
             Self::Plain(subscription) => subscription.received(),
             Self::Encrypted(_) => self.next().now_or_never()?,

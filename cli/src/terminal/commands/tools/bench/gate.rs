@@ -1,4 +1,4 @@
-//! `bench gate`: posts over connections that stay open.
+//! The command `bench gate`, which measures publishing through the HTTP gate over persistent connections.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,10 +14,10 @@ use tokio::task::JoinSet;
 use unibus_proto::input::text;
 use zeroize::Zeroizing;
 
-use super::load::Plan;
-use super::measure::Measured;
-use super::report::{Report, volume};
-use super::{Rooms, drive, ended};
+use super::load::LoadPlan;
+use super::measure::Measurement;
+use super::report::{Report, throughput_text};
+use super::{BenchRooms, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
 use crate::base::input::read_file;
 use crate::base::output::{Output, bytes, count, thousands};
@@ -26,20 +26,20 @@ use crate::terminal::args::{BenchGateArgs, Global};
 
 /// Runs `bench gate`.
 pub async fn run(args: &BenchGateArgs, global: &Global, out: Output) -> Result<()> {
-    let target = Target::of(args)?;
+    let target = GateEndpoint::of(args)?;
     let client = super::connect(global, out).await?;
-    let rooms = Rooms::prepare(&client, &args.run.common, 1).await?;
-    let target = Arc::new(Target { path: format!("/rooms/{}", rooms.subjects[0]), ..target });
-    let plan = Arc::new(Plan::new(args.size, 1, args.run.time.warmup, args.run.time.duration));
-    let (measured, was_interrupted) = drive(post_all(&target, args.connections, &plan), &plan, out).await?;
+    let rooms = BenchRooms::prepare(&client, &args.run.common, 1).await?;
+    let target = Arc::new(GateEndpoint { path: format!("/rooms/{}", rooms.subjects[0]), ..target });
+    let plan = Arc::new(LoadPlan::new(args.size, 1, args.run.time.warmup, args.run.time.duration));
+    let (measured, was_interrupted) = run_with_progress(post_all(&target, args.connections, &plan), &plan, out).await?;
     let per_second = measured.per_second();
     let headline = format!(
         "{} msg/s, {}: {} messages of {} in {}, through a gate with {}",
         thousands(per_second as u64),
-        volume(per_second, args.size),
+        throughput_text(per_second, args.size),
         thousands(measured.latency.len()),
         bytes(args.size as u64),
-        human(measured.took()),
+        human(measured.elapsed()),
         count(args.connections.into(), "connection"),
     );
     let report = Report::new("bench_gate", headline)
@@ -47,23 +47,23 @@ pub async fn run(args: &BenchGateArgs, global: &Global, out: Output) -> Result<(
         .set("size_bytes", args.size)
         .set("connections", args.connections)
         .set("messages", measured.latency.len())
-        .set("duration_ms", measured.took().as_millis() as u64)
+        .set("duration_ms", measured.elapsed().as_millis() as u64)
         .set("messages_per_second", per_second as u64)
         .set("failed", measured.failure.is_some())
         .latency(&measured);
     let printed = report.print(&args.run.common.earlier, out);
-    ended(measured.failure, !measured.latency.is_empty(), was_interrupted)?;
+    run_outcome(measured.failure, !measured.latency.is_empty(), was_interrupted)?;
     printed
 }
 
-/// The destination of the posts.
-struct Target {
+/// The gate's address, the room's path and the token with which messages are posted.
+struct GateEndpoint {
     authority: String,
     path: String,
     authorization: Zeroizing<String>,
 }
 
-impl Target {
+impl GateEndpoint {
     fn of(args: &BenchGateArgs) -> Result<Self> {
         let url: Option<Uri> = args.url.parse().ok();
         let url = url.filter(|url| url.scheme_str() == Some("http") && url.port().is_some());
@@ -87,12 +87,12 @@ impl Target {
     }
 }
 
-async fn post_all(target: &Arc<Target>, connections: u32, plan: &Arc<Plan>) -> Result<Measured> {
+async fn post_all(target: &Arc<GateEndpoint>, connections: u32, plan: &Arc<LoadPlan>) -> Result<Measurement> {
     let mut tasks = JoinSet::new();
     for _ in 0..connections {
         let (target, plan) = (target.clone(), plan.clone());
         tasks.spawn(async move {
-            let mut measured = Measured::new()?;
+            let mut measured = Measurement::new()?;
             if let Err(failure) = post(&target, &plan, &mut measured).await {
                 measured.fail(failure);
                 plan.stop();
@@ -100,15 +100,15 @@ async fn post_all(target: &Arc<Target>, connections: u32, plan: &Arc<Plan>) -> R
             Ok::<_, Failure>(measured)
         });
     }
-    let mut total = Measured::new()?;
+    let mut total = Measurement::new()?;
     while let Some(done) = tasks.join_next().await {
         total.add(done.map_err(|error| Failure::local(format!("bench: {error}")))??);
     }
     Ok(total)
 }
 
-/// Posts over one connection until the plan ends.
-async fn post(target: &Target, plan: &Plan, measured: &mut Measured) -> Result<()> {
+/// Posts messages one after another over one connection, until the run ends.
+async fn post(target: &GateEndpoint, plan: &LoadPlan, measured: &mut Measurement) -> Result<()> {
     let lost = |error: &dyn std::fmt::Display| Failure::local(format!("gate {}: {error}", target.authority));
     let stream = TcpStream::connect(&target.authority).await.map_err(|error| lost(&error))?;
     stream.set_nodelay(true)?;
@@ -118,7 +118,7 @@ async fn post(target: &Target, plan: &Plan, measured: &mut Measured) -> Result<(
     loop {
         sender.ready().await.map_err(|error| lost(&error))?;
         let sent = Instant::now();
-        if !plan.takes_one(sent) {
+        if !plan.claim_message(sent) {
             return Ok(());
         }
         let answer = sender.send_request(target.request(plan.body(sent))?).await.map_err(|error| lost(&error))?;

@@ -1,4 +1,4 @@
-//! Publishers under load: a closed loop, or a steady rate.
+//! Generates publishing load, either as a closed loop or at a steady rate.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
@@ -13,41 +13,42 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::ends::{Answer, Sender};
-use super::measure::Measured;
+use super::ends::{PendingAck, Sender};
+use super::measure::Measurement;
 use crate::base::exit::{Failure, Result};
 use crate::terminal::args::STAMP_BYTES;
 use crate::terminal::pace::due_after;
 
 /// Interval between checks of the subscribers' progress.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The messages to send, and the times at which the measurement begins and ends; shared by all publishers.
-pub struct Plan {
+/// The messages that a benchmark sends, and when its measurement begins and ends. All publishers share it.
+pub struct LoadPlan {
     body: Bytes,
     stamped: bool,
     in_flight: usize,
     started: Instant,
-    /// Messages that are sent from here on are measured.
+    /// The end of the warm-up. Only messages sent from this time on are measured.
     pub measure_from: Instant,
-    /// Time after which nothing is sent; `None` with a count.
-    pub ends: Option<Instant>,
-    left: Option<AtomicU64>,
+    /// The time after which no more messages are sent. `None` if the run is limited by a number of messages.
+    pub send_until: Option<Instant>,
+    remaining: Option<AtomicU64>,
     stopped: AtomicBool,
     acked: AtomicU64,
-    crowd: Option<Crowd>,
+    backpressure: Option<Backpressure>,
 }
 
-/// Subscribers that the publishers wait for.
-pub struct Crowd {
-    /// Largest lead of the publishers over the slowest subscriber, in messages.
+/// Makes publishers wait when they get too far ahead of the slowest subscriber.
+pub struct Backpressure {
+    /// Maximum number of messages by which the publishers may lead the slowest subscriber.
     pub ahead: u64,
-    /// Messages that each subscriber has received.
+    /// The number of messages that each subscriber has received.
     pub received: Vec<Arc<AtomicU64>>,
 }
 
-impl Plan {
-    /// Random bodies of `size` bytes, for `duration` after `warmup`.
+impl LoadPlan {
+    /// Plans a run that sends random bodies of `size` bytes, with `in_flight` messages per publisher, and measures for
+    /// `duration` after `warmup`.
     pub fn new(size: usize, in_flight: u32, warmup: Duration, duration: Duration) -> Self {
         let mut body = vec![0; size];
         SystemRandom::new().fill(&mut body).expect("the operating system has randomness");
@@ -59,27 +60,27 @@ impl Plan {
             in_flight: in_flight as usize,
             started,
             measure_from,
-            ends: Some(measure_from + duration),
-            left: None,
+            send_until: Some(measure_from + duration),
+            remaining: None,
             stopped: AtomicBool::new(false),
             acked: AtomicU64::new(0),
-            crowd: None,
+            backpressure: None,
         }
     }
 
     /// Limits the run by a number of messages instead of a duration.
     pub fn count(self, count: u64) -> Self {
-        Self { left: Some(AtomicU64::new(count)), ends: None, ..self }
+        Self { remaining: Some(AtomicU64::new(count)), send_until: None, ..self }
     }
 
-    /// Puts the time at which a message is due at the start of its body.
+    /// Makes each body start with the time at which its message is due, so that subscribers can measure latency.
     pub fn stamped(self) -> Self {
         Self { stamped: true, ..self }
     }
 
     /// Makes the publishers wait for these subscribers.
-    pub fn with(self, crowd: Crowd) -> Self {
-        Self { crowd: Some(crowd), ..self }
+    pub fn with_backpressure(self, backpressure: Backpressure) -> Self {
+        Self { backpressure: Some(backpressure), ..self }
     }
 
     /// Ends the run early.
@@ -92,7 +93,7 @@ impl Plan {
         self.acked.load(Ordering::Relaxed)
     }
 
-    /// The body of a message that is due at this time.
+    /// Returns the body for a message that is due to be sent at `due`.
     pub fn body(&self, due: Instant) -> Bytes {
         if !self.stamped {
             return self.body.clone();
@@ -103,47 +104,48 @@ impl Plan {
         body.freeze()
     }
 
-    /// The time at which the message with this body was due.
+    /// Reads from a time-stamped `body` when its message was due to be sent.
     pub fn due(&self, body: &[u8]) -> Option<Instant> {
         let since = body.first_chunk::<STAMP_BYTES>()?;
         self.started.checked_add(Duration::from_nanos(u64::from_le_bytes(*since)))
     }
 
     fn is_over(&self, now: Instant) -> bool {
-        self.stopped.load(Ordering::Relaxed) || self.ends.is_some_and(|end| now >= end)
+        self.stopped.load(Ordering::Relaxed) || self.send_until.is_some_and(|end| now >= end)
     }
 
-    /// Returns whether another message may be sent now.
-    pub fn takes_one(&self, now: Instant) -> bool {
+    /// Returns whether another message may be sent at `now`. If the run is limited by a count, this uses up one
+    /// message.
+    pub fn claim_message(&self, now: Instant) -> bool {
         if self.is_over(now) {
             return false;
         }
-        match &self.left {
-            Some(left) if now >= self.measure_from => {
-                left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
-            }
+        match &self.remaining {
+            Some(remaining) if now >= self.measure_from => remaining
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1))
+                .is_ok(),
             _ => true,
         }
     }
 
     /// Returns whether the slowest subscriber is too far behind.
     fn must_wait(&self) -> bool {
-        let Some(crowd) = &self.crowd else { return false };
-        let slowest = crowd.received.iter().map(|received| received.load(Ordering::Relaxed)).min();
-        self.acked() > slowest.unwrap_or(u64::MAX).saturating_add(crowd.ahead)
+        let Some(backpressure) = &self.backpressure else { return false };
+        let slowest = backpressure.received.iter().map(|received| received.load(Ordering::Relaxed)).min();
+        self.acked() > slowest.unwrap_or(u64::MAX).saturating_add(backpressure.ahead)
     }
 
-    /// Records the answer to a message that was sent at this time.
-    pub fn record(&self, sent: Instant, to: &mut Measured) {
+    /// Records in `to` that a message sent at `sent` has just been acknowledged.
+    pub fn record(&self, sent: Instant, to: &mut Measurement) {
         to.record(sent, Instant::now(), self.measure_from);
         self.acked.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn settle(
+    fn record_outcome(
         &self,
         answer: std::result::Result<unibus_client::Ack, unibus_client::Error>,
         sent: Instant,
-        to: &mut Measured,
+        to: &mut Measurement,
     ) {
         match answer {
             Ok(ack) => {
@@ -158,37 +160,38 @@ impl Plan {
     }
 }
 
-/// Runs the publishers until the plan ends and all answers have arrived.
-pub async fn run(publishers: Vec<Sender>, rate: Option<NonZeroU32>, plan: &Arc<Plan>) -> Result<Measured> {
+/// Runs the publishers until the plan ends and all acknowledgements have arrived. Without a `rate`, each runs as a
+/// closed loop.
+pub async fn run(publishers: Vec<Sender>, rate: Option<NonZeroU32>, plan: &Arc<LoadPlan>) -> Result<Measurement> {
     let mut tasks = JoinSet::new();
     let count = publishers.len();
     for (place, publisher) in (0..).zip(publishers) {
         match rate {
-            None => tasks.spawn(Box::pin(as_answers_come(publisher, plan.clone()))),
+            None => tasks.spawn(Box::pin(run_closed_loop(publisher, plan.clone()))),
             Some(rate) => {
-                let due = in_turn(place, count, rate);
-                tasks.spawn(as_due(due, publisher, plan.clone())?)
+                let due = send_times(place, count, rate);
+                tasks.spawn(run_open_loop(due, publisher, plan.clone())?)
             }
         };
     }
-    let mut total = Measured::new()?;
+    let mut total = Measurement::new()?;
     while let Some(done) = tasks.join_next().await {
         total.add(done.map_err(|error| Failure::local(format!("bench: {error}")))??);
     }
     Ok(total)
 }
 
-/// Runs one publisher as a closed loop: keeps its messages in flight until the plan ends, then collects the last
-/// answers.
-async fn as_answers_come(publisher: Sender, plan: Arc<Plan>) -> Result<Measured> {
-    let mut measured = Measured::new()?;
-    let mut waiting: VecDeque<(Instant, Answer)> = VecDeque::with_capacity(plan.in_flight);
+/// Runs one publisher as a closed loop, which sends a new message whenever one is acknowledged. When the plan ends, it
+/// collects the remaining acknowledgements.
+async fn run_closed_loop(publisher: Sender, plan: Arc<LoadPlan>) -> Result<Measurement> {
+    let mut measured = Measurement::new()?;
+    let mut waiting: VecDeque<(Instant, PendingAck)> = VecDeque::with_capacity(plan.in_flight);
     loop {
         let mut held = false;
         while waiting.len() < plan.in_flight {
             held = plan.must_wait();
             let now = Instant::now();
-            if held || !plan.takes_one(now) {
+            if held || !plan.claim_message(now) {
                 break;
             }
             match publisher.enqueue(plan.body(now)).await {
@@ -200,25 +203,27 @@ async fn as_answers_come(publisher: Sender, plan: Arc<Plan>) -> Result<Measured>
             }
         }
         match waiting.pop_front() {
-            Some((sent, receipt)) => plan.settle(receipt.await, sent, &mut measured),
-            None if held && !plan.is_over(Instant::now()) => tokio::time::sleep(LOOK_EVERY).await,
+            Some((sent, receipt)) => plan.record_outcome(receipt.await, sent, &mut measured),
+            None if held && !plan.is_over(Instant::now()) => tokio::time::sleep(POLL_INTERVAL).await,
             None => return Ok(measured),
         }
     }
 }
 
-/// The times after the start at which one publisher's messages are due: all `count` publishers send in turn.
-fn in_turn(place: u64, count: usize, rate: NonZeroU32) -> impl Iterator<Item = Duration> {
+/// Returns the send times, relative to the start, of the publisher with index `place`. All `count` publishers take
+/// turns to reach `rate` together.
+fn send_times(place: u64, count: usize, rate: NonZeroU32) -> impl Iterator<Item = Duration> {
     (place..).step_by(count).map(move |n| due_after(n, rate))
 }
 
-/// Runs one publisher at a steady rate, whether or not answers arrive. A thread of its own sends each message when it
-/// is due, as tokio's timers have a resolution of a millisecond; the future collects the answers.
-fn as_due(
+/// Runs one publisher at a steady rate, whether or not acknowledgements arrive. A dedicated thread sends each message
+/// when it is due, because tokio's timers have a resolution of a millisecond. The returned future collects the
+/// acknowledgements.
+fn run_open_loop(
     due: impl Iterator<Item = Duration> + Send + 'static,
     publisher: Sender,
-    plan: Arc<Plan>,
-) -> Result<impl Future<Output = Result<Measured>>> {
+    plan: Arc<LoadPlan>,
+) -> Result<impl Future<Output = Result<Measurement>>> {
     // Bounded by the window of the publisher.
     let (sent, mut answers) = mpsc::unbounded_channel();
     let (runtime, plan_of_clock) = (Handle::current(), plan.clone());
@@ -236,13 +241,13 @@ fn as_due(
         }
     })?;
     Ok(async move {
-        let mut measured = Measured::new()?;
+        let mut measured = Measurement::new()?;
         while let Some((due, receipt)) = answers.recv().await {
             let answer = match receipt {
                 Ok(receipt) => receipt.await,
                 Err(refused) => Err(refused),
             };
-            plan.settle(answer, due, &mut measured);
+            plan.record_outcome(answer, due, &mut measured);
         }
         Ok(measured)
     })
@@ -252,23 +257,26 @@ fn as_due(
 mod tests {
     use super::*;
 
-    fn a_plan() -> Plan {
-        Plan::new(1_024, 4, Duration::from_secs(1), Duration::from_secs(10))
+    fn a_plan() -> LoadPlan {
+        LoadPlan::new(1_024, 4, Duration::from_secs(1), Duration::from_secs(10))
     }
 
     #[test]
     fn plan_ends_by_time_by_count_and_by_stop() {
         let plan = a_plan();
         assert_eq!(plan.body(plan.started).len(), 1024);
-        assert!(plan.takes_one(plan.measure_from));
-        assert!(!plan.takes_one(plan.measure_from + Duration::from_secs(10)));
+        assert!(plan.claim_message(plan.measure_from));
+        assert!(!plan.claim_message(plan.measure_from + Duration::from_secs(10)));
         plan.stop();
-        assert!(!plan.takes_one(plan.measure_from));
+        assert!(!plan.claim_message(plan.measure_from));
         let plan = a_plan().count(2);
         let warm = plan.measure_from - Duration::from_millis(1);
-        assert!(plan.takes_one(warm) && plan.takes_one(warm) && plan.takes_one(warm), "the warm-up is not counted");
-        assert!(plan.takes_one(plan.measure_from) && plan.takes_one(plan.measure_from));
-        assert!(!plan.takes_one(plan.measure_from + Duration::from_secs(60)));
+        assert!(
+            plan.claim_message(warm) && plan.claim_message(warm) && plan.claim_message(warm),
+            "the warm-up is not counted"
+        );
+        assert!(plan.claim_message(plan.measure_from) && plan.claim_message(plan.measure_from));
+        assert!(!plan.claim_message(plan.measure_from + Duration::from_secs(60)));
     }
 
     #[test]
@@ -283,7 +291,7 @@ mod tests {
     #[test]
     fn publishers_wait_for_the_slowest_subscriber() {
         let received: Vec<Arc<AtomicU64>> = (0..2).map(|_| Arc::default()).collect();
-        let plan = a_plan().with(Crowd { ahead: 10, received: received.clone() });
+        let plan = a_plan().with_backpressure(Backpressure { ahead: 10, received: received.clone() });
         plan.acked.store(11, Ordering::Relaxed);
         received[0].store(11, Ordering::Relaxed);
         assert!(plan.must_wait());
@@ -294,7 +302,7 @@ mod tests {
     #[test]
     fn publishers_at_a_steady_rate_send_in_turn() {
         let rate = NonZeroU32::new(1_000).unwrap();
-        let due = |place| in_turn(place, 2, rate).take(4).map(|due| due.as_millis()).collect::<Vec<_>>();
+        let due = |place| send_times(place, 2, rate).take(4).map(|due| due.as_millis()).collect::<Vec<_>>();
         assert_eq!((due(0), due(1)), (vec![0, 2, 4, 6], vec![1, 3, 5, 7]));
     }
 }

@@ -1,4 +1,4 @@
-//! `bench`: creates load from this one process and measures it.
+//! The `bench` commands, which generate load from this one process and measure the cluster's performance.
 
 mod compare;
 mod e2e;
@@ -34,10 +34,10 @@ use crate::operations::rooms::own_rooms::{bench_policy, must_encrypt};
 use crate::session::{During, Session};
 use crate::terminal::args::{BenchCommand, BenchCommon, Global};
 use ends::Sender;
-use load::Plan;
-use measure::Measured;
+use load::LoadPlan;
+use measure::Measurement;
 
-/// Publishers that fill a room, and their messages in flight.
+/// Number of publishers that fill a room with messages before a benchmark reads them.
 const FILL_PUBLISHERS: u32 = 8;
 const FILL_IN_FLIGHT: u32 = 256;
 
@@ -75,14 +75,14 @@ async fn connect(global: &Global, out: Output) -> Result<Client> {
 }
 
 /// The rooms of a run, and a filter that selects them all.
-struct Rooms {
+struct BenchRooms {
     subjects: Vec<Subject>,
     filter: SubjectFilter,
     is_encrypted: bool,
 }
 
-impl Rooms {
-    /// The given room, or new ones.
+impl BenchRooms {
+    /// Uses the room that `--room` names, or else creates `count` new rooms.
     async fn prepare(client: &Client, common: &BenchCommon, count: u32) -> Result<Self> {
         let is_encrypted = common.encrypted;
         match &common.room {
@@ -91,9 +91,9 @@ impl Rooms {
         }
     }
 
-    /// New rooms. They are also encrypted if the cluster's policy demands it.
+    /// Creates `count` rooms for a run. They are encrypted if `is_encrypted` is set or the cluster's policy demands it.
     async fn create(client: &Client, mut settings: RoomSettings, is_encrypted: bool, count: u32) -> Result<Self> {
-        let name = new_name();
+        let name = unique_room_name();
         let names = match count {
             1 => vec![name.clone()],
             count => (1..=count).map(|n| format!("{name}.{n}")).collect(),
@@ -112,7 +112,7 @@ impl Rooms {
         Ok(Self { subjects, filter, is_encrypted })
     }
 
-    /// Publishers, distributed over the rooms in turn.
+    /// Opens `count` publishers, distributed round-robin over the rooms.
     async fn publishers(&self, client: &Client, count: u32) -> Result<Vec<Sender>> {
         if self.subjects.len() > count as usize {
             let found = self.subjects.len();
@@ -156,12 +156,12 @@ fn filter(text: &str) -> Result<SubjectFilter> {
 }
 
 /// Publishes `count` messages to the rooms, as fast as possible.
-async fn fill(client: &Client, rooms: &Rooms, size: usize, count: u64, out: Output) -> Result<()> {
+async fn fill(client: &Client, rooms: &BenchRooms, size: usize, count: u64, out: Output) -> Result<()> {
     let publishers = rooms.publishers(client, FILL_PUBLISHERS).await?;
-    let plan = Arc::new(Plan::new(size, FILL_IN_FLIGHT, Duration::ZERO, Duration::ZERO).count(count));
-    let (measured, was_interrupted) = drive(load::run(publishers, None, &plan), &plan, out).await?;
+    let plan = Arc::new(LoadPlan::new(size, FILL_IN_FLIGHT, Duration::ZERO, Duration::ZERO).count(count));
+    let (measured, was_interrupted) = run_with_progress(load::run(publishers, None, &plan), &plan, out).await?;
     out.hint(format!("filled {}: {} messages", rooms.describe(), thousands(measured.latency.len())));
-    ended(measured.failure, false, was_interrupted)
+    run_outcome(measured.failure, false, was_interrupted)
 }
 
 /// The nodes of the cluster, by id.
@@ -173,13 +173,14 @@ async fn nodes(client: &Client) -> Result<Vec<NodeEndpoint>> {
     }
 }
 
-/// Measures a load, shows its progress, and ends it at Ctrl-C. Returns true if it was interrupted.
-async fn drive(
-    load: impl Future<Output = Result<Measured>>,
-    plan: &Arc<Plan>,
+/// Runs `load` with a progress display, and stops it on Ctrl-C. Returns the measurement, and whether it was
+/// interrupted.
+async fn run_with_progress(
+    load: impl Future<Output = Result<Measurement>>,
+    plan: &Arc<LoadPlan>,
     out: Output,
-) -> Result<(Measured, bool)> {
-    let _bar = show(plan.clone(), out);
+) -> Result<(Measurement, bool)> {
+    let _bar = show_progress(plan.clone(), out);
     let stop = tokio::spawn({
         let plan = plan.clone();
         async move {
@@ -193,13 +194,14 @@ async fn drive(
     Ok((measured?, was_interrupted))
 }
 
-/// A name for the rooms of a run. It counts nanoseconds, because a script may start several runs in one millisecond.
-fn new_name() -> String {
+/// Returns a unique name for the rooms of a run. It contains the time in nanoseconds, because a script may start
+/// several runs in one millisecond.
+fn unique_room_name() -> String {
     format!("bench.{:x}", Timestamp::now().as_nanosecond())
 }
 
-/// The result of a run, after its report.
-fn ended(failure: Option<Failure>, measured_something: bool, was_interrupted: bool) -> Result<()> {
+/// Returns the command's result once the report is printed. A failure counts as partly done if something was measured.
+fn run_outcome(failure: Option<Failure>, measured_something: bool, was_interrupted: bool) -> Result<()> {
     match failure {
         Some(failure) if measured_something => Err(failure.partly().during("bench")),
         Some(failure) => Err(failure.during("bench")),
@@ -208,10 +210,10 @@ fn ended(failure: Option<Failure>, measured_something: bool, was_interrupted: bo
     }
 }
 
-/// A line on the terminal that disappears when it is dropped.
-struct Shown(Option<JoinHandle<()>>);
+/// Keeps a progress line on the terminal. Dropping it removes the line.
+struct ProgressLine(Option<JoinHandle<()>>);
 
-impl Drop for Shown {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         if let Some(task) = self.0.take() {
             task.abort();
@@ -219,17 +221,18 @@ impl Drop for Shown {
     }
 }
 
-fn show(plan: Arc<Plan>, out: Output) -> Shown {
+fn show_progress(plan: Arc<LoadPlan>, out: Output) -> ProgressLine {
     let phase = move || (if Instant::now() < plan.measure_from { "warming up" } else { "measuring" }, plan.acked());
     show_count("acknowledged", phase, out)
 }
 
-/// Shows a phase and a growing count.
-fn show_count(what: &'static str, now: impl Fn() -> (&'static str, u64) + Send + 'static, out: Output) -> Shown {
+/// Shows a spinner with the phase and the count that `now` returns, and the count's rate. `what` names the counted
+/// thing.
+fn show_count(what: &'static str, now: impl Fn() -> (&'static str, u64) + Send + 'static, out: Output) -> ProgressLine {
     if !out.err_tty || out.json {
-        return Shown(None);
+        return ProgressLine(None);
     }
-    Shown(Some(tokio::spawn(async move {
+    ProgressLine(Some(tokio::spawn(async move {
         let style =
             ProgressStyle::with_template("{spinner} {msg}").unwrap_or_else(|_| ProgressStyle::default_spinner());
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr_with_hz(10)).with_style(style);

@@ -10,64 +10,67 @@ use unibus_client::{Client, Item, Received, Start, SubscribeOptions};
 use unibus_proto::limits::CONNECTIONS_PER_USER_MAX;
 use unibus_proto::v1::NodeEndpoint;
 
-use super::Rooms;
+use super::BenchRooms;
 use super::ends::Receiver;
 use crate::base::exit::{Failure, Result};
 use crate::session::{During, Session};
 use crate::terminal::args::Global;
 
-/// Time after the last acknowledgement in which the remaining messages must arrive.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Subscribers of one client process with connections of their own; more share these, as a node limits the
-/// connections of a user.
+/// Once publishing has ended, a subscriber that still lacks messages gives up after waiting this long for the next one.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of subscriber connections to one node. Further subscribers share them, because a node limits the
+/// connections per user.
 const CONNECTIONS_PER_NODE: usize = 48;
 const _: () = assert!(CONNECTIONS_PER_NODE < CONNECTIONS_PER_USER_MAX, "one is left for publishers");
 
-/// A client for each of `count` subscribers, each pinned to the node beside it; the nodes take turns.
+/// Creates a client for each of `count` subscribers, and returns it with the node to which it is pinned. The nodes are
+/// assigned round-robin.
 pub fn clients<'a>(global: &Global, nodes: &'a [NodeEndpoint], count: u32) -> Result<Vec<(Client, &'a NodeEndpoint)>> {
-    deal(nodes, count, |node| {
+    distribute(nodes, count, |node| {
         let global = Global { node: vec![node.client_address.clone()], ..global.clone() };
         Ok(Session::prepare(&global)?.client)
     })
 }
 
-/// The names of the nodes at which `count` subscribers read, for people.
+/// Returns the comma-separated names of the nodes from which `count` subscribers read.
 pub fn names(nodes: &[NodeEndpoint], count: u32) -> String {
     nodes.iter().take(count as usize).map(|node| &*node.name).collect::<Vec<_>>().join(", ")
 }
 
-/// Distributes `count` clients over the nodes in turn; those beyond a node's limit share the earlier ones.
-pub fn deal<C: Clone, N>(nodes: &[N], count: u32, connect: impl Fn(&N) -> Result<C>) -> Result<Vec<(C, &N)>> {
+/// Creates `count` clients with `connect`, distributed round-robin over the nodes. Beyond the limit of connections per
+/// node, earlier clients are reused.
+pub fn distribute<C: Clone, N>(nodes: &[N], count: u32, connect: impl Fn(&N) -> Result<C>) -> Result<Vec<(C, &N)>> {
     let own = (count as usize).min(CONNECTIONS_PER_NODE * nodes.len());
     let own: Vec<_> = nodes.iter().cycle().take(own).map(|node| Ok((connect(node)?, node))).collect::<Result<_>>()?;
     Ok(own.iter().cycle().take(count as usize).cloned().collect())
 }
 
-/// Subscribers at given nodes.
-pub struct Readers {
+/// A benchmark's subscribers, which are connected but not yet reading.
+pub struct Subscribers {
     subscriptions: Vec<Receiver>,
-    /// Messages that each has received.
+    /// The number of messages that each subscriber has received.
     pub received: Vec<Arc<AtomicU64>>,
-    /// The nodes at which they read, for people.
-    pub places: String,
+    /// The comma-separated names of the nodes from which the subscribers read.
+    pub node_names: String,
 }
 
-/// Notified of each message that a subscriber receives.
-pub trait Note: Clone + Send + 'static {
+/// An observer that is called for each message that a subscriber receives.
+pub trait MessageObserver: Clone + Send + 'static {
     /// Records a message that arrived at `now`.
-    fn note(&mut self, message: &Received, now: Instant);
+    fn on_message(&mut self, message: &Received, now: Instant);
 }
 
-/// Running readers.
+/// A benchmark's subscribers while their tasks are reading.
 #[allow(clippy::disallowed_types, reason = "the CLI is not simulated")]
-pub struct Reading<N> {
+pub struct RunningSubscribers<N> {
     tasks: JoinSet<Result<(N, bool)>>,
     expected: watch::Sender<u64>,
 }
 
-impl Readers {
-    /// Opens `count` subscribers at the nodes in turn; they read messages that are stored from now on.
-    pub async fn open(global: &Global, rooms: &Rooms, nodes: &[NodeEndpoint], count: u32) -> Result<Self> {
+impl Subscribers {
+    /// Opens `count` subscriptions, distributed round-robin over the nodes. They receive the messages that are stored
+    /// from now on.
+    pub async fn open(global: &Global, rooms: &BenchRooms, nodes: &[NodeEndpoint], count: u32) -> Result<Self> {
         let mut subscriptions = Vec::new();
         for (n, (client, node)) in clients(global, nodes, count)?.into_iter().enumerate() {
             let step = format!("bench, subscriber {} on {}", n + 1, node.name);
@@ -79,23 +82,24 @@ impl Readers {
             );
         }
         let received = subscriptions.iter().map(|_| Arc::default()).collect();
-        Ok(Self { subscriptions, received, places: names(nodes, count) })
+        Ok(Self { subscriptions, received, node_names: names(nodes, count) })
     }
 
-    /// Reads until the number of messages that [`Reading::finish`] sets has arrived.
-    pub fn start<N: Note>(self, note: &N) -> Reading<N> {
+    /// Starts a task for each subscriber, with its own clone of the observer `note`. The tasks read until they have the
+    /// number of messages given to [`RunningSubscribers::finish`].
+    pub fn start<N: MessageObserver>(self, note: &N) -> RunningSubscribers<N> {
         let (expected, _) = watch::channel(u64::MAX);
         let mut tasks = JoinSet::new();
         for (subscription, received) in self.subscriptions.into_iter().zip(self.received) {
             tasks.spawn(Box::pin(read(subscription, received, expected.subscribe(), note.clone())));
         }
-        Reading { tasks, expected }
+        RunningSubscribers { tasks, expected }
     }
 }
 
-impl<N: Note> Reading<N> {
-    /// Waits until each has received `expected` messages. Returns their notes, and the number of subscribers that did
-    /// not.
+impl<N: MessageObserver> RunningSubscribers<N> {
+    /// Waits until each subscriber has received `expected` messages. Returns their observers, and the number of
+    /// subscribers that fell short.
     pub async fn finish(mut self, expected: u64) -> Result<(Vec<N>, usize)> {
         self.expected.send_replace(expected);
         let (mut notes, mut missing) = (Vec::new(), 0);
@@ -108,7 +112,7 @@ impl<N: Note> Reading<N> {
     }
 }
 
-async fn read<N: Note>(
+async fn read<N: MessageObserver>(
     mut subscription: Receiver,
     received: Arc<AtomicU64>,
     mut expected: watch::Receiver<u64>,
@@ -120,7 +124,7 @@ async fn read<N: Note>(
         if count >= wanted {
             return Ok((note, true));
         }
-        let patience = if wanted == u64::MAX { Duration::MAX } else { PATIENCE };
+        let patience = if wanted == u64::MAX { Duration::MAX } else { RECEIVE_TIMEOUT };
         let first = tokio::select! {
             biased;
             item = subscription.next() => item,
@@ -135,10 +139,10 @@ async fn read<N: Note>(
         let mut next = first;
         while let Some(item) = next {
             if let Item::Message(message) = item.during("bench, subscriber")? {
-                note.note(&message, now);
+                note.on_message(&message, now);
                 count += 1;
             }
-            next = subscription.received();
+            next = subscription.try_next();
         }
         received.store(count, Ordering::Relaxed);
     }
@@ -158,7 +162,7 @@ mod tests {
                 opened.set(opened.get() + 1);
                 Ok((*node, opened.get()))
             };
-            let dealt = deal(&['a', 'b', 'c'], count, connect).unwrap();
+            let dealt = distribute(&['a', 'b', 'c'], count, connect).unwrap();
             assert_eq!((dealt.len() as u32, opened.get()), (count, connections));
             assert!(dealt.iter().all(|((connected, _), node)| connected == *node), "each on the node of its client");
             let on = |wanted| dealt.iter().filter(|(_, node)| **node == wanted).count() as u32;

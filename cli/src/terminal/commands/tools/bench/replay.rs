@@ -1,4 +1,4 @@
-//! `bench replay`.
+//! The command `bench replay`, which measures how fast subscribers read stored messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,8 +11,8 @@ use unibus_proto::v1::NodeEndpoint;
 
 use super::ends::Receiver;
 use super::read::{clients, names};
-use super::report::{Report, volume};
-use super::{Rooms, ended, fill, nodes};
+use super::report::{Report, throughput_text};
+use super::{BenchRooms, fill, nodes, run_outcome};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
 use crate::base::stop::interrupted;
@@ -20,12 +20,12 @@ use crate::base::time::human;
 use crate::session::During;
 use crate::terminal::args::{BenchReplayArgs, Global};
 
-/// Messages between two updates of the shown counter.
-const SHOWN_EACH: u64 = 1_024;
+/// Number of messages between two updates of the progress counter.
+const PROGRESS_STEP: u64 = 1_024;
 
-/// The messages and bytes that one subscriber, or all, read.
+/// The numbers of messages and bytes that one subscriber, or all together, have read, and the time that it took.
 #[derive(Default)]
-struct Read {
+struct ReadTotals {
     messages: u64,
     bytes: u64,
     took: Duration,
@@ -34,11 +34,11 @@ struct Read {
 /// Runs `bench replay`.
 pub async fn run(args: &BenchReplayArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
-    let rooms = Rooms::prepare(&client, &args.common, 1).await?;
+    let rooms = BenchRooms::prepare(&client, &args.common, 1).await?;
     if args.common.room.is_none() {
         fill(&client, &rooms, args.size, args.count, out).await?;
     }
-    let nodes = places(nodes(&client).await?, global.node.first());
+    let nodes = nodes_to_read_from(nodes(&client).await?, global.node.first());
     let seen = Arc::new(AtomicU64::new(0));
     let shown = seen.clone();
     let _bar = super::show_count("read", move || ("reading", shown.load(Ordering::Relaxed)), out);
@@ -46,7 +46,7 @@ pub async fn run(args: &BenchReplayArgs, global: &Global, out: Output) -> Result
     for (client, _) in clients(global, &nodes, args.subscribers)? {
         tasks.spawn(Box::pin(replay(client, rooms.filter.clone(), rooms.is_encrypted, seen.clone())));
     }
-    let mut total = Read::default();
+    let mut total = ReadTotals::default();
     let all = async {
         while let Some(done) = tasks.join_next().await {
             let read = done.map_err(|error| Failure::local(format!("bench: {error}")))??;
@@ -60,23 +60,25 @@ pub async fn run(args: &BenchReplayArgs, global: &Global, out: Output) -> Result
         all = all => all?,
         () = interrupted() => return Err(Failure::interrupted()),
     }
-    let failure = judge(args.common.room.is_none().then_some(args.count), args.subscribers, total.messages);
+    let failure = check_all_read(args.common.room.is_none().then_some(args.count), args.subscribers, total.messages);
     let report = describe(args, &rooms, &names(&nodes, args.subscribers), &total).set("failed", failure.is_some());
     let printed = report.print(&args.common.earlier, out);
-    ended(failure, total.messages > 0, false)?;
+    run_outcome(failure, total.messages > 0, false)?;
     printed
 }
 
-/// The nodes to read from: the chosen one, which may have other addresses than the cluster reports, or else all.
-fn places(all: Vec<NodeEndpoint>, asked_for: Option<&String>) -> Vec<NodeEndpoint> {
+/// Returns the nodes to read from: only `asked_for` if it is given, even if the cluster reports another address for it,
+/// or else all.
+fn nodes_to_read_from(all: Vec<NodeEndpoint>, asked_for: Option<&String>) -> Vec<NodeEndpoint> {
     let Some(asked_for) = asked_for else { return all };
     let known = all.into_iter().find(|node| node.name == *asked_for || node.client_address == *asked_for);
     let alias = || NodeEndpoint { node_id: 0, name: asked_for.clone(), client_address: asked_for.clone() };
     vec![known.unwrap_or_else(alias)]
 }
 
-/// The failure if the subscribers did not read all messages with which the room was filled.
-fn judge(filled: Option<u64>, subscribers: u32, read: u64) -> Option<Failure> {
+/// Returns a failure unless every subscriber has read each of the `filled` messages once. Without `filled`, nothing is
+/// checked.
+fn check_all_read(filled: Option<u64>, subscribers: u32, read: u64) -> Option<Failure> {
     let expected = filled? * u64::from(subscribers);
     let message = format!(
         "the {subscribers} subscribers read {read} messages in total, expected {expected} (each subscriber must read \
@@ -85,7 +87,7 @@ fn judge(filled: Option<u64>, subscribers: u32, read: u64) -> Option<Failure> {
     (read != expected).then(|| Failure::local(message))
 }
 
-async fn replay(client: Client, filter: SubjectFilter, is_encrypted: bool, seen: Arc<AtomicU64>) -> Result<Read> {
+async fn replay(client: Client, filter: SubjectFilter, is_encrypted: bool, seen: Arc<AtomicU64>) -> Result<ReadTotals> {
     // Connecting and signing in are not measured.
     client.who_am_i().await.during("bench, sign in")?;
     let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
@@ -93,31 +95,31 @@ async fn replay(client: Client, filter: SubjectFilter, is_encrypted: bool, seen:
     let mut subscription = Receiver::open(client, &filter, Start::Earliest, options, is_encrypted)
         .await
         .map_err(|failure| failure.during("bench, subscriber"))?;
-    let mut read = Read::default();
+    let mut read = ReadTotals::default();
     while let Some(first) = subscription.next().await {
         let mut next = Some(first);
         while let Some(item) = next {
             if let Item::Message(message) = item.during("bench, subscriber")? {
                 read.messages += 1;
                 read.bytes += message.body.len() as u64;
-                if read.messages.is_multiple_of(SHOWN_EACH) {
-                    seen.fetch_add(SHOWN_EACH, Ordering::Relaxed);
+                if read.messages.is_multiple_of(PROGRESS_STEP) {
+                    seen.fetch_add(PROGRESS_STEP, Ordering::Relaxed);
                 }
             }
-            next = subscription.received();
+            next = subscription.try_next();
         }
     }
     read.took = begun.elapsed();
     Ok(read)
 }
 
-fn describe(args: &BenchReplayArgs, rooms: &Rooms, places: &str, read: &Read) -> Report {
+fn describe(args: &BenchReplayArgs, rooms: &BenchRooms, places: &str, read: &ReadTotals) -> Report {
     let per_second = read.messages as f64 / read.took.as_secs_f64().max(1e-6);
     let size = (read.bytes / read.messages.max(1)) as usize;
     let headline = format!(
         "{} msg/s, {}: {} subscribers at {places} read {} messages of {} in {}",
         thousands(per_second as u64),
-        volume(per_second, size),
+        throughput_text(per_second, size),
         args.subscribers,
         thousands(read.messages),
         bytes(size as u64),
@@ -148,19 +150,19 @@ mod tests {
             client_address: format!("127.0.0.1:740{id}"),
         };
         let all = || vec![node(1), node(2)];
-        assert_eq!(places(all(), None), all());
+        assert_eq!(nodes_to_read_from(all(), None), all());
         for asked_for in ["n2", "127.0.0.1:7402"] {
-            assert_eq!(places(all(), Some(&asked_for.into())), [node(2)]);
+            assert_eq!(nodes_to_read_from(all(), Some(&asked_for.into())), [node(2)]);
         }
-        let alias = places(all(), Some(&"localhost:7402".into()));
+        let alias = nodes_to_read_from(all(), Some(&"localhost:7402".into()));
         assert_eq!(alias.iter().map(|node| &*node.client_address).collect::<Vec<_>>(), ["localhost:7402"]);
     }
 
     #[test]
     fn a_subscriber_that_missed_something_is_a_failure() {
-        assert_eq!(judge(Some(20), 3, 60), None);
-        assert!(judge(Some(20), 3, 59).unwrap().message.contains("read 59 messages in total, expected 60"));
-        assert!(judge(Some(20), 3, 0).is_some());
-        assert_eq!(judge(None, 3, 7), None, "an existing room may have any number");
+        assert_eq!(check_all_read(Some(20), 3, 60), None);
+        assert!(check_all_read(Some(20), 3, 59).unwrap().message.contains("read 59 messages in total, expected 60"));
+        assert!(check_all_read(Some(20), 3, 0).is_some());
+        assert_eq!(check_all_read(None, 3, 7), None, "an existing room may have any number");
     }
 }

@@ -1,17 +1,17 @@
-//! The output of a benchmark.
+//! Formats and prints the results of a benchmark.
 
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value};
 use std::time::Duration;
 
-use super::compare::{self, Earlier};
-use super::measure::{Measured, QUANTILES};
+use super::compare::{self, Baseline};
+use super::measure::{Measurement, QUANTILES};
 use crate::base::exit::Result;
 use crate::base::output::{Output, bytes, with_schema};
 use crate::base::time::human;
 use crate::terminal::args::BenchEarlier;
 
-/// The report of a run.
+/// The settings and results of a benchmark run, printable as text or JSON.
 pub struct Report {
     schema: &'static str,
     fields: Map<String, Value>,
@@ -21,35 +21,35 @@ pub struct Report {
 }
 
 impl Report {
-    /// A report of `unibus.cli.v1.<schema>`, with a line for people.
+    /// Creates a report with the JSON schema `unibus.cli.v1.<schema>`. `headline` is the first line of the text output.
     pub fn new(schema: &'static str, headline: String) -> Self {
         let version = ("version".into(), unibus_proto::version::VERSION.into());
         Self { schema, fields: Map::from_iter([version]), headline, latency: None, notes: Vec::new() }
     }
 
-    /// Adds a setting or a figure.
+    /// Adds a setting or a result to the JSON output.
     pub fn set(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.fields.insert(name.into(), value.into());
         self
     }
 
     /// Adds the distribution of latencies.
-    pub fn latency(mut self, measured: &Measured) -> Self {
+    pub fn latency(mut self, measured: &Measurement) -> Self {
         self.latency = Some(measured.latency.clone());
         self.set("latency_us", measured.latency_json())
     }
 
-    /// Adds a remark about the figures.
+    /// Adds a remark that is printed below the text output.
     pub fn note(mut self, note: impl Into<String>) -> Self {
         self.notes.push(note.into());
         self
     }
 
-    /// Prints the report and the comparison; an error if a figure got worse than in the earlier run.
+    /// Prints the report and, with `--compare`, the comparison with an earlier run. Fails if a metric has regressed.
     pub fn print(self, earlier: &BenchEarlier, out: Output) -> Result<()> {
         let fields = self.fields.clone();
         let whole = with_schema(self.schema, Value::Object(fields));
-        let read = earlier.compare.as_deref().map(Earlier::read).transpose();
+        let read = earlier.compare.as_deref().map(Baseline::read).transpose();
         let compared = read.and_then(|read| read.map(|read| read.compare(&whole, earlier.tolerance)).transpose());
         if out.json {
             let mut value = whole;
@@ -61,7 +61,7 @@ impl Report {
             self.print_text(out)?;
         }
         match compared? {
-            Some(compared) => compare::judge(&compared, out),
+            Some(compared) => compare::report_regressions(&compared, out),
             None => Ok(()),
         }
     }
@@ -80,7 +80,7 @@ impl Report {
     }
 }
 
-/// `12.3 MiB/s` of messages per second.
-pub fn volume(per_second: f64, size: usize) -> String {
+/// Formats the throughput of `per_second` messages of `size` bytes, such as `12.3 MiB/s`.
+pub fn throughput_text(per_second: f64, size: usize) -> String {
     format!("{}/s", bytes((per_second * size as f64) as u64))
 }

@@ -1,4 +1,4 @@
-//! `bench request`.
+//! The command `bench request`, which measures the rate and latency of requests and their replies.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use futures::stream::FuturesUnordered;
 use unibus_client::{Request, RoomSettings, Unibus};
 use unibus_proto::v1::{NodeEndpoint, RoomPolicy};
 
-use super::load::Plan;
-use super::measure::Measured;
-use super::read::{deal, names};
+use super::load::LoadPlan;
+use super::measure::Measurement;
+use super::read::{distribute, names};
 use super::report::Report;
-use super::{Rooms, drive, ended, nodes};
+use super::{BenchRooms, nodes, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
 use crate::base::time::human;
@@ -30,7 +30,7 @@ pub async fn run(args: &BenchRequestArgs, global: &Global, out: Output) -> Resul
         None => global.node.clone(),
     };
     let ephemeral = RoomSettings::new(RoomPolicy::default());
-    let rooms = Rooms::create(&client, ephemeral, args.common.encrypted, 1).await?;
+    let rooms = BenchRooms::create(&client, ephemeral, args.common.encrypted, 1).await?;
     let room = rooms.subjects[0].as_str();
 
     let step = format!("bench, service in {room}");
@@ -50,19 +50,19 @@ pub async fn run(args: &BenchRequestArgs, global: &Global, out: Output) -> Resul
         Box::pin(caller.request(room, Bytes::new(), global.timeout)).await.during("bench, first request")?;
     }
 
-    let plan = Arc::new(Plan::new(args.common.size, 1, args.time.warmup, args.time.duration));
+    let plan = Arc::new(LoadPlan::new(args.common.size, 1, args.time.warmup, args.time.duration));
     let mut asking = FuturesUnordered::new();
     for caller in callers.iter().cycle().take(concurrency) {
-        asking.push(ask_in_turn(caller, room, &plan, global.timeout));
+        asking.push(send_requests(caller, room, &plan, global.timeout));
     }
     let load = async {
-        let mut total = Measured::new()?;
+        let mut total = Measurement::new()?;
         while let Some(measured) = asking.try_next().await? {
             total.add(measured);
         }
         Ok(total)
     };
-    let driven = drive(load, &plan, out).await;
+    let driven = run_with_progress(load, &plan, out).await;
     for service in services {
         service.abort();
         if let Ok(Err(error)) = service.await {
@@ -72,7 +72,7 @@ pub async fn run(args: &BenchRequestArgs, global: &Global, out: Output) -> Resul
 
     let (measured, was_interrupted) = driven?;
     let printed = describe(args, &rooms, &measured).print(&args.common.earlier, out);
-    ended(measured.failure, !measured.latency.is_empty(), was_interrupted)?;
+    run_outcome(measured.failure, !measured.latency.is_empty(), was_interrupted)?;
     printed
 }
 
@@ -85,23 +85,24 @@ fn address_of(nodes: &[NodeEndpoint], name: &str) -> Result<String> {
     })
 }
 
-/// Returns `count` buses for the `chosen` node. Without a choice, several buses are spread over all nodes.
+/// Creates `count` SDK handles that connect to the `chosen` node. If none is chosen, several handles are spread over
+/// all nodes.
 fn buses(global: &Global, chosen: &[String], nodes: &[NodeEndpoint], count: u32) -> Result<Vec<Unibus>> {
     let pins: Vec<Vec<String>> = match chosen.is_empty() && count > 1 {
         true => nodes.iter().map(|node| vec![node.client_address.clone()]).collect(),
         false => vec![chosen.to_vec()],
     };
     let dealt =
-        deal(&pins, count, |pin| bus(Session::prepare(&Global { node: pin.clone(), ..global.clone() })?.client))?;
+        distribute(&pins, count, |pin| bus(Session::prepare(&Global { node: pin.clone(), ..global.clone() })?.client))?;
     Ok(dealt.into_iter().map(|(bus, _)| bus).collect())
 }
 
 /// Sends one request after another until the plan ends.
-async fn ask_in_turn(bus: &Unibus, room: &str, plan: &Plan, patience: Duration) -> Result<Measured> {
-    let mut measured = Measured::new()?;
+async fn send_requests(bus: &Unibus, room: &str, plan: &LoadPlan, patience: Duration) -> Result<Measurement> {
+    let mut measured = Measurement::new()?;
     loop {
         let sent = Instant::now();
-        if measured.failure.is_some() || !plan.takes_one(sent) {
+        if measured.failure.is_some() || !plan.claim_message(sent) {
             return Ok(measured);
         }
         let question = plan.body(sent);
@@ -116,14 +117,14 @@ async fn ask_in_turn(bus: &Unibus, room: &str, plan: &Plan, patience: Duration) 
     }
 }
 
-fn describe(args: &BenchRequestArgs, rooms: &Rooms, measured: &Measured) -> Report {
+fn describe(args: &BenchRequestArgs, rooms: &BenchRooms, measured: &Measurement) -> Report {
     let per_second = measured.per_second() as u64;
     let headline = format!(
         "{} requests/s: {} requests of {} answered in {}, {} in flight",
         thousands(per_second),
         thousands(measured.latency.len()),
         bytes(args.common.size as u64),
-        human(measured.took()),
+        human(measured.elapsed()),
         args.callers * args.in_flight,
     );
     Report::new("bench_request", headline)
@@ -136,7 +137,7 @@ fn describe(args: &BenchRequestArgs, rooms: &Rooms, measured: &Measured) -> Repo
         .set("replier_node", args.replier_node.clone())
         .set("messages", measured.latency.len())
         .set("messages_per_second", per_second)
-        .set("duration_ms", measured.took().as_millis() as u64)
+        .set("duration_ms", measured.elapsed().as_millis() as u64)
         .set("failed", measured.failure.is_some())
         .latency(measured)
         .note(rooms.describe())

@@ -1,4 +1,4 @@
-//! `bench rooms`.
+//! The command `bench rooms`, which measures how fast rooms and users are created.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomPolicy, UserRole};
 
-use super::measure::Measured;
+use super::measure::Measurement;
 use super::report::Report;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, thousands};
@@ -26,16 +26,19 @@ use crate::terminal::args::{BenchRoomsArgs, Global};
 /// Runs `bench rooms`.
 pub async fn run(args: &BenchRoomsArgs, global: &Global, out: Output) -> Result<()> {
     let clients = clients(args.parallel, global, out).await?;
-    let name = super::new_name();
+    let name = super::unique_room_name();
     let users = {
         let name = name.replace('.', "-");
-        many(args.users, &clients, move |client, number| add_user(client, format!("{name}-{number}"))).await?
+        measure_requests(args.users, &clients, move |client, number| add_user(client, format!("{name}-{number}")))
+            .await?
     };
     let encrypt = must_encrypt(&clients[0], &[subject_of(&name, 0)]).await.during("bench")?;
     let rooms = {
         let name = name.clone();
-        many(args.rooms, &clients, move |client, number| create_room(client, subject_of(&name, number), encrypt))
-            .await?
+        measure_requests(args.rooms, &clients, move |client, number| {
+            create_room(client, subject_of(&name, number), encrypt)
+        })
+        .await?
     };
     describe(args, &name, &rooms, &users).print(&args.earlier, out)
 }
@@ -52,11 +55,11 @@ async fn clients(parallel: u32, global: &Global, out: Output) -> Result<Vec<Clie
     Ok(clients)
 }
 
-fn describe(args: &BenchRoomsArgs, name: &str, rooms: &Measured, users: &Measured) -> Report {
-    let mut headline = format!("{}, {} requests in flight", words("rooms", rooms), args.parallel);
+fn describe(args: &BenchRoomsArgs, name: &str, rooms: &Measurement, users: &Measurement) -> Report {
+    let mut headline = format!("{}, {} requests in flight", rate_text("rooms", rooms), args.parallel);
     if args.users > 0 {
         let of = |quantile| human(Duration::from_micros(users.latency.value_at_quantile(quantile)));
-        headline = format!("{}, p50 {}, p99 {}\n{headline}", words("users", users), of(0.5), of(0.99));
+        headline = format!("{}, p50 {}, p99 {}\n{headline}", rate_text("users", users), of(0.5), of(0.99));
     }
     let report = Report::new("bench_rooms", headline)
         .set("subjects", format!("{name}.>"))
@@ -64,7 +67,7 @@ fn describe(args: &BenchRoomsArgs, name: &str, rooms: &Measured, users: &Measure
         .set("rooms", args.rooms)
         .set("users", args.users)
         .set("rooms_per_second", rooms.per_second() as u64)
-        .set("duration_ms", rooms.took().as_millis() as u64)
+        .set("duration_ms", rooms.elapsed().as_millis() as u64)
         .latency(rooms)
         .note(format!("rooms {name}.0 to {name}.{}", args.rooms - 1));
     if args.users == 0 {
@@ -72,13 +75,13 @@ fn describe(args: &BenchRoomsArgs, name: &str, rooms: &Measured, users: &Measure
     }
     report
         .set("users_per_second", users.per_second() as u64)
-        .set("users_duration_ms", users.took().as_millis() as u64)
+        .set("users_duration_ms", users.elapsed().as_millis() as u64)
         .set("users_latency_us", users.latency_json())
 }
 
-fn words(what: &str, measured: &Measured) -> String {
+fn rate_text(what: &str, measured: &Measurement) -> String {
     let (per_second, count) = (thousands(measured.per_second() as u64), thousands(measured.latency.len()));
-    format!("{per_second} {what}/s: {count} in {}", human(measured.took()))
+    format!("{per_second} {what}/s: {count} in {}", human(measured.elapsed()))
 }
 
 fn subject_of(name: &str, number: u64) -> Subject {
@@ -99,19 +102,19 @@ async fn add_user(client: Client, handle: String) -> Result<()> {
     client.add_user(&card, UserRole::Member).await.during(format!("bench, add user {handle}")).map(drop)
 }
 
-/// Makes `count` requests, one per client at a time.
-async fn many<C: Clone + Send + Sync + 'static, F: Future<Output = Result<()>> + Send + 'static>(
+/// Makes `count` requests and measures them. The clients work concurrently, each with one request at a time.
+async fn measure_requests<C: Clone + Send + Sync + 'static, F: Future<Output = Result<()>> + Send + 'static>(
     count: u64,
     clients: &[C],
     request: impl Fn(C, u64) -> F + Clone + Send + Sync + 'static,
-) -> Result<Measured> {
+) -> Result<Measurement> {
     let began = Instant::now();
     let next = Arc::new(AtomicU64::new(0));
-    let mut tasks: JoinSet<Result<Measured>> = JoinSet::new();
+    let mut tasks: JoinSet<Result<Measurement>> = JoinSet::new();
     for client in clients.iter().take(usize::try_from(count).unwrap_or(usize::MAX)) {
         let (next, request, client) = (next.clone(), request.clone(), client.clone());
         tasks.spawn(async move {
-            let mut measured = Measured::new()?;
+            let mut measured = Measurement::new()?;
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= count {
@@ -123,7 +126,7 @@ async fn many<C: Clone + Send + Sync + 'static, F: Future<Output = Result<()>> +
             }
         });
     }
-    let mut total = Measured::new()?;
+    let mut total = Measurement::new()?;
     let stop = interrupted();
     tokio::pin!(stop);
     loop {
@@ -146,7 +149,7 @@ mod tests {
     async fn each_number_is_requested_once_and_counted() {
         let asked = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let seen = asked.clone();
-        let measured = many(25, &['a', 'b', 'c', 'd'], move |client, number| {
+        let measured = measure_requests(25, &['a', 'b', 'c', 'd'], move |client, number| {
             let seen = seen.clone();
             async move {
                 seen.lock().push((number, client));
@@ -160,7 +163,7 @@ mod tests {
         assert_eq!(numbers, (0..25).collect::<Vec<_>>());
         assert_eq!(clients.len(), 4, "each of them asked");
         assert_eq!((measured.latency.len(), measured.warmup), (25, 0));
-        assert!(words("rooms", &measured).contains(" rooms/s: 25 in "));
-        assert_eq!(many(0, &['a'], |_, _| async { Ok(()) }).await.unwrap().per_second() as u64, 0);
+        assert!(rate_text("rooms", &measured).contains(" rooms/s: 25 in "));
+        assert_eq!(measure_requests(0, &['a'], |_, _| async { Ok(()) }).await.unwrap().per_second() as u64, 0);
     }
 }

@@ -1,4 +1,4 @@
-//! `bench seal`.
+//! The command `bench seal`, which measures the cost of encrypting, decrypting and distributing keys.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use unibus_proto::v1::{
     DeviceKind, DeviceList, OneTimeKey, PublishKeysRequest, RoomPolicy, RoomRetention, RoomRole, Signed, UserRole,
 };
 
-use super::measure::Measured;
+use super::measure::Measurement;
 use super::report::Report;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, thousands};
@@ -23,33 +23,33 @@ use crate::operations::rooms::own_rooms::bench_policy;
 use crate::session::{During, bus, publisher};
 use crate::terminal::args::{BenchSealArgs, Global};
 
-/// Messages that are sealed at a time.
-const TOGETHER: usize = 1_024;
-/// Messages that are published one at a time.
-const ALONE: u64 = 500;
-/// Devices that sign in at a time.
-const PARALLEL: usize = 32;
+/// Number of messages that are encrypted and published as one batch.
+const BATCH_SIZE: usize = 1_024;
+/// Number of messages that are published one at a time to measure latency.
+const SAMPLE_SIZE: u64 = 500;
+/// Number of devices that sign in concurrently.
+const SIGN_IN_CONCURRENCY: usize = 32;
 
 /// Elapsed time, and CPU time on all cores of this program.
 #[derive(Clone, Copy)]
-struct Took {
+struct Timing {
     wall: Duration,
     cpu: Duration,
 }
 
-impl Took {
+impl Timing {
     fn per_second(self, count: u64) -> u64 {
         (count as f64 / self.wall.as_secs_f64().max(0.001)) as u64
     }
 }
 
-async fn time<T>(work: impl Future<Output = Result<T>>) -> Result<(T, Took)> {
-    let (began, before) = (Instant::now(), cpu());
+async fn time<T>(work: impl Future<Output = Result<T>>) -> Result<(T, Timing)> {
+    let (began, before) = (Instant::now(), process_cpu_time());
     let done = work.await?;
-    Ok((done, Took { wall: began.elapsed(), cpu: cpu().saturating_sub(before) }))
+    Ok((done, Timing { wall: began.elapsed(), cpu: process_cpu_time().saturating_sub(before) }))
 }
 
-fn cpu() -> Duration {
+fn process_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }
 
@@ -57,7 +57,7 @@ fn cpu() -> Duration {
 pub async fn run(args: &BenchSealArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
     client.who_am_i().await.during("bench")?;
-    let name = super::new_name();
+    let name = super::unique_room_name();
     let subject: Subject = name.parse().expect("words and hexadecimal digits are a subject");
     let policy = RoomPolicy { encrypt: true, ..bench_policy() };
     let settings = RoomSettings::new(policy).private(true);
@@ -71,23 +71,23 @@ pub async fn run(args: &BenchSealArgs, global: &Global, out: Output) -> Result<(
         left -= devices;
     }
     let publisher = publisher(&client, &subject, |publisher| publisher).await?;
-    let ((), first) = time(say(&publisher, 1, 16)).await?;
-    let alone = one_at_a_time(&publisher, args.size as usize).await?;
+    let ((), first) = time(publish_messages(&publisher, 1, 16)).await?;
+    let alone = measure_latency(&publisher, args.size as usize).await?;
     let retention = Some(RoomRetention { max_age_ms: 7 * 24 * 3_600_000, ..RoomRetention::default() });
     let changed = client.update_room_policy(&subject, |policy| RoomPolicy { retention, ..policy }).await;
     let from = changed.during("bench, change the room's policy")?.sequence + 1;
-    let ((), again) = time(say(&publisher, 1, 16)).await?;
-    let ((), sealed) = time(say(&publisher, args.messages, args.size as usize)).await?;
+    let ((), again) = time(publish_messages(&publisher, 1, 16)).await?;
+    let ((), sealed) = time(publish_messages(&publisher, args.messages, args.size as usize)).await?;
     let ((), opened) = time(read(&client, &subject, from, args.messages + 1)).await?;
     let note = format!(
-        "note: latency was measured on {ALONE} messages, each encrypted and acknowledged before the next was sent"
+        "note: latency was measured on {SAMPLE_SIZE} messages, each encrypted and acknowledged before the next was sent"
     );
     report(args, &subject, [first, again, sealed, opened]).latency(&alone).note(note).print(&args.earlier, out)
 }
 
-fn report(args: &BenchSealArgs, subject: &Subject, [first, again, sealed, opened]: [Took; 4]) -> Report {
+fn report(args: &BenchSealArgs, subject: &Subject, [first, again, sealed, opened]: [Timing; 4]) -> Report {
     let devices = count(args.devices, "device");
-    let rate = |took: Took| thousands(took.per_second(args.messages));
+    let rate = |took: Timing| thousands(took.per_second(args.messages));
     let headline = format!(
         "encrypted {} msg/s (CPU time {}), decrypted {} msg/s (CPU time {})\nsending the first room key to {devices} \
          took {} (CPU time {}); sending a new key after a rotation took {} (CPU time {})",
@@ -141,13 +141,14 @@ async fn add_member(admin: &Client, handle: &str, devices: u64) -> Result<Identi
         let fresh = bundles[1..].to_vec();
         member.publish_device_list(Signed::sign(cluster, &list, &[signer]), fresh).await.during(&step)?;
     }
-    let offers = all.into_iter().map(|device| offer_key(member.as_user(device)));
-    stream::iter(offers).buffer_unordered(PARALLEL).try_collect::<()>().await?;
+    let offers = all.into_iter().map(|device| publish_dummy_key(member.as_user(device)));
+    stream::iter(offers).buffer_unordered(SIGN_IN_CONCURRENCY).try_collect::<()>().await?;
     Ok(first)
 }
 
-/// Publishes a key that is never used: these devices read nothing.
-async fn offer_key(device: Client) -> Result<()> {
+/// Signs a device in, and publishes a random one-time key for it. The key need not work, because these devices read
+/// nothing.
+async fn publish_dummy_key(device: Client) -> Result<()> {
     device.who_am_i().await.during("bench, sign a device in")?;
     let mut key = [0; 32];
     fill(&mut key);
@@ -164,11 +165,11 @@ async fn offer_key(device: Client) -> Result<()> {
     device.publish_keys(request).await.during("bench, publish a one-time key").map(drop)
 }
 
-async fn say(publisher: &RoomPublisher, messages: u64, size: usize) -> Result<()> {
+async fn publish_messages(publisher: &RoomPublisher, messages: u64, size: usize) -> Result<()> {
     let body = Bytes::from(vec![b'x'; size]);
     let mut left = messages as usize;
     while left > 0 {
-        let some = left.min(TOGETHER);
+        let some = left.min(BATCH_SIZE);
         let answers = publisher.enqueue(vec![Message::new(body.clone()); some]).await.during("bench, seal")?;
         for answer in answers {
             answer.await.during("bench, publish")?;
@@ -178,11 +179,11 @@ async fn say(publisher: &RoomPublisher, messages: u64, size: usize) -> Result<()
     Ok(())
 }
 
-async fn one_at_a_time(publisher: &RoomPublisher, size: usize) -> Result<Measured> {
-    let (mut measured, began) = (Measured::new()?, Instant::now());
-    for _ in 0..ALONE {
+async fn measure_latency(publisher: &RoomPublisher, size: usize) -> Result<Measurement> {
+    let (mut measured, began) = (Measurement::new()?, Instant::now());
+    for _ in 0..SAMPLE_SIZE {
         let sent = Instant::now();
-        say(publisher, 1, size).await?;
+        publish_messages(publisher, 1, size).await?;
         measured.record(sent, Instant::now(), began);
     }
     Ok(measured)

@@ -1,4 +1,4 @@
-//! `bench work`.
+//! The command `bench work`, which measures how many jobs per second a worker processes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,8 +8,8 @@ use unibus_client::{Job, RoomSettings, Start};
 use unibus_proto::limits::UNACKED_MAX;
 use unibus_proto::v1::ConsumerSettings;
 
-use super::report::{Report, volume};
-use super::{Rooms, ended, fill};
+use super::report::{Report, throughput_text};
+use super::{BenchRooms, fill, run_outcome};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
 use crate::base::stop::interrupted;
@@ -24,7 +24,7 @@ const CONSUMER: &str = "bench";
 pub async fn run(args: &BenchWorkArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
     let queue = RoomSettings::new(bench_policy()).until_acked(true);
-    let rooms = Rooms::create(&client, queue, args.common.encrypted, 1).await?;
+    let rooms = BenchRooms::create(&client, queue, args.common.encrypted, 1).await?;
     let room = &rooms.subjects[0];
     let step = format!("bench, consumer of {room}");
     let bus = bus(client.clone())?;
@@ -52,17 +52,17 @@ pub async fn run(args: &BenchWorkArgs, global: &Global, out: Output) -> Result<(
     let failure =
         (jobs != args.count).then(|| Failure::local(format!("the worker got {jobs} jobs, expected {}", args.count)));
     let printed = describe(args, &rooms, jobs, took).set("failed", failure.is_some()).print(&args.common.earlier, out);
-    ended(failure, jobs > 0, false)?;
+    run_outcome(failure, jobs > 0, false)?;
     printed
 }
 
-fn describe(args: &BenchWorkArgs, rooms: &Rooms, jobs: u64, took: Duration) -> Report {
+fn describe(args: &BenchWorkArgs, rooms: &BenchRooms, jobs: u64, took: Duration) -> Report {
     let size = args.common.size;
     let per_second = jobs as f64 / took.as_secs_f64().max(1e-6);
     let headline = format!(
         "{} jobs/s, {}: {} jobs of {} acknowledged in {}, with {} fetched ahead",
         thousands(per_second as u64),
-        volume(per_second, size),
+        throughput_text(per_second, size),
         thousands(jobs),
         bytes(size as u64),
         human(took),
