@@ -1,14 +1,14 @@
-//! The tree of a group on disk, and its checkpoints.
+//! Keeps a group's rows in a tree on disk, and updates that tree in crash-safe checkpoints.
 //!
-//! A checkpoint at index C takes three steps. First, the rows changed since the previous checkpoint and the
-//! marker of C are durably written to a file of our own ([`file`]). Then the same rows are written to the
-//! tree and made durable, and finally the marker in the tree. So a tree says C only if it holds C, and after
-//! a crash between two checkpoints the file brings it to the newer one. Between checkpoints the tree does not
-//! change: it is the source of snapshots.
+//! A checkpoint at log index C takes three steps. First, the rows changed since the previous checkpoint and the marker
+//! of C are durably written to the checkpoint file ([`file`]). Then the same rows are written to the tree and synced.
+//! Finally the marker is written to the tree. A tree therefore has the marker of C only if it has all rows of C, and
+//! after a crash the checkpoint file completes an interrupted checkpoint. The tree does not change between checkpoints,
+//! so snapshots are built from it.
 //!
-//! Nothing relies on the tree. At the start it is discarded unread if the previous start did not get through
-//! opening it, and later if its marker or the sum of its rows differs from the file's. A discarded tree is
-//! rebuilt from the newest snapshot and the log.
+//! Durability does not rely on the tree. At startup, the tree is discarded unread if the previous start ended while
+//! opening it. It is also discarded if its marker or the sum of its rows differs from the checkpoint file's. A
+//! discarded tree is rebuilt from the newest snapshot and the log.
 
 use std::future::Future;
 use std::io;
@@ -38,151 +38,163 @@ mod tests;
 
 pub use marker::Marker;
 pub(crate) use renewal::RenewalStep;
-use renewal::{Successor, Wear};
+use renewal::{ReplacementTree, WriteStats};
 
-/// File that exists from the moment when most nodes have another state until this node has theirs.
-const DISOWNED: &str = "disowned";
-/// File that exists while a tree is opened and verified.
-const OPENING: &str = "tree-opening";
-/// Prefix of the directories of trees, before their number. The checkpoint file names the current one.
-const TREE: &str = "tree-";
-/// Longest time for opening, writing or syncing a tree. After it, the tree counts as hanging: sled is known
-/// to spin.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Opening a tree may also take the time to read its files at this rate, which even a throttled network disk reaches.
+/// Name of the flag file that marks this replica as diverged from the majority, until its state has been replaced.
+const DIVERGED_FLAG_FILE: &str = "disowned";
+/// Name of the flag file that exists while a tree is being opened and verified.
+const OPENING_FLAG_FILE: &str = "tree-opening";
+/// Prefix of a tree's directory name, which ends with the tree's number. The checkpoint file names the current tree.
+const TREE_DIR_PREFIX: &str = "tree-";
+/// Timeout for opening, writing or syncing a tree. It exists because sled can hang in a busy loop.
+const TREE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Slowest expected read rate, which even a throttled network disk reaches. The timeout for opening a tree grows by the
+/// time needed to read the tree's files at this rate.
 const OPEN_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
-/// Rows per write or read of the tree.
+/// Number of rows per write to the tree or read from it.
 const PAGE_ROWS: usize = 1024;
-/// Interval between checks of the free space while a snapshot waits for it.
-const SPACE_RETRY: Duration = Duration::from_secs(1);
-/// Bytes of disk space that a byte of rows may need.
-const SPACE_FACTOR: u64 = 3;
-/// Space that a checkpoint leaves free beside what it writes, since a tree that runs out of space during a
-/// write is lost. Most of its space is allocated in advance ([`Tree::reserve`]), so groups with less log
-/// between checkpoints need to leave only that much.
-const FREE_BYTES: std::ops::RangeInclusive<u64> = (1 << 20)..=(16 << 20);
+/// Interval between checks of the free disk space while the rebuild of a tree waits for space.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Bytes of disk space to allow for each byte of rows that is written to a tree.
+const DISK_BYTES_PER_ROW_BYTE: u64 = 3;
+/// Range of the safety margin, in bytes, that a checkpoint leaves free on the disk, because a tree that runs out of
+/// space during a write is lost. Most of a tree's space is allocated in advance ([`Tree::reserve`]), so the margin need
+/// not exceed the amount of log between two checkpoints.
+const FREE_MARGIN_BYTES: std::ops::RangeInclusive<u64> = (1 << 20)..=(16 << 20);
 
 /// The settings of a group's tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TreeConfig {
     /// Memory for pages of the tree, in bytes.
     pub cache_bytes: u64,
-    /// Largest tree, in bytes of rows, that is verified before it is used; a larger one is verified while it
-    /// is used.
+    /// Maximum size of a tree, in bytes of rows, that is verified before its first use. A larger tree is verified in
+    /// the background.
     pub check_bytes: u64,
 }
 
-/// The tree of a group with its checkpoints.
+/// Manages a group's tree on disk: opens it, writes checkpoints to it, and rebuilds it.
 pub struct Checkpoints<E: Env> {
-    home: Home<E>,
+    tree_directory: TreeDirectory<E>,
     current: Mutex<Current<E>>,
 }
 
-/// The directory of a group's trees, with what opening one needs.
-struct Home<E: Env> {
+/// The directory that holds a group's trees, and the settings needed to open a tree.
+struct TreeDirectory<E: Env> {
     env: E,
     owner: FileOwner,
     dir: PathBuf,
     config: TreeConfig,
     seal: Seal,
-    /// Space that a checkpoint leaves free beside what it writes, in bytes.
+    /// Disk space that must remain free after a checkpoint is written, in bytes.
     free_bytes: u64,
 }
 
-/// The current tree with its checkpoint. The tree does not change while this is locked.
+/// The tree that is in use, and the marker of its last checkpoint. Nobody else changes the tree while this is locked.
 pub struct Current<E: Env> {
     number: u64,
     tree: TreeOf<E>,
     marker: Marker,
-    /// The files of the last snapshot whose rows the tree still has.
+    /// The row files of the last snapshot whose rows have not changed since. The next snapshot reuses them.
     pub(crate) unchanged: UnchangedFiles,
-    wear: Wear,
-    /// The new tree of a running renewal.
-    successor: Option<Successor<E>>,
-    /// The highest number that a tree has had.
+    write_stats: WriteStats,
+    /// The replacement tree, while a renewal is copying rows into it.
+    successor: Option<ReplacementTree<E>>,
+    /// The highest tree number that has been allocated so far.
     last_number: u64,
 }
 
 type TreeOf<E> = <<E as Env>::Trees as Trees>::Tree;
 
 impl<E: Env> Current<E> {
-    fn new(number: u64, tree: TreeOf<E>, marker: Marker, wear: Wear) -> Self {
-        Self { number, tree, marker, unchanged: UnchangedFiles::default(), wear, successor: None, last_number: number }
+    fn new(number: u64, tree: TreeOf<E>, marker: Marker, write_stats: WriteStats) -> Self {
+        Self {
+            number,
+            tree,
+            marker,
+            unchanged: UnchangedFiles::default(),
+            write_stats,
+            successor: None,
+            last_number: number,
+        }
     }
 
-    /// Takes the number for a new tree. Numbers are not reused, since an abandoned tree may still be closing.
+    /// Allocates the number for a new tree. Numbers are not reused, since an abandoned tree may still be closing.
     fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
 
-    /// The checkpoint of the tree.
+    /// Returns the marker of the last checkpoint that was written to the tree.
     pub fn marker(&self) -> &Marker {
         &self.marker
     }
 }
 
 impl<E: Env> Checkpoints<E> {
-    /// Opens the tree in the directory of a group. If it cannot be verified, a blank one takes its place.
+    /// Opens the tree in a group's directory. A tree that fails verification is replaced with an empty one.
     pub async fn open(env: &E, dir: &Path, owner: FileOwner, config: TreeConfig) -> Result<Self, StoreError> {
         create_dir_durable(env.disk(), dir).await.map_err(io_at("create", dir))?;
-        let (seal, free_bytes) = (Seal::new(owner), *FREE_BYTES.end());
-        let home = Home { env: env.clone(), owner, dir: dir.into(), config, seal, free_bytes };
-        let current = Mutex::new(Box::pin(home.open()).await?);
-        Ok(Self { home, current })
+        let (seal, free_bytes) = (Seal::new(owner), *FREE_MARGIN_BYTES.end());
+        let tree_directory = TreeDirectory { env: env.clone(), owner, dir: dir.into(), config, seal, free_bytes };
+        let current = Mutex::new(Box::pin(tree_directory.open()).await?);
+        Ok(Self { tree_directory, current })
     }
 
-    /// Sets the amount of log between checkpoints. They leave no more space free than that; otherwise a small
-    /// disk with low marks might never get the checkpoint after which its files are freed.
+    /// Limits the free disk space that a checkpoint demands to `log_bytes`, the amount of log between two checkpoints
+    /// (but between 1 and 16 MiB). With a larger margin, a small disk might never get the checkpoint that lets it free
+    /// files.
     pub fn leaving_free(mut self, log_bytes: u64) -> Self {
-        self.home.free_bytes = log_bytes.clamp(*FREE_BYTES.start(), *FREE_BYTES.end());
+        self.tree_directory.free_bytes = log_bytes.clamp(*FREE_MARGIN_BYTES.start(), *FREE_MARGIN_BYTES.end());
         self
     }
 
-    /// Locks the tree at its checkpoint.
+    /// Locks the current tree, which then stays at its last checkpoint until the guard is dropped.
     pub async fn hold(&self) -> MutexGuard<'_, Current<E>> {
         self.current.lock().await
     }
 
-    /// The rows of the tree.
+    /// Returns a reader for the tree's rows that verifies each row's checksum.
     pub fn rows(&self, current: &Current<E>) -> CheckedRows {
-        self.home.rows(&current.tree)
+        self.tree_directory.rows(&current.tree)
     }
 
-    /// True if the tree was too large to be verified at the start.
+    /// Returns whether the tree is too large to have been verified at startup.
     pub fn is_unverified(&self, current: &Current<E>) -> bool {
-        current.marker.sum.bytes > self.home.config.check_bytes
+        current.marker.sum.bytes > self.tree_directory.config.check_bytes
     }
 
-    /// Brings the tree to the checkpoint `marker`, which differs from the previous one by `rows`. After
+    /// Writes the checkpoint `marker` to the tree. `rows` are the changes since the previous checkpoint. After
     /// [`StoreError::Tables`] the tree cannot be trusted; after any other error the call may be repeated.
     pub async fn save(&self, current: &mut Current<E>, marker: Marker, rows: &Overlay) -> Result<(), StoreError> {
-        let home = &self.home;
-        home.check_space(rows.bytes() as u64).await?;
+        let tree_directory = &self.tree_directory;
+        tree_directory.check_space(rows.bytes() as u64).await?;
         // Reserved before anything is written, so that other writers cannot make the tree run out of space.
-        home.reserve(&current.tree, rows.bytes() as u64).await?;
+        tree_directory.reserve(&current.tree, rows.bytes() as u64).await?;
         let named = (current.number, current.marker.name(), &marker);
-        file::write(&home.env, &home.dir, home.owner, named, rows).await?;
+        file::write(&tree_directory.env, &tree_directory.dir, tree_directory.owner, named, rows).await?;
         if !mutants::is("changed-rows-unnoticed") {
             rows.iter().for_each(|(key, _)| current.unchanged.note_change(key));
         }
         let changed = rows.iter().map(|(key, value)| (key.clone(), value.cloned()));
-        home.put(&current.tree, changed, &marker).await.map_err(|why| home.failed(why))?;
+        tree_directory
+            .write_rows_and_marker(&current.tree, changed, &marker)
+            .await
+            .map_err(|why| tree_directory.tables_error(why))?;
         current.marker = marker;
-        Box::pin(self.note_saved(current, rows)).await;
+        Box::pin(self.record_checkpoint_writes(current, rows)).await;
         Ok(())
     }
 
-    /// Waits until there is space for another tree with `bytes` of rows. Running out of space while it is
-    /// written would end the node.
+    /// Waits until the disk has space for a new tree with `bytes` of rows. Running out of space while that tree is
+    /// written would stop the node.
     pub async fn wait_for_space(&self, bytes: u64) -> Result<(), StoreError> {
-        while let Err(error) = self.home.check_space(bytes).await {
-            self.home.wait_if_full(error).await?;
+        while let Err(error) = self.tree_directory.check_space(bytes).await {
+            self.tree_directory.wait_if_full(error).await?;
         }
         Ok(())
     }
 
-    /// Replaces the tree with a new one that has these rows.
+    /// Replaces the tree with a new one that contains `rows` and `marker`.
     pub async fn rebuild(
         &self,
         current: &mut Current<E>,
@@ -190,43 +202,62 @@ impl<E: Env> Checkpoints<E> {
         rows: Option<RowPages<E>>,
     ) -> Result<(), StoreError> {
         self.remove_unused(current).await?;
-        let rebuilt = Box::pin(self.home.build(current.next_number(), marker, rows)).await?;
+        let rebuilt = Box::pin(self.tree_directory.build(current.next_number(), marker, rows)).await?;
         // Other writers may have filled the disk meanwhile, and only the checkpoint file is missing.
-        while let Err(error) = self.home.name(rebuilt.number, &rebuilt.marker).await {
-            self.home.wait_if_full(error).await?;
+        while let Err(error) = self.tree_directory.make_current(rebuilt.number, &rebuilt.marker).await {
+            self.tree_directory.wait_if_full(error).await?;
         }
         let old = std::mem::replace(current, rebuilt);
-        self.home.remove_tree(old.number).await
+        self.tree_directory.remove_tree(old.number).await
     }
 
-    /// Verifies the sum of the tree's rows. The error describes the difference.
+    /// Checks that the hash, count and size of the tree's rows match its marker. The error describes the difference.
     pub async fn verify(&self, current: &Current<E>) -> Result<(), String> {
-        self.home.verify(&current.tree, &current.marker).await
+        self.tree_directory.verify(&current.tree, &current.marker).await
     }
 
-    /// Makes the next start discard the tree.
+    /// Marks the tree as damaged, so that the node discards it at the next start.
     pub async fn condemn(&self) -> Result<(), StoreError> {
-        self.home.set(DAMAGED).await
+        self.tree_directory.set_flag(DAMAGED).await
     }
 
-    /// Makes the next start discard the tree and all other local state of this replica that came from the
-    /// log.
+    /// Marks this replica as diverged from the majority. At the next start, the node discards the tree and all other
+    /// local state that the replica derived from the log.
+    pub async fn mark_diverged(&self) -> Result<(), StoreError> {
+        self.tree_directory.set_flag(DIVERGED_FLAG_FILE).await
+    }
+
+    /// Returns whether `mark_diverged` has marked this replica as diverged from the majority.
+    pub async fn is_diverged(&self) -> Result<bool, StoreError> {
+        self.tree_directory.is_flag_set(DIVERGED_FLAG_FILE).await
+    }
+
+    /// Removes the divergence mark that `mark_diverged` has set. Call it only after the diverged state has been
+    /// replaced.
+    pub async fn clear_diverged(&self) -> Result<(), StoreError> {
+        self.tree_directory.clear_flag(DIVERGED_FLAG_FILE).await
+    }
+
+    /// Marks this replica as diverged from the majority. This is an alias of `mark_diverged`.
+    #[deprecated(note = "renamed to `mark_diverged`")]
     pub async fn disown(&self) -> Result<(), StoreError> {
-        self.home.set(DISOWNED).await
+        self.mark_diverged().await
     }
 
-    /// True if the next start discards them.
+    /// Returns whether this replica is marked as diverged from the majority. This is an alias of `is_diverged`.
+    #[deprecated(note = "renamed to `is_diverged`")]
     pub async fn is_disowned(&self) -> Result<bool, StoreError> {
-        self.home.is_set(DISOWNED).await
+        self.is_diverged().await
     }
 
-    /// Ends this, once the tree holds a state from elsewhere.
+    /// Removes the mark that this replica has diverged from the majority. This is an alias of `clear_diverged`.
+    #[deprecated(note = "renamed to `clear_diverged`")]
     pub async fn own(&self) -> Result<(), StoreError> {
-        self.home.clear(DISOWNED).await
+        self.clear_diverged().await
     }
 }
 
-impl<E: Env> Home<E> {
+impl<E: Env> TreeDirectory<E> {
     fn rows(&self, tree: &TreeOf<E>) -> CheckedRows {
         CheckedRows::new(Arc::new(tree.clone()), self.seal.clone())
     }
@@ -236,7 +267,7 @@ impl<E: Env> Home<E> {
     }
 
     async fn check_space(&self, bytes: u64) -> Result<(), StoreError> {
-        let need = SPACE_FACTOR * bytes + self.free_bytes;
+        let need = DISK_BYTES_PER_ROW_BYTE * bytes + self.free_bytes;
         let free = self.measure_space().await?;
         if free >= need {
             return Ok(());
@@ -252,32 +283,32 @@ impl<E: Env> Home<E> {
         tree.reserve(bytes).await.map_err(io_at("reserve space for the tables in", &self.dir))
     }
 
-    /// Writes the rows and then the marker, each durable before the next step.
-    async fn put(
+    /// Writes and syncs `rows`, and only then writes and syncs `marker`.
+    async fn write_rows_and_marker(
         &self,
         tree: &TreeOf<E>,
         mut rows: impl Iterator<Item = TreeWrite> + Send,
         marker: &Marker,
     ) -> Result<(), String> {
         loop {
-            let batch: Vec<_> = rows.by_ref().take(PAGE_ROWS).map(|row| self.sealed(row)).collect();
+            let batch: Vec<_> = rows.by_ref().take(PAGE_ROWS).map(|row| self.with_checksum(row)).collect();
             if batch.is_empty() {
                 break;
             }
-            in_time::<E, _>("writing rows", tree.write(batch)).await?;
+            with_tree_timeout::<E, _>("writing rows", tree.write(batch)).await?;
         }
-        in_time::<E, _>("a sync", tree.sync()).await?;
-        let marker = self.sealed((Bytes::copy_from_slice(&MARKER_KEY), Some(marker.encode())));
-        in_time::<E, _>("writing the marker", tree.write(vec![marker])).await?;
-        in_time::<E, _>("a sync", tree.sync()).await
+        with_tree_timeout::<E, _>("a sync", tree.sync()).await?;
+        let marker = self.with_checksum((Bytes::copy_from_slice(&MARKER_KEY), Some(marker.encode())));
+        with_tree_timeout::<E, _>("writing the marker", tree.write(vec![marker])).await?;
+        with_tree_timeout::<E, _>("a sync", tree.sync()).await
     }
 
-    fn sealed(&self, (key, value): TreeWrite) -> TreeWrite {
+    fn with_checksum(&self, (key, value): TreeWrite) -> TreeWrite {
         let value = value.map(|value| self.seal.seal(&key, &value));
         (key, value)
     }
 
-    /// Builds a new tree with these rows. The checkpoint file does not name it yet.
+    /// Builds a new tree that contains `rows`. The tree is not current until the checkpoint file names it.
     async fn build(&self, number: u64, marker: Marker, rows: Option<RowPages<E>>) -> Result<Current<E>, StoreError> {
         let tree = loop {
             self.remove_tree(number).await?;
@@ -286,7 +317,7 @@ impl<E: Env> Home<E> {
                 Err(error) if is_full(&error) => {
                     self.wait_if_full(io_at("make", &self.tree_dir(number))(error)).await?;
                 }
-                Err(error) => return Err(self.failed(format!("a new tree does not open: {error}"))),
+                Err(error) => return Err(self.tables_error(format!("a new tree does not open: {error}"))),
             }
         };
         let sum = match rows {
@@ -294,29 +325,28 @@ impl<E: Env> Home<E> {
             None => RowSum::default(),
         };
         if sum.hash != marker.sum.hash {
-            return Err(self.failed(format!(
+            return Err(self.tables_error(format!(
                 "the rows for rebuilding the tables have the hash {}, expected {}",
                 sum.hash, marker.sum.hash
             )));
         }
         let marker = Marker { sum, ..marker };
-        self.put(&tree, std::iter::empty(), &marker).await.map_err(|why| self.failed(why))?;
-        Ok(Current::new(number, tree, marker, Wear::default()))
+        self.write_rows_and_marker(&tree, std::iter::empty(), &marker).await.map_err(|why| self.tables_error(why))?;
+        Ok(Current::new(number, tree, marker, WriteStats::default()))
     }
 
-    /// Makes a new tree the current one.
-    async fn name(&self, number: u64, marker: &Marker) -> Result<(), StoreError> {
+    /// Writes a checkpoint file that names the tree `number`, which makes that tree the current one.
+    async fn make_current(&self, number: u64, marker: &Marker) -> Result<(), StoreError> {
         let named = (number, marker.name(), marker);
         file::write(&self.env, &self.dir, self.owner, named, &Overlay::default()).await
     }
 
-    /// Waits a while if `error` says that the disk is full, so that the caller can try again. Returns other
-    /// errors.
+    /// Sleeps briefly if `error` means that the disk is full, so that the caller can retry. Returns any other error.
     async fn wait_if_full(&self, error: StoreError) -> Result<(), StoreError> {
         match &error {
             StoreError::Io { source, .. } if is_full(source) => {
                 tracing::warn!(group = %self.owner.group, %error, "the tables are waiting for disk space");
-                sleep::<E>(SPACE_RETRY).await;
+                sleep::<E>(SPACE_POLL_INTERVAL).await;
                 Ok(())
             }
             _ => Err(error),
@@ -331,8 +361,8 @@ impl<E: Env> Home<E> {
             while let Err(error) = self.reserve(tree, bytes).await {
                 self.wait_if_full(error).await?;
             }
-            let rows = page.into_iter().map(|(key, value)| self.sealed((key, Some(value)))).collect();
-            in_time::<E, _>("writing rows", tree.write(rows)).await.map_err(|why| self.failed(why))?;
+            let rows = page.into_iter().map(|(key, value)| self.with_checksum((key, Some(value)))).collect();
+            with_tree_timeout::<E, _>("writing rows", tree.write(rows)).await.map_err(|why| self.tables_error(why))?;
         }
         Ok(sum)
     }
@@ -357,12 +387,13 @@ impl<E: Env> Home<E> {
         }
     }
 
-    /// Opens a tree. The inner error means that it must be discarded, the outer one that it hangs.
+    /// Opens the tree `number`. An inner error means that the tree must be discarded. An outer error means that opening
+    /// it timed out.
     async fn open_tree(&self, number: u64) -> Result<io::Result<TreeOf<E>>, StoreError> {
         let dir = self.tree_dir(number);
         let trees = self.env.trees();
         let mut opening = pin!(trees.open(&dir, self.config.cache_bytes));
-        if let Some(opened) = timeout::<E, _>(PATIENCE, &mut opening).await {
+        if let Some(opened) = timeout::<E, _>(TREE_TIMEOUT, &mut opening).await {
             return Ok(opened);
         }
 
@@ -371,15 +402,16 @@ impl<E: Env> Home<E> {
         let reading = Duration::from_secs(bytes / OPEN_BYTES_PER_SECOND_MIN);
         tracing::info!(group = %self.owner.group, bytes, "the tables are still being opened");
         let opened = timeout::<E, _>(reading, opening).await;
-        opened.ok_or_else(|| self.failed(format!("{} did not open in {:?}", dir.display(), PATIENCE + reading)))
+        opened
+            .ok_or_else(|| self.tables_error(format!("{} did not open in {:?}", dir.display(), TREE_TIMEOUT + reading)))
     }
 
-    fn failed(&self, why: String) -> StoreError {
+    fn tables_error(&self, why: String) -> StoreError {
         StoreError::Tables { group: self.owner.group, why }
     }
 
     fn tree_dir(&self, number: u64) -> PathBuf {
-        self.dir.join(format!("{TREE}{number}"))
+        self.dir.join(format!("{TREE_DIR_PREFIX}{number}"))
     }
 
     async fn remove_tree(&self, number: u64) -> Result<(), StoreError> {
@@ -391,14 +423,14 @@ impl<E: Env> Home<E> {
         self.env.disk().sync_dir(&self.dir).await.map_err(io_at("sync", &self.dir))
     }
 
-    async fn set(&self, name: &str) -> Result<(), StoreError> {
+    async fn set_flag(&self, name: &str) -> Result<(), StoreError> {
         let path = self.dir.join(name);
         self.env.disk().open(&path, OpenMode::Create).await.map_err(io_at("create", &path))?;
         self.env.disk().sync_dir(&self.dir).await.map_err(io_at("sync", &self.dir))
     }
 
-    async fn clear(&self, name: &str) -> Result<(), StoreError> {
-        if self.is_set(name).await? {
+    async fn clear_flag(&self, name: &str) -> Result<(), StoreError> {
+        if self.is_flag_set(name).await? {
             let path = self.dir.join(name);
             self.env.disk().remove_file(&path).await.map_err(io_at("remove", &path))?;
             self.env.disk().sync_dir(&self.dir).await.map_err(io_at("sync", &self.dir))?;
@@ -406,15 +438,18 @@ impl<E: Env> Home<E> {
         Ok(())
     }
 
-    async fn is_set(&self, name: &str) -> Result<bool, StoreError> {
+    async fn is_flag_set(&self, name: &str) -> Result<bool, StoreError> {
         let path = self.dir.join(name);
         self.env.disk().exists(&path).await.map_err(io_at("look for", &path))
     }
 }
 
-async fn in_time<E: Env, T: Send>(what: &str, work: impl Future<Output = io::Result<T>> + Send) -> Result<T, String> {
-    match timeout::<E, _>(PATIENCE, work).await {
+async fn with_tree_timeout<E: Env, T: Send>(
+    what: &str,
+    work: impl Future<Output = io::Result<T>> + Send,
+) -> Result<T, String> {
+    match timeout::<E, _>(TREE_TIMEOUT, work).await {
         Some(done) => done.map_err(|error| format!("{what}: {error}")),
-        None => Err(format!("{what} took longer than {PATIENCE:?}")),
+        None => Err(format!("{what} took longer than {TREE_TIMEOUT:?}")),
     }
 }

@@ -1,4 +1,4 @@
-//! Conversions of Raft's values between openraft types and the `unibus.peer.v1` messages on disk and wire.
+//! Converts between openraft's types and the `unibus.peer.v1` messages that are stored on disk and sent to peers.
 //!
 //! openraft's own structs are never serialised, since their layout may change with any version.
 
@@ -11,11 +11,11 @@ use unibus_proto::peer;
 use crate::segment::SegmentEntry;
 use crate::types::{Entry, LeaderId, LogId, Member, Membership, Payload, Proposal, StoredMembership, Vote, log_id};
 
-/// A message with a missing or invalid field.
+/// The error for a protobuf message with a missing or invalid field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{object}: {found}, expected {expected}")]
 pub struct CodecError {
-    /// The object that was read.
+    /// Name of the field or message that was being decoded.
     pub object: &'static str,
     /// The value that was found.
     pub found: String,
@@ -23,18 +23,18 @@ pub struct CodecError {
     pub expected: &'static str,
 }
 
-fn wrong(object: &'static str, found: impl Into<String>, expected: &'static str) -> CodecError {
+fn codec_error(object: &'static str, found: impl Into<String>, expected: &'static str) -> CodecError {
     CodecError { object, found: found.into(), expected }
 }
 
-/// Returns a field that must be set.
+/// Unwraps a required protobuf field. If it is not set, the error names `object`.
 pub fn required<T>(field: Option<T>, object: &'static str) -> Result<T, CodecError> {
-    field.ok_or_else(|| wrong(object, "it is not set", "a value"))
+    field.ok_or_else(|| codec_error(object, "it is not set", "a value"))
 }
 
-fn node_id(id: u64, object: &'static str) -> Result<NodeId, CodecError> {
+fn decode_node_id(id: u64, object: &'static str) -> Result<NodeId, CodecError> {
     match id {
-        0 => Err(wrong(object, "node id 0", "a node id above 0")),
+        0 => Err(codec_error(object, "node id 0", "a node id above 0")),
         id => Ok(NodeId(id)),
     }
 }
@@ -72,10 +72,11 @@ pub fn encode_membership(membership: &Membership) -> peer::Membership {
 pub fn decode_membership(membership: &peer::Membership) -> Result<Membership, CodecError> {
     let nodes = membership.nodes.iter().map(decode_member).collect::<Result<BTreeMap<_, _>, _>>()?;
     if nodes.len() != membership.nodes.len() {
-        return Err(wrong("membership", "a node twice", "each node once"));
+        return Err(codec_error("membership", "a node twice", "each node once"));
     }
     let configs = membership.configs.iter().map(decode_voters).collect::<Result<Vec<_>, _>>()?;
-    Membership::new(configs, nodes).map_err(|e| wrong("membership", e.to_string(), "voters that are among the nodes"))
+    Membership::new(configs, nodes)
+        .map_err(|e| codec_error("membership", e.to_string(), "voters that are among the nodes"))
 }
 
 fn encode_member(id: NodeId, member: &Member) -> peer::Member {
@@ -84,16 +85,20 @@ fn encode_member(id: NodeId, member: &Member) -> peer::Member {
 
 pub(crate) fn decode_member(member: &peer::Member) -> Result<(NodeId, Member), CodecError> {
     let directory = DirectoryId::from_bytes(&member.directory_id)
-        .map_err(|e| wrong("directory id of a member", e.found, e.expected))?;
-    Ok((node_id(member.node_id, "member")?, Member { directory }))
+        .map_err(|e| codec_error("directory id of a member", e.found, e.expected))?;
+    Ok((decode_node_id(member.node_id, "member")?, Member { directory }))
 }
 
 fn decode_voters(set: &peer::VoterSet) -> Result<BTreeSet<NodeId>, CodecError> {
-    let voters = set.node_ids.iter().map(|id| node_id(*id, "voter")).collect::<Result<BTreeSet<_>, _>>()?;
-    if voters.len() == set.node_ids.len() { Ok(voters) } else { Err(wrong("voters", "a node twice", "each node once")) }
+    let voters = set.node_ids.iter().map(|id| decode_node_id(*id, "voter")).collect::<Result<BTreeSet<_>, _>>()?;
+    if voters.len() == set.node_ids.len() {
+        Ok(voters)
+    } else {
+        Err(codec_error("voters", "a node twice", "each node once"))
+    }
 }
 
-/// Encodes a stored membership.
+/// Encodes a membership together with the log id of its entry.
 pub fn encode_stored_membership(stored: &StoredMembership) -> peer::StoredMembership {
     peer::StoredMembership {
         log_id: stored.log_id().as_ref().map(encode_log_id),
@@ -101,7 +106,7 @@ pub fn encode_stored_membership(stored: &StoredMembership) -> peer::StoredMember
     }
 }
 
-/// Decodes a stored membership.
+/// Decodes a membership together with the log id of its entry.
 pub fn decode_stored_membership(stored: &peer::StoredMembership) -> Result<StoredMembership, CodecError> {
     let membership = required(stored.membership.as_ref(), "membership of a stored membership")?;
     Ok(StoredMembership::new(stored.log_id.as_ref().map(decode_log_id), decode_membership(membership)?))
@@ -142,12 +147,12 @@ pub fn decode_segment(entry: &peer::SnapshotSegment) -> Result<SegmentEntry, Cod
 
 /// Decodes a hash of 32 bytes.
 pub fn decode_hash(bytes: &[u8], object: &'static str) -> Result<[u8; 32], CodecError> {
-    bytes.try_into().map_err(|_| wrong(object, format!("{} bytes", bytes.len()), "32 bytes"))
+    bytes.try_into().map_err(|_| codec_error(object, format!("{} bytes", bytes.len()), "32 bytes"))
 }
 
-/// Decodes a message; the error names `object`.
+/// Decodes a protobuf message. `object` describes the message in the error.
 pub fn decode_message<M: prost::Message + Default>(bytes: Bytes, object: &'static str) -> Result<M, CodecError> {
-    M::decode(bytes).map_err(|e| wrong(object, e.to_string(), "an encoded message"))
+    M::decode(bytes).map_err(|e| codec_error(object, e.to_string(), "an encoded message"))
 }
 
 #[cfg(test)]

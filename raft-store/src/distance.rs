@@ -1,4 +1,5 @@
-//! Timeouts and pipeline depths that follow the measured round trip. They affect only liveness and speed.
+//! Scales timeouts and pipeline depths with the measured round-trip time to a peer. This affects only liveness and
+//! speed.
 
 use std::time::Duration;
 
@@ -6,34 +7,35 @@ use unibus_proto::id::NodeId;
 
 use crate::env::{Env, Instant, Net, now, timeout};
 
-/// Round trips that are added to a timeout: one for the request, and three to notice and resend a lost packet.
-const ALLOWED_ROUND_TRIPS: u32 = 4;
-/// Longest round trip that limits follow. Anything longer comes from a queue, not from distance.
+/// Number of round trips added to a timeout: one for the request, and three to notice and resend a lost packet.
+const TIMEOUT_ROUND_TRIPS: u32 = 4;
+/// Cap on the measured round-trip time. A longer time is caused by queueing, not by distance.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
-/// The largest [`allowance`].
-pub const ALLOWANCE_MAX: Duration = ROUND_TRIP_MAX.saturating_mul(ALLOWED_ROUND_TRIPS);
-/// Round trip up to which nodes count as local. There, fewer and larger requests are faster than a deep pipeline.
-const LOCAL: Duration = Duration::from_millis(5);
-/// A deep pipeline has room for one request per this interval.
+/// The maximum time that [`allowance`] adds to a timeout.
+pub const ALLOWANCE_MAX: Duration = ROUND_TRIP_MAX.saturating_mul(TIMEOUT_ROUND_TRIPS);
+/// Round-trip time up to which a peer counts as local. For local peers, few large requests are faster than a deep
+/// pipeline.
+const LOCAL_ROUND_TRIP_MAX: Duration = Duration::from_millis(5);
+/// A pipeline to a distant peer allows one more request in flight for each such interval of round-trip time.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The round trip to a peer; zero while it is unknown.
+/// Returns the measured round-trip time to a peer, capped at 500 ms, or zero if it is not known yet.
 pub fn round_trip<E: Env>(env: &E, peer: NodeId) -> Duration {
     env.net().path(peer).map_or(Duration::ZERO, |path| path.round_trip.min(ROUND_TRIP_MAX))
 }
 
-/// The time to add to a timeout that suits a local network.
+/// Returns the time to add to a local-network timeout for a peer with this round-trip time.
 pub fn allowance(round_trip: Duration) -> Duration {
-    round_trip * ALLOWED_ROUND_TRIPS
+    round_trip * TIMEOUT_ROUND_TRIPS
 }
 
-/// The number of requests in flight to add to a pipeline that suits a local network.
+/// Returns how many more requests may be in flight to a peer with this round-trip time than to a local peer.
 pub fn extra_depth(round_trip: Duration) -> usize {
-    (round_trip.saturating_sub(LOCAL).as_micros() / REQUEST_INTERVAL.as_micros()) as usize
+    (round_trip.saturating_sub(LOCAL_ROUND_TRIP_MAX).as_micros() / REQUEST_INTERVAL.as_micros()) as usize
 }
 
-/// Runs `future` for at most `local` plus the [`allowance`] for a peer; `None` if the time ran out. The round trip
-/// may become known while the future runs.
+/// Runs `future` with a timeout of `local` plus the [`allowance`] for the peer's round-trip time, which may become
+/// known while the future runs. Returns `None` on timeout.
 pub async fn peer_timeout<E: Env, T>(
     env: &E,
     peer: NodeId,

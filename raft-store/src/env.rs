@@ -26,41 +26,41 @@ pub use openraft_rt::{
     AsyncRuntime, Instant, Mpsc, MpscReceiver, MpscSender, Oneshot, OneshotSender, Watch, WatchReceiver, WatchSender,
 };
 
-/// The outside world of a node, as one cheap-to-clone value.
+/// Gives a node its runtime, network, disk, clock and randomness. It is cheap to clone.
 pub trait Env: Clone + Send + Sync + 'static {
-    /// Tasks, timers and channels.
+    /// The async runtime, which provides tasks, timers and channels.
     type Rt: AsyncRuntime;
     /// Framed streams to the other nodes.
     type Net: Net;
-    /// The node's files.
+    /// The file system that holds the node's files.
     type Disk: Disk;
-    /// The trees under the tables.
+    /// Opens the ordered key-value maps on disk (trees) that store the state machine's rows.
     type Trees: Trees;
-    /// Wall-clock time, and monotonic time.
+    /// The source of wall-clock time and monotonic time.
     type Clock: Clock;
-    /// Randomness: ids, nonces, jitter.
+    /// The source of random bytes for ids, nonces and jitter.
     type Rng: Rng;
 
-    /// The network.
+    /// Returns the network to the other nodes.
     fn net(&self) -> &Self::Net;
-    /// The disk.
+    /// Returns the node's file system.
     fn disk(&self) -> &Self::Disk;
-    /// The trees, on the same files as the disk.
+    /// Returns the factory that opens trees (ordered key-value maps) on the node's file system.
     fn trees(&self) -> Self::Trees;
-    /// The clock.
+    /// Returns the node's clock.
     fn clock(&self) -> &Self::Clock;
     /// The random source.
     fn rng(&self) -> &Self::Rng;
-    /// The internal limits of the state machine. Only simulations change them.
+    /// Returns the internal limits of the state machine. Only simulations override the defaults.
     fn limits(&self) -> unibus_machine::Limits {
         unibus_machine::Limits::default()
     }
 }
 
-/// The monotonic instant of an environment.
+/// The type of a monotonic point in time in the environment `E`.
 pub type InstantOf<E> = <<E as Env>::Rt as AsyncRuntime>::Instant;
 
-/// Starts a task on the environment's runtime and lets it run on its own.
+/// Spawns a detached task on the environment's runtime.
 pub fn spawn<E: Env>(future: impl Future<Output = ()> + Send + 'static) {
     drop(<E::Rt as AsyncRuntime>::spawn(future));
 }
@@ -82,7 +82,7 @@ pub async fn timeout<E: Env, T>(duration: Duration, future: impl Future<Output =
     <E::Rt as AsyncRuntime>::timeout(duration, future).await.ok()
 }
 
-/// Yields once to all tasks that are ready on this thread.
+/// Yields once, so that all other ready tasks on this thread run first.
 pub async fn go_last() {
     let mut has_waited = false;
     std::future::poll_fn(|context| {
@@ -101,18 +101,17 @@ pub fn now<E: Env>() -> InstantOf<E> {
     <InstantOf<E> as Instant>::now()
 }
 
-/// Time that also passes outside the process.
+/// A source of wall-clock time, and of monotonic time that keeps running while the machine is suspended.
 pub trait Clock: Clone + Send + Sync + 'static {
     /// Wall-clock time in milliseconds since the Unix epoch. May jump in either direction.
     fn now_ms(&self) -> u64;
 
-    /// Time since a fixed moment, such as the boot of the machine. Never goes back, and goes on while the
-    /// machine is suspended, when [`now`] stands still. Leases and other limits that must hold in real time
-    /// are measured by it.
+    /// Returns the time since a fixed moment, such as the machine's boot. It never decreases, and unlike [`now`] it
+    /// keeps running while the machine is suspended. Use it for leases and other limits that must hold in real time.
     fn since_boot(&self) -> Duration;
 }
 
-/// A source of random bytes, fit for keys and nonces in production.
+/// A source of random bytes. In production it is cryptographically secure.
 pub trait Rng: Clone + Send + Sync + 'static {
     /// Fills `buffer` with random bytes.
     fn fill(&self, buffer: &mut [u8]);
@@ -128,23 +127,23 @@ pub trait Rng: Clone + Send + Sync + 'static {
 /// The mode in which a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// Must exist; reads only.
+    /// Opens an existing file for reading only.
     Read,
-    /// Must exist; reads and writes.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// Must not exist; reads and writes.
+    /// Creates a file for reading and writing, and fails if it exists.
     CreateNew,
-    /// Created when missing, kept when there; reads and writes.
+    /// Opens a file for reading and writing, and creates it if it is missing.
     Create,
-    /// Created or emptied; reads and writes.
+    /// Creates a file or empties an existing one, for reading and writing.
     Truncate,
 }
 
-/// The files of one node.
+/// The file system of one node.
 ///
-/// A new, renamed or removed name is durable only after [`Disk::sync_dir`] on its directory; bytes
-/// only after [`DiskFile::sync_data`]. A failed sync is never retried: the caller stops the process,
-/// because the kernel may already have forgotten the lost pages (Rebello et al., ATC 2020).
+/// Creating, renaming or removing a file is durable only after [`Disk::sync_dir`] on its directory. Written bytes are
+/// durable only after [`DiskFile::sync_data`]. A failed sync is never retried: the caller stops the process, because
+/// the kernel may already have dropped the unwritten pages (Rebello et al., ATC 2020).
 pub trait Disk: Clone + Send + Sync + 'static {
     /// An open file.
     type File: DiskFile;
@@ -165,18 +164,18 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn remove_file(&self, path: &Path) -> impl Future<Output = io::Result<()>> + Send;
     /// Removes a directory and everything in it; not an error if it does not exist.
     fn remove_dir_all(&self, path: &Path) -> impl Future<Output = io::Result<()>> + Send;
-    /// Makes the names in a directory durable.
+    /// Fsyncs a directory, which makes the creation, renaming and removal of its files durable.
     fn sync_dir(&self, path: &Path) -> impl Future<Output = io::Result<()>> + Send;
     /// Takes an exclusive lock on the file at `path`, which is created if missing; `WouldBlock` if another
     /// process holds it.
     fn lock(&self, path: &Path) -> impl Future<Output = io::Result<Self::Lock>> + Send;
     /// Free bytes on the file system that holds `path`.
     fn free_bytes(&self, path: &Path) -> impl Future<Output = io::Result<u64>> + Send;
-    /// Number of further files and sockets that this process may open; `None` if it is unlimited or unknown.
+    /// Returns how many more files and sockets this process may open, or `None` if that is unlimited or unknown.
     fn free_descriptors(&self) -> Option<u64> {
         None
     }
-    /// Total bytes of the files below `path`. Files may come and go meanwhile; unreadable ones do not count.
+    /// Returns the total size in bytes of the files below `path`. Files that vanish or cannot be read are skipped.
     fn used_bytes(&self, path: &Path) -> impl Future<Output = u64> + Send {
         used_bytes(self, path)
     }
@@ -194,8 +193,7 @@ async fn used_bytes<D: Disk>(disk: &D, path: &Path) -> u64 {
     sum
 }
 
-/// Creates a directory and its parents so that they survive a power cut: a new name is durable only once the
-/// directory that holds it was synced.
+/// Creates a directory and its parents so that they survive a power cut, by syncing the parent of each new directory.
 pub async fn create_dir_durable(disk: &impl Disk, path: &Path) -> io::Result<()> {
     let mut missing = vec![];
     for dir in path.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
@@ -214,7 +212,7 @@ pub async fn create_dir_durable(disk: &impl Disk, path: &Path) -> io::Result<()>
     Ok(())
 }
 
-/// Writes a small file atomically and durably, in place of an earlier one.
+/// Atomically and durably creates or replaces a small file.
 pub async fn write_whole(disk: &impl Disk, dir: &Path, name: &str, bytes: Bytes) -> io::Result<()> {
     let tmp = dir.join(format!("{name}.tmp"));
     let file = disk.open(&tmp, OpenMode::Truncate).await?;
@@ -223,20 +221,20 @@ pub async fn write_whole(disk: &impl Disk, dir: &Path, name: &str, bytes: Bytes)
     disk.sync_dir(dir).await
 }
 
-/// Step in which large files are removed, with a pause after each. A disk that is told about freed blocks may
-/// do nothing else meanwhile (ext4 mounted with `discard`: 28 ms for 64 MiB).
+/// Bytes by which a large file is truncated in each step of its removal, with a pause after each step. A disk may block
+/// other I/O while it discards freed blocks (ext4 mounted with `discard`: 28 ms for 64 MiB).
 pub const CUT_BYTES: u64 = 1 << 20;
-const CUT_PAUSE: Duration = Duration::from_millis(10);
+const TRUNCATE_STEP_PAUSE: Duration = Duration::from_millis(10);
 
-/// Removes a file, however large, without holding up the disk. Stops early when `go_on` returns false; the
-/// rest of the file stays.
+/// Removes a file by truncating it in small steps, so that a large file does not stall the disk. If `go_on` returns
+/// false, stops early and leaves the rest of the file.
 pub async fn remove_in_steps<E: Env>(disk: &E::Disk, path: &Path, go_on: impl Fn() -> bool + Send) -> io::Result<()> {
     let file = disk.open(path, OpenMode::Write).await?;
     let mut bytes = file.len().await?;
     while bytes > CUT_BYTES {
         bytes -= CUT_BYTES;
         file.set_len(bytes).await?;
-        sleep::<E>(CUT_PAUSE).await;
+        sleep::<E>(TRUNCATE_STEP_PAUSE).await;
         if !go_on() {
             return Ok(());
         }
@@ -244,18 +242,19 @@ pub async fn remove_in_steps<E: Env>(disk: &E::Disk, path: &Path, go_on: impl Fn
     disk.remove_file(path).await
 }
 
-/// An open file. Clones share it, also across a rename. Writes to one file must not overlap in time.
+/// An open file. Clones share the handle, which stays valid across a rename. Writes to one file must not run
+/// concurrently.
 #[allow(clippy::len_without_is_empty, reason = "asking is I/O, and nobody asks for emptiness")]
 pub trait DiskFile: Clone + Send + Sync + 'static {
     /// Writes `parts` one after another, from `offset` on. Durable only after a sync.
     fn write_at(&self, offset: u64, parts: Vec<Bytes>) -> impl Future<Output = io::Result<()>> + Send;
-    /// [`write_at`](Self::write_at) and [`sync_data`](Self::sync_data) in one trip to the I/O thread.
+    /// Runs [`write_at`](Self::write_at) and then [`sync_data`](Self::sync_data), in a single trip to the I/O thread.
     fn write_at_sync(&self, offset: u64, parts: Vec<Bytes>) -> impl Future<Output = io::Result<()>> + Send;
     /// Reads exactly `len` bytes from `offset`; `UnexpectedEof` if the file is shorter.
     fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = io::Result<Bytes>> + Send;
     /// The file's length in bytes.
     fn len(&self) -> impl Future<Output = io::Result<u64>> + Send;
-    /// Cuts or extends (with zeros) the file.
+    /// Truncates the file to `len` bytes, or extends it with zeros.
     fn set_len(&self, len: u64) -> impl Future<Output = io::Result<()>> + Send;
     /// Reserves space up to `len` bytes and extends the file to it (`fallocate`).
     fn allocate(&self, len: u64) -> impl Future<Output = io::Result<()>> + Send;
@@ -271,11 +270,11 @@ pub trait DiskFile: Clone + Send + Sync + 'static {
 /// The priority class of a stream between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// Votes, heartbeats, clock exchange: small and urgent.
+    /// For small, urgent messages: votes, heartbeats and the exchange of clock readings.
     Control,
-    /// Log replication and forwarded commands.
+    /// For log replication and forwarded commands.
     Log,
-    /// Snapshots: large and patient, on a connection of their own.
+    /// For large transfers that are not urgent, such as snapshots. They use a connection of their own.
     Bulk,
 }
 
@@ -327,21 +326,21 @@ impl PathStats {
 pub enum Received {
     /// The next frame; `None` after the peer has finished the stream.
     Frame(Option<Bytes>),
-    /// This number of further bytes of an incomplete frame.
+    /// This many more bytes of a frame have arrived, but the frame is not complete yet.
     Progress(usize),
 }
 
 /// A bidirectional stream of frames, as its two halves.
 pub type Duplex<N> = (<N as Net>::Tx, <N as Net>::Rx);
 
-/// Streams of frames between the nodes, keyed by authenticated node id, above QUIC.
+/// Carries streams of frames between nodes, which are identified by their authenticated node ids. Production uses QUIC.
 ///
-/// A frame arrives whole, in order and unaltered, or the stream ends. The first frame of every stream is a
-/// `StreamOpen` (see [`crate::stream`]), by which both sides check that they belong together.
+/// A frame arrives whole, in order and unaltered, or the stream ends. The first frame of every stream is a `StreamOpen`
+/// (see [`crate::stream`]), with which both sides check that they belong to the same cluster.
 pub trait Net: Clone + Send + Sync + 'static {
-    /// The sending half.
+    /// The sending half of a stream.
     type Tx: FrameTx;
-    /// The receiving half.
+    /// The receiving half of a stream.
     type Rx: FrameRx;
 
     /// Opens a stream to `peer`, connecting first if there is no connection.
@@ -354,8 +353,8 @@ pub trait Net: Clone + Send + Sync + 'static {
     fn set_peers(&self, peers: BTreeMap<NodeId, String>) {
         drop(peers);
     }
-    /// The latest measurements of the path to a peer; `None` before the first connection. Timeouts and windows
-    /// follow them, but no promise depends on them.
+    /// Returns the latest measurements of the network path to a peer, or `None` before the first connection. They tune
+    /// timeouts and windows, but correctness does not depend on them.
     fn path(&self, _peer: NodeId) -> Option<PathStats> {
         None
     }
@@ -374,7 +373,7 @@ pub trait FrameTx: Send + Sync + 'static {
     fn send_repetitive(&mut self, frame: Bytes) -> impl Future<Output = Result<(), NetError>> + Send {
         self.send(vec![frame])
     }
-    /// Ends the stream in order. Dropping it without this resets the stream.
+    /// Ends the stream gracefully. Dropping the sender without this call resets the stream.
     fn finish(&mut self) -> impl Future<Output = Result<(), NetError>> + Send;
 }
 
@@ -382,8 +381,8 @@ pub trait FrameTx: Send + Sync + 'static {
 pub trait FrameRx: Send + Sync + 'static {
     /// Waits for the next frame; `None` after the peer has finished the stream. Cancel safe.
     fn recv(&mut self) -> impl Future<Output = Result<Option<Bytes>, NetError>> + Send;
-    /// Like [`recv`](Self::recv), but may also return when a part of a frame has arrived. Streams of
-    /// [legacy](Net::is_legacy) peers never do, since those peers cannot be told of progress.
+    /// Like [`recv`](Self::recv), but may also return when only a part of a frame has arrived. Streams from
+    /// [legacy](Net::is_legacy) peers return only whole frames, since those peers do not understand progress reports.
     fn recv_or_progress(&mut self) -> impl Future<Output = Result<Received, NetError>> + Send {
         async { self.recv().await.map(Received::Frame) }
     }

@@ -11,7 +11,7 @@ use crate::identity::IdentityError;
 use crate::obstacle::CONFLICT;
 use crate::wal::WalError;
 
-/// Remedy for a damaged file that this node cannot rebuild alone.
+/// The remedy that error messages give for a damaged file which this node cannot rebuild alone.
 pub const REPLACE_NODE: &str = "keep the directory for analysis, and replace this node with `unibus-node plan --add`, \
                                 then `unibusctl node replace`; the other nodes keep working as long as they are a \
                                 majority";
@@ -22,17 +22,17 @@ pub enum StoreError {
     /// The directory belongs to another node, or is incomplete.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// An operation of the system failed.
+    /// A file operation failed.
     #[error("{step} {}: {source}", path.display())]
     Io {
         /// The failed operation.
         step: &'static str,
-        /// The file.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
-        /// The system's error.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The contents of a file are wrong.
+    /// A file is damaged.
     #[error(transparent)]
     Damaged(#[from] Damage),
     /// The write-ahead log cannot be opened.
@@ -41,81 +41,82 @@ pub enum StoreError {
     /// The tables of a group cannot be used.
     #[error("group {group}: tables: {why}; start the node again, which rebuilds them")]
     Tables {
-        /// The group.
+        /// The group whose tables cannot be used.
         group: GroupId,
-        /// The reason.
+        /// A description of what is wrong with the tables.
         why: String,
     },
     /// An invalid setting.
     #[error("store configuration: {0}")]
     Config(String),
-    /// A fault that would stop a running node occurred while it started.
+    /// A fatal error occurred during startup.
     #[error("during startup: {0}")]
     Fault(String),
     /// Raft refused to start, or stopped.
     #[error("group {group}: {why}")]
     Raft {
-        /// The group.
+        /// The group whose Raft instance failed.
         group: GroupId,
-        /// The reason.
+        /// A description of the failure.
         why: String,
     },
 }
 
-/// The reason why a node must not take part, although its directory is complete.
+/// The reason why a node must stay out of the cluster although its data directory is intact.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Barred {
-    /// Another node knows of writes to this node's log that are missing here.
+    /// This node's write-ahead log is shorter than a peer remembers, so the data directory is an old copy.
     #[error(
-        "older copy: this node's log has {found} frames, but node {by} knows that it once had {known}; {OLDER_COPY}"
+        "older copy: this node's log has {found} frames, but node {by} knows that it once had {known}; {OLD_COPY_HELP}"
     )]
     OlderCopy {
-        /// The node that knows of them.
+        /// The peer that remembers a longer write-ahead log.
         by: NodeId,
-        /// The number of frames that were once on disk.
+        /// Number of frames that the peer remembers this node's write-ahead log to have had.
         known: u64,
-        /// The number of frames that are there.
+        /// Number of frames that this node's write-ahead log has now.
         found: u64,
     },
-    /// A leader has confirmations from this node for entries that are missing here.
+    /// This node has acknowledged entries to a leader, but its log no longer contains them.
     #[error(
         "older copy: this node's log of group {group} ends at entry {found}, but it had confirmed entry {known} to \
-         node {by}; {OLDER_COPY}"
+         node {by}; {OLD_COPY_HELP}"
     )]
     Forgotten {
-        /// The leader.
+        /// The leader that received the acknowledgements.
         by: NodeId,
-        /// The group.
+        /// The group whose log lacks the entries.
         group: GroupId,
-        /// The last entry that was confirmed.
+        /// Index of the last entry that this node had acknowledged.
         known: u64,
-        /// The last one that is there.
+        /// Index of the last entry that this node's log has now.
         found: u64,
     },
-    /// The other nodes went on without entries that this node has committed.
+    /// The other nodes have committed a history that contradicts entries which this node has committed.
     #[error(
         "{CONFLICT}node {with} has committed other entries than this node in {}. Nothing was changed here, and this \
          node stays out of the cluster. One of the two histories must be given up. Copy this data directory first, \
          then choose as described in docs/operating/failures.md, \"Two histories\"",
-        Stretches(groups)
+        ConflictRanges(groups)
     )]
     Conflict {
-        /// One of the other nodes.
+        /// A node that has the conflicting history.
         with: NodeId,
-        /// For each group, the first entry that differs and the last entry in this log.
+        /// For each group, the index of the first entry that differs and the index of the last entry in this node's
+        /// log.
         groups: BTreeMap<GroupId, (u64, u64)>,
     },
 }
 
-/// Remedy for a node that was reset to an older copy of its directory.
-const OLDER_COPY: &str = "this node has forgotten which entries it confirmed and whom it voted for, so it stays out \
-                          of the cluster. Start it with its newest directory. If that directory is lost, replace the \
-                          node with `unibus-node plan --add`, then `unibusctl node replace`; the other nodes keep \
-                          working as long as they are a majority";
+/// The remedy that error messages give for a node that was started from an old copy of its data directory.
+const OLD_COPY_HELP: &str = "this node has forgotten which entries it confirmed and whom it voted for, so it stays out \
+                             of the cluster. Start it with its newest directory. If that directory is lost, replace \
+                             the node with `unibus-node plan --add`, then `unibusctl node replace`; the other nodes \
+                             keep working as long as they are a majority";
 
-struct Stretches<'a>(&'a BTreeMap<GroupId, (u64, u64)>);
+struct ConflictRanges<'a>(&'a BTreeMap<GroupId, (u64, u64)>);
 
-impl fmt::Display for Stretches<'_> {
+impl fmt::Display for ConflictRanges<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (number, (group, (from, until))) in self.0.iter().enumerate() {
             let comma = if number == 0 { "" } else { ", " };
@@ -125,10 +126,10 @@ impl fmt::Display for Stretches<'_> {
     }
 }
 
-/// A file whose contents are wrong.
+/// Describes damage in a file: where it is, what was found and what was expected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// The file.
+    /// Path of the damaged file.
     pub path: PathBuf,
     /// Offset of the first wrong byte.
     pub offset: u64,
@@ -159,7 +160,7 @@ impl fmt::Display for Damage {
 
 impl std::error::Error for Damage {}
 
-/// Adds step and file to an I/O error.
+/// Returns a function for `map_err` that adds the failed step and the path to an I/O error.
 pub(crate) fn io_at<'a>(step: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> StoreError + 'a {
     move |source| StoreError::Io { step, path: path.to_path_buf(), source }
 }

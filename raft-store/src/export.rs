@@ -1,4 +1,4 @@
-//! Snapshots for a backup: their files are kept while they are read, and each is verified on the way.
+//! Exports snapshots for a backup. Their files are kept until the export ends, and are verified as they are read.
 
 use std::path::PathBuf;
 
@@ -10,17 +10,17 @@ use crate::file_hash::{FileHasher, FileSum};
 use crate::group::Group;
 use crate::snapshot::SnapshotData;
 
-/// Bytes per read: small enough to share a connection, large enough to be few.
-const PIECE_BYTES: u64 = 256 << 10;
+/// Bytes per read of an exported file: small enough not to block a shared connection, large enough to need few reads.
+const READ_CHUNK_BYTES: u64 = 256 << 10;
 
-/// A snapshot of a group. Its files stay until [`end`](Self::end).
+/// A group's snapshot that is being exported for a backup. Its files are not deleted until [`end`](Self::end).
 pub struct Exported<E: Env> {
     env: E,
     group: Group<E>,
     data: SnapshotData,
 }
 
-/// A file of a snapshot that is being read.
+/// Reads and verifies one file of an exported snapshot.
 pub struct ExportedFile<E: Env> {
     file: <E::Disk as Disk>::File,
     path: PathBuf,
@@ -29,7 +29,7 @@ pub struct ExportedFile<E: Env> {
 }
 
 impl<E: Env> Group<E> {
-    /// Builds a snapshot with everything that was applied before the call, and keeps its files.
+    /// Builds a snapshot that includes every entry applied before the call, and protects its files from deletion.
     pub async fn export(&self, env: &E) -> Result<Exported<E>, StoreError> {
         let applied = self.applied_index();
         let mut built = self.build_snapshot().await?;
@@ -43,12 +43,12 @@ impl<E: Env> Group<E> {
 }
 
 impl<E: Env> Exported<E> {
-    /// The group.
+    /// Returns the group to which the snapshot belongs.
     pub fn group(&self) -> &Group<E> {
         &self.group
     }
 
-    /// Index of the last entry that it covers.
+    /// Returns the index of the last log entry in the snapshot.
     pub fn index(&self) -> u64 {
         self.data.index().unwrap_or(0)
     }
@@ -58,39 +58,39 @@ impl<E: Env> Exported<E> {
         self.data.encoded.clone()
     }
 
-    /// The files that it lists, segments first.
+    /// Returns the length and hash of each file in the snapshot, segments first.
     pub fn files(&self) -> impl Iterator<Item = FileSum> + '_ {
         self.data.files().map(|(_, sum)| sum)
     }
 
-    /// Opens the file with this hash; `None` if the snapshot has none.
+    /// Opens the snapshot's file with this hash. Returns `None` if the snapshot has no such file.
     pub async fn open(&self, hash: &[u8]) -> Result<Option<ExportedFile<E>>, StoreError> {
         let Some((path, expected)) = self.data.files().find(|(_, sum)| sum.hash == hash) else { return Ok(None) };
         let file = self.env.disk().open(path, OpenMode::Read).await.map_err(io_at("open", path))?;
         Ok(Some(ExportedFile { file, path: path.into(), expected, hasher: FileHasher::default() }))
     }
 
-    /// Reports a file that is missing or whose bytes are wrong, so that the node repairs it.
+    /// Reports the file with this hash as missing or damaged, so that the node repairs it.
     pub fn suspect(&self, hash: &[u8]) {
         if let Some((path, _)) = self.data.files().find(|(_, sum)| sum.hash == hash) {
             self.group.0.replica.suspect(&self.data, path);
         }
     }
 
-    /// Removes the files that nothing else needs.
+    /// Ends the export, and deletes the snapshot's files that nothing else needs.
     pub async fn end(self) {
         self.group.0.replica.snapshots.release(self.data).await;
     }
 }
 
 impl<E: Env> ExportedFile<E> {
-    /// Reads the next bytes; `None` after the last ones. A file with the wrong hash gives an error instead of its last
-    /// bytes, so that no receiver takes it for complete.
+    /// Reads the next chunk, or returns `None` at the end of the file. If the file's hash is wrong, returns an error
+    /// instead of the last chunk, so that no receiver mistakes the file for complete.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
         let at = self.hasher.length();
         let mut piece = None;
         if at < self.expected.length {
-            let length = PIECE_BYTES.min(self.expected.length - at);
+            let length = READ_CHUNK_BYTES.min(self.expected.length - at);
             let bytes = self.file.read_at(at, length as usize).await.map_err(io_at("read", &self.path))?;
             self.hasher.update(&bytes);
             piece = Some(bytes);

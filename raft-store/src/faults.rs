@@ -1,5 +1,4 @@
-//! The first fatal error of a store. After it, the process must exit: the state in memory can no longer be
-//! trusted.
+//! Records the first fatal error of a store. The process must then exit, since its state in memory cannot be trusted.
 
 use std::future::{Future, poll_fn};
 use std::sync::Arc;
@@ -7,14 +6,14 @@ use std::task::{Poll, Waker};
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// Collects fatal errors, and lets others wait for the first. Clones share it.
+/// Records the first fatal error, and lets tasks wait for it. Clones share the same record.
 #[derive(Clone, Default)]
 pub struct Faults(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     first: Option<String>,
-    waiting: Vec<Waker>,
+    wakers: Vec<Waker>,
 }
 
 impl Faults {
@@ -25,7 +24,7 @@ impl Faults {
             let error = error.into();
             tracing::error!(%error, "fatal: this node must stop");
             state.first = Some(error);
-            state.waiting.drain(..).for_each(Waker::wake);
+            state.wakers.drain(..).for_each(Waker::wake);
         }
     }
 
@@ -42,8 +41,8 @@ impl Faults {
             match &state.first {
                 Some(first) => Poll::Ready(first.clone()),
                 None => {
-                    if !state.waiting.iter().any(|waker| waker.will_wake(context.waker())) {
-                        state.waiting.push(context.waker().clone());
+                    if !state.wakers.iter().any(|waker| waker.will_wake(context.waker())) {
+                        state.wakers.push(context.waker().clone());
                     }
                     Poll::Pending
                 }

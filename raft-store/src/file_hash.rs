@@ -8,13 +8,13 @@ pub use unibus_proto::file_hash::{BLOCK_BYTES, FileHasher, FileSum};
 use crate::env::{Disk, DiskFile, Env, OpenMode};
 use crate::error::{Damage, StoreError, io_at};
 
-/// Bytes per read.
-const PIECE_BYTES: u64 = 1 << 20;
+/// Bytes per read while a file is hashed.
+const READ_CHUNK_BYTES: u64 = 1 << 20;
 
-/// Adds the next bytes of `file` to a hash, up to `length`.
+/// Feeds `file` into `hasher`, from the number of bytes hashed so far up to the offset `length`.
 pub async fn read<F: DiskFile>(hasher: &mut FileHasher, file: &F, length: u64) -> io::Result<()> {
     while hasher.length() < length {
-        let piece = PIECE_BYTES.min(length - hasher.length());
+        let piece = READ_CHUNK_BYTES.min(length - hasher.length());
         hasher.update(&file.read_at(hasher.length(), piece as usize).await?);
     }
     Ok(())

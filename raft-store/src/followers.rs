@@ -1,5 +1,5 @@
-//! The members of a group that answer its leader. openraft keeps leading without them: it reports a leader
-//! that has lost its majority as leader until another is elected.
+//! Tells which members of a group still answer its leader. openraft alone cannot say: it reports a leader that has lost
+//! its majority as the leader until another one is elected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,37 +10,41 @@ use crate::env::{Env, Instant, InstantOf, WatchReceiver};
 use crate::group::Group;
 
 impl<E: Env> Group<E> {
-    /// The time since each other member was last sent something that it has answered, heartbeats included;
-    /// `None` for a member that has not answered in this term. Empty if this node does not lead.
+    /// Returns, for each other member, how long ago this leader sent the last request or heartbeat that the member
+    /// answered. The value is `None` for a member that has not answered in this term. The map is empty if this node is
+    /// not the leader.
     pub fn silences(&self) -> BTreeMap<NodeId, Option<Duration>> {
         let answered = self.0.raft.metrics().borrow_watched().heartbeat.clone();
         let others = answered.into_iter().flatten().filter(|(member, _)| *member != self.0.node);
         others.map(|(member, sent)| (member, sent.map(|sent| sent.elapsed()))).collect()
     }
 
-    /// True if this node leads the group and a majority has answered it within `age`. A single voter is its
-    /// own majority.
+    /// Returns whether this node leads the group and a majority has answered it within `age`. A sole voter needs no
+    /// answers.
     pub fn leads_majority(&self, age: Duration) -> bool {
         self.is_leader() && (self.is_followed(age) || self.is_only_voter())
     }
 
-    /// The last time at which bytes of this leader's entries reached a majority; `None` on other nodes.
+    /// Returns the last time at which a majority confirmed receiving bytes of entries from this leader, or `None` if
+    /// this node is not the leader.
     pub fn replicated_at(&self) -> Option<InstantOf<E>> {
-        self.of_majority(|voter| self.0.peers.progress.delivered_at(voter)).filter(|_| self.is_leader()).flatten()
+        self.majority_value(|voter| self.0.peers.progress.delivered_at(voter)).filter(|_| self.is_leader()).flatten()
     }
 
-    /// Bytes per second that a majority has received from this node during the last `time`, in all groups together.
+    /// Returns the rate in bytes per second at which a majority has received entries from this node during the last
+    /// `time`, summed over all groups.
     pub fn majority_rate(&self, time: Duration) -> u64 {
-        self.of_majority(|voter| self.0.peers.progress.link_rate(voter, time)).unwrap_or(0)
+        self.majority_value(|voter| self.0.peers.progress.link_rate(voter, time)).unwrap_or(0)
     }
 
-    /// The last time at which bytes of entries arrived here from a leader.
+    /// Returns the last time at which this node received bytes of log entries from a leader.
     pub fn received_at(&self) -> Option<InstantOf<E>> {
         self.0.peers.progress.received_at()
     }
 
-    /// The highest value that enough other voters reach to form a majority with this node.
-    fn of_majority<T: Ord>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
+    /// Computes `value` for each other voter, and returns the highest result that enough of them reach to form a
+    /// majority together with this node.
+    fn majority_value<T: Ord>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
         let membership = self.0.raft.server_metrics().borrow_watched().membership_config.clone();
         let mut values: Vec<T> = membership.voter_ids().filter(|voter| *voter != self.0.node).map(value).collect();
         values.sort_unstable();

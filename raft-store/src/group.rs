@@ -1,5 +1,5 @@
-//! The handle of one group, as the layers above use it: propose, read barrier, local reads, status. Nothing
-//! above this file uses openraft.
+//! The handle through which higher layers use one Raft group: proposals, read barriers, local reads and status. Those
+//! layers do not use openraft directly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,15 +34,15 @@ use crate::waits::{Waiter, Waits};
 use crate::wal::GroupLog;
 use crate::watched::WatchReceiverOf;
 
-/// Applied entries that the subscriber may lag behind before `apply` waits for it.
-const EVENTS_MAX: usize = 1024;
+/// Maximum number of applied entries that are queued for the event subscriber. Beyond it, `apply` waits.
+const EVENT_QUEUE_CAPACITY: usize = 1024;
 
 /// A committed and applied proposal.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Committed {
-    /// Its log index.
+    /// The log index of the proposal's entry.
     pub index: u64,
-    /// The machine's answer.
+    /// The state machine's reply to the proposal.
     pub reply: log::Reply,
 }
 
@@ -52,7 +52,7 @@ pub enum ProposeError {
     /// This node does not lead the group, or is no longer sure that it does. Nothing was appended.
     #[error("this node does not lead the group; the leader is {leader:?}")]
     NotLeader {
-        /// The leader, if known and not in doubt.
+        /// The current leader, if this node knows it for certain.
         leader: Option<NodeId>,
     },
     /// The answer was lost. The proposal may or may not be committed.
@@ -64,7 +64,7 @@ pub enum ProposeError {
     Fault(String),
 }
 
-/// An index was not applied in time.
+/// The error when waiting for a log index to be applied has timed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("index {wanted} was not applied in time: this node has only reached {applied}")]
 pub struct NotApplied {
@@ -77,48 +77,49 @@ pub struct NotApplied {
 /// The role of a node in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Orders the log.
+    /// The node leads the group and appends to its log.
     Leader,
-    /// Votes and follows.
+    /// The node replicates the leader's log and votes in elections.
     Follower,
-    /// Stands for election.
+    /// The node is standing for election.
     Candidate,
-    /// Follows without a vote.
+    /// The node replicates the leader's log but does not vote.
     Learner,
-    /// Stopped.
+    /// The group's Raft instance has stopped on this node.
     Stopped,
 }
 
-/// The state of a group on this node. An index is 0 if there is none.
+/// The status of a group on this node. An index is 0 if there is no such entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// The group.
+    /// The id of the group.
     pub group: GroupId,
     /// The role of this node.
     pub role: Role,
-    /// Term.
+    /// The current Raft term.
     pub term: u64,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// Last entry in this node's log.
+    /// Index of the last entry in this node's log.
     pub last_index: u64,
-    /// Last entry that is known to be committed.
+    /// Index of the last entry that is known to be committed.
     pub committed_index: u64,
-    /// Last entry that is applied here.
+    /// Index of the last entry that this node has applied.
     pub applied_index: u64,
-    /// Last entry that was purged from the log.
+    /// Index of the last entry that was purged from the log.
     pub purged_index: u64,
-    /// Last entry in the newest snapshot.
+    /// Index of the last entry in the newest snapshot.
     pub snapshot_index: u64,
-    /// Last entry in the tables on disk.
+    /// Index of the last entry whose changes a checkpoint has written to the tables on disk.
     pub checkpoint_index: u64,
-    /// Voters, ascending.
+    /// The node ids of the voters, in ascending order.
     pub voters: Vec<NodeId>,
-    /// On the leader: the last entry up to which each other member's log is known to match.
+    /// For each other member, the index up to which its log is known to match the leader's. Empty on other nodes than
+    /// the leader.
     pub matched: BTreeMap<NodeId, u64>,
-    /// State hash at the newest applied multiple of 256, with that index.
+    /// The newest applied index that is a multiple of 256, and the state hash at that index.
     pub state_hash: (u64, [u8; 32]),
-    /// Damaged sealed segments on this node, by id. Reads are verified and never return their damaged parts.
+    /// Ids of the damaged sealed segments on this node. Reads are verified and never return the damaged parts.
     pub damaged_segments: Vec<u64>,
 }
 
@@ -138,7 +139,7 @@ pub(crate) struct Inner<E: Env> {
     pub waits: Waits,
     pub followers: Arc<Followers<E>>,
     pub peers: Arc<GroupPeers<E>>,
-    /// Number of the newest wipe that is complete on this node.
+    /// Sequence number of the newest wipe that this node has completed.
     pub wiped: AtomicU64,
 }
 
@@ -149,7 +150,7 @@ impl<E: Env> Clone for Group<E> {
 }
 
 impl<E: Env> Group<E> {
-    /// The group.
+    /// Returns the id of the group.
     pub fn id(&self) -> GroupId {
         self.0.id
     }
@@ -162,12 +163,12 @@ impl<E: Env> Group<E> {
         }
     }
 
-    /// True if the group has its first membership on this node.
+    /// Returns whether this node knows a membership of the group, which means that the group has been formed.
     pub fn is_initialized(&self) -> bool {
         self.members().next().is_some()
     }
 
-    /// The members of the newest membership that this node knows, with their directories.
+    /// Returns the node id and data directory id of each member, from the newest membership that this node knows.
     pub fn members(&self) -> impl Iterator<Item = (NodeId, DirectoryId)> {
         let membership = self.0.raft.server_metrics().borrow_watched().membership_config.clone();
         let members: Vec<_> = membership.nodes().map(|(id, member)| (*id, member.directory)).collect();
@@ -190,29 +191,30 @@ impl<E: Env> Group<E> {
         }
     }
 
-    /// Returns the index that a linearizable read must wait for. By then, a majority of the voters has
-    /// confirmed that this node leads, in answer to requests that were sent after the call.
+    /// Returns the index that a linearizable read must wait for. Before this returns, a majority of the voters has
+    /// confirmed that this node is the leader, in answer to requests sent after the call began.
     pub async fn read_index(&self) -> Result<u64, ProposeError> {
         self.read_index_for(None).await
     }
 
-    /// The vote that this node holds now, for the leader's [`read_index_for`](Self::read_index_for).
+    /// Returns this node's current Raft vote, which a follower passes to the leader's
+    /// [`read_index_for`](Self::read_index_for).
     pub async fn current_vote(&self) -> Option<peer::Vote> {
         self.0.raft.with_raft_state(|state| encode_vote(state.vote_ref())).await.ok()
     }
 
-    /// Like [`read_index`](Self::read_index), for a read on another node. `reader` names that node and a vote that
-    /// it held after the read began. If that vote is this leader's, the node counts towards the majority, so that
-    /// a group of three needs no further round trip.
+    /// Like [`read_index`](Self::read_index), but for a read on a follower. `reader` is that follower and a vote that
+    /// it held after the read began. If the vote is for this leader, the follower counts towards the majority, so a
+    /// group of three needs no further round trip.
     pub async fn read_index_for(&self, reader: Option<(NodeId, peer::Vote)>) -> Result<u64, ProposeError> {
         if mutants::is("reads-by-openraft") {
             return self.read_index_by_openraft().await;
         }
         let node = self.0.node;
-        let leading = self.0.raft.with_raft_state(move |state| Leading::of::<E>(node, state)).await;
+        let leading = self.0.raft.with_raft_state(move |state| LeaderState::from_raft_state::<E>(node, state)).await;
         let leading = leading.map_err(|fatal| ProposeError::Fault(fatal.to_string()))?;
         let not_leader = |leader| ProposeError::NotLeader { leader };
-        let Leading { vote, membership, read_index } = leading.map_err(not_leader)?;
+        let LeaderState { vote, membership, read_index } = leading.map_err(not_leader)?;
         if !mutants::is("reads-unconfirmed") {
             let follower = reader.filter(|(_, held)| decode_vote(held) == vote).map(|(node, _)| node);
             self.0.followers.confirm(vote, &membership, follower).await.map_err(not_leader)?;
@@ -220,8 +222,8 @@ impl<E: Env> Group<E> {
         Ok(read_index)
     }
 
-    /// The same through openraft, which is given earlier answers for heartbeats that are answered late
-    /// (`network/heartbeats.rs`), and so may confirm a deposed leader. It serves only as a planted bug.
+    /// Gets the read index from openraft. This is only a planted bug: late heartbeats get earlier answers
+    /// (`network/heartbeats.rs`), so openraft may confirm a leader that has been deposed.
     async fn read_index_by_openraft(&self) -> Result<u64, ProposeError> {
         match self.0.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(read.log_id().index),
@@ -233,13 +235,13 @@ impl<E: Env> Group<E> {
         }
     }
 
-    /// Registers a reader that waits for commits, until the guard is dropped. The leader then tells this node
-    /// of each commit at once.
+    /// Registers a local reader that waits for commits, until the guard is dropped. Meanwhile the leader notifies this
+    /// node of each commit without delay.
     pub fn await_commits(&self) -> Waiter {
         self.0.waits.enter()
     }
 
-    /// Waits until `index` is applied here, for `patience` at most.
+    /// Waits until this node has applied `index`. Fails if that takes longer than `patience`.
     pub async fn wait_applied(&self, index: u64, patience: Duration) -> Result<(), NotApplied> {
         let mut applied = self.0.replica.applied();
         let now = *applied.borrow_watched();
@@ -257,21 +259,23 @@ impl<E: Env> Group<E> {
         *self.0.replica.applied().borrow_watched()
     }
 
-    /// Reads the machine locally. Keep it short, since `apply` waits meanwhile.
+    /// Calls `read` with this node's state machine. Keep `read` short, since it blocks `apply`.
     pub fn view<T>(&self, read: impl FnOnce(&GroupMachine) -> T) -> T {
         self.0.replica.view(read)
     }
 
-    /// Subscribes to everything that is applied from now on. There is one subscriber: a later call replaces
-    /// it, and `apply` waits while it lags behind.
+    /// Subscribes to the events of all entries that are applied from now on. There is only one subscriber, so a later
+    /// call replaces the earlier one. `apply` waits while the subscriber lags behind.
     pub fn subscribe_events(&self) -> mpsc::Receiver<Arc<AppliedEntry>> {
-        self.0.replica.subscribe(EVENTS_MAX)
+        self.0.replica.subscribe(EVENT_QUEUE_CAPACITY)
     }
 
-    /// Reads the deliveries of a room from a sequence on: at most `count_max` deliveries and `bytes_max`
-    /// bytes, but at least one if there is any. Empty just beyond the head. Deliveries below the room's floor
-    /// are refused, even while their segment is still here. If the data is damaged on disk, waits for its
-    /// repair. Erased messages have no content.
+    /// Reads a room's stored deliveries, starting at the sequence `from`. Returns at most `count_max` deliveries and
+    /// `bytes_max` bytes, but at least one delivery if there is any. The result is empty if `from` is the room's next
+    /// sequence.
+    ///
+    /// A sequence below the room's floor is refused, even if its segment still exists. If the data is damaged on disk,
+    /// the call waits for the repair. Erased messages are returned without content.
     pub async fn read_timeline(
         &self,
         room: RoomId,
@@ -297,19 +301,20 @@ impl<E: Env> Group<E> {
         Ok(deliveries)
     }
 
-    /// Number of the newest wipe whose bytes are in none of this node's files any more.
+    /// Returns the number of the newest wipe that this node has completed. The bytes that it deleted are in none of
+    /// this node's files.
     pub fn wiped(&self) -> u64 {
         self.0.wiped.load(Ordering::Relaxed)
     }
 
-    /// Checks that `from` is on a room's timeline or just beyond it, and returns the head.
+    /// Checks that `from` lies between the room's floor and its next sequence. Returns the room's newest sequence.
     fn check_range(&self, room: RoomId, from: Sequence) -> Result<Sequence, TimelineError> {
         let row = self.view(|machine| machine.room(room)).ok_or(TimelineError::NotFound)?;
         let (floor, head) = (Sequence(row.floor), Sequence(row.next_sequence.saturating_sub(1)));
         if (floor..=head.next()).contains(&from) { Ok(head) } else { Err(TimelineError::OutOfRange { floor, head }) }
     }
 
-    /// Length and hash of a sealed segment, for the proposal of `SegmentSealed`.
+    /// Returns the length and hash of a sealed segment, which the leader proposes in `SegmentSealed`.
     pub fn sealed_segment(&self, segment: u64) -> Option<SegmentEntry> {
         self.0.replica.segments.sealed(segment)
     }
@@ -343,33 +348,33 @@ impl<E: Env> Group<E> {
         self.0.raft.server_metrics().borrow_watched().current_leader
     }
 
-    /// True if this node leads, as far as it knows.
+    /// Returns whether this node believes that it is the leader.
     pub fn is_leader(&self) -> bool {
         self.leader() == Some(self.0.node)
     }
 
-    /// Follows leader, term and membership.
+    /// Returns a watcher for changes of the group's leader, term and membership.
     pub fn watch(&self) -> StatusWatch<E> {
         StatusWatch(self.0.raft.server_metrics())
     }
 
-    /// The current state hash, with its index.
+    /// Returns the last applied index and the state hash at that index.
     pub fn state_hash_now(&self) -> (u64, StateHash) {
         self.0.replica.hash_now()
     }
 
-    /// The free space of the node.
+    /// Returns the monitor of the node's free disk space.
     pub fn space(&self) -> &Space<E> {
         &self.0.space
     }
 
-    /// The time that the current write of the log has taken so far.
+    /// Returns how long the current write to the write-ahead log has been running, or zero if there is none.
     pub fn disk_waits(&self) -> Duration {
         self.0.log.disk_waits()
     }
 
-    /// Builds a snapshot of the applied state, and purges the log below the older of the two snapshots that
-    /// are kept. Returns the index of the snapshot's last entry.
+    /// Builds a snapshot of the applied state, and purges the log up to the older of the two retained snapshots.
+    /// Returns the index of the new snapshot's last entry.
     pub async fn snapshot(&self) -> Result<u64, StoreError> {
         Ok(self.build_snapshot().await?.index().unwrap_or(0))
     }
@@ -377,7 +382,7 @@ impl<E: Env> Group<E> {
     pub(crate) async fn build_snapshot(&self) -> Result<SnapshotData, StoreError> {
         let stopped = |why: String| StoreError::Raft { group: self.id(), why };
         // Other groups must not wait for this group's rewrites.
-        self.0.replica.rewritten().await?;
+        self.0.replica.wait_for_rewrites().await?;
         let _one = self.0.build.acquire().await.map_err(|_| stopped("the store is shut down".into()))?;
         let built = self.0.replica.build_snapshot(&self.0.synced).await?;
         self.0.raft.trigger().snapshot().await.map_err(|e| stopped(e.to_string()))?;
@@ -388,7 +393,7 @@ impl<E: Env> Group<E> {
     }
 }
 
-/// Follows leader, term and membership of a group.
+/// Watches a group for changes of its leader, term and membership.
 pub struct StatusWatch<E: Env>(WatchReceiverOf<E, openraft::metrics::RaftServerMetrics<TypeConfig<E>>>);
 
 impl<E: Env> StatusWatch<E> {
@@ -403,17 +408,19 @@ impl<E: Env> StatusWatch<E> {
     }
 }
 
-/// A leadership of this node, read from Raft's own state: metrics lag behind what other nodes may have seen.
-struct Leading {
+/// This node's state as the leader of a group. It is read directly from Raft, because Raft's metrics can lag behind
+/// what other nodes have already seen.
+struct LeaderState {
     vote: Vote,
     membership: Arc<StoredMembership>,
     /// An index at or above every entry committed so far.
     read_index: u64,
 }
 
-impl Leading {
-    /// Reads it from Raft's state. The error names the current leader, if this node knows it.
-    fn of<E: Env>(node: NodeId, state: &RaftState<TypeConfig<E>>) -> Result<Self, Option<NodeId>> {
+impl LeaderState {
+    /// Extracts the leader's state from Raft's state. If `node` is not the leader, the error is the known leader, if
+    /// any.
+    fn from_raft_state<E: Env>(node: NodeId, state: &RaftState<TypeConfig<E>>) -> Result<Self, Option<NodeId>> {
         let vote = *state.vote_ref();
         let leader = vote.leader_id.node_id;
         if state.server_state != ServerState::Leader {
@@ -427,11 +434,11 @@ impl Leading {
 }
 
 fn not_leader<E: Env>(forward: &ForwardToLeader<TypeConfig<E>>) -> ProposeError {
-    ProposeError::NotLeader { leader: not_leader_of(forward) }
+    ProposeError::NotLeader { leader: known_leader_of(forward) }
 }
 
-/// The leader named by a refusal, if it is certain.
-pub(crate) fn not_leader_of<E: Env>(forward: &ForwardToLeader<TypeConfig<E>>) -> Option<NodeId> {
+/// Returns the leader that openraft's `ForwardToLeader` error names, or `None` if the leadership is in doubt.
+pub(crate) fn known_leader_of<E: Env>(forward: &ForwardToLeader<TypeConfig<E>>) -> Option<NodeId> {
     match forward.reason {
         ForwardReason::NotLeader => forward.leader_id,
         // Either this node leads but is not sure of it, or another one is about to.

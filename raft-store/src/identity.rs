@@ -1,12 +1,12 @@
-//! The owner of a data directory: cluster, node, and a uuid of the directory itself.
+//! The identity of a data directory: its cluster id, its node id, and a UUID of the directory itself.
 //!
-//! It is created once, in three fsynced steps: `identity.minting` names the ids, the store creates its WAL,
-//! and a rename to `identity` confirms that both exist. A crash in between starts over. An identity without a
-//! WAL, or a WAL without an identity, is a lost or copied disk and is refused, because a node that has
-//! forgotten its votes can undo what others were promised.
+//! The identity is created once, in three fsynced steps: the ids are written to `identity.minting`, the store creates
+//! its WAL, and the file is renamed to `identity` to confirm that both exist. After a crash in between, the WAL is
+//! created again. An identity without a WAL, or a WAL without an identity, means a lost or partly copied disk. Such a
+//! directory is refused, because a node that has forgotten its votes can make the cluster lose acknowledged data.
 //!
-//! The promise (`promise`) stores the state of cluster formation: the plan, the initializer and, once the
-//! cluster has formed, its members.
+//! The file `promise` stores the state of cluster formation: the plan's hash, the node that initialises the cluster
+//! and, once the cluster has formed, its members.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,74 +25,74 @@ use text::Fields;
 /// The newest format of a data directory that this version reads and writes.
 pub const FORMAT_VERSION: u32 = 1;
 
-const IDENTITY: &str = "identity";
-const MINTING: &str = "identity.minting";
-const PROMISE: &str = "promise";
-/// The file of the data directory that is locked while a process uses it.
+const IDENTITY_FILE: &str = "identity";
+const PENDING_IDENTITY_FILE: &str = "identity.minting";
+const PROMISE_FILE: &str = "promise";
+/// Name of the file in the data directory that a process locks while it uses the directory.
 pub const LOCK: &str = "lock";
 /// The directory of the write-ahead log inside the data directory.
 pub const WAL_DIR: &str = "wal";
 
-/// The owner of a data directory.
+/// Identifies a data directory, and the cluster and node to which it belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster to which the directory belongs.
     pub cluster: ClusterId,
-    /// The node.
+    /// The node to which the directory belongs.
     pub node: NodeId,
-    /// The directory itself: each disk has its own id.
+    /// A random id that is generated when the directory is first used, so that a replaced disk is recognised.
     pub directory: DirectoryId,
-    /// Settings that must be equal on all nodes; `None` if there is nothing to compare with.
+    /// The settings that must be equal on all nodes. With `None`, they are not compared with those of peers.
     pub agreed: Option<Agreed>,
 }
 
 /// The reason why a data directory is refused.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// It belongs to another cluster.
+    /// The directory belongs to another cluster.
     #[error(
         "data directory {path}: it belongs to cluster {found}, expected cluster {expected}; \
          point the node at its own directory"
     )]
     OtherCluster {
-        /// The directory.
+        /// Path of the data directory.
         path: PathBuf,
-        /// Its cluster.
+        /// The cluster id that is stored in the directory.
         found: ClusterId,
-        /// The configured one.
+        /// The cluster id in the node's configuration.
         expected: ClusterId,
     },
-    /// It belongs to another node.
+    /// The directory belongs to another node.
     #[error(
         "data directory {path}: it belongs to node {found}, expected node {expected}; \
          point the node at its own directory"
     )]
     OtherNode {
-        /// The directory.
+        /// Path of the data directory.
         path: PathBuf,
-        /// Its node.
+        /// The node id that is stored in the directory.
         found: NodeId,
-        /// The configured one.
+        /// The node id in the node's configuration.
         expected: NodeId,
     },
-    /// A newer version wrote it.
+    /// The directory has a newer format than this version can read.
     #[error(
         "data directory {path}: format version {found}, expected at most {FORMAT_VERSION}; \
          start the newer unibus-node that wrote it"
     )]
     NewerVersion {
-        /// The directory.
+        /// Path of the data directory.
         path: PathBuf,
-        /// Its version.
+        /// The format version that is stored in the directory.
         found: u32,
     },
-    /// Another process uses it.
+    /// Another process has locked the directory.
     #[error("data directory {path}: in use by another process, expected to be the only one; stop the other node")]
     InUse {
-        /// The directory.
+        /// Path of the data directory.
         path: PathBuf,
     },
-    /// It was partly wiped, or its disk was lost.
+    /// The directory has an identity but no write-ahead log: it was partly wiped, or a disk was lost.
     #[error(
         "data directory {path}: it has an identity (node {node}) but no write-ahead log, expected both; the disk was \
          wiped or lost. Under its old id, the node could make the cluster lose acknowledged data, so replace it with \
@@ -100,54 +100,54 @@ pub enum IdentityError {
          majority"
     )]
     WithoutWal {
-        /// The directory.
+        /// Path of the data directory.
         path: PathBuf,
-        /// The node.
+        /// The node id that is stored in the directory.
         node: NodeId,
     },
-    /// It was partly copied.
+    /// The directory has a write-ahead log but no identity: it was only partly copied.
     #[error(
         "data directory {path}: it has a write-ahead log but no identity, expected both; restore the file `identity`, \
          or replace the node with `unibus-node plan --add`, then `unibusctl node replace`; the other nodes keep \
          working as long as they are a majority"
     )]
     WithoutIdentity {
-        /// The directory.
+        /// Path of the data directory.
         path: PathBuf,
     },
-    /// It was written with another value of a setting that determines where replicas' data is placed or cut.
+    /// The directory was written with a different value of a setting that determines the layout of the data.
     #[error(
         "data directory {path}: it was written with {} = {}, but the node was started with {}; this setting must be \
          the same on all nodes and can never change, so set it back in node.toml",
         setting.key, setting.one, setting.other
     )]
     OtherSetting {
-        /// The directory.
+        /// Path of the data directory.
         path: PathBuf,
         /// The setting, with the directory's value and the configured one.
         setting: Differing,
     },
-    /// The contents of one of its files are wrong.
+    /// One of the directory's identity files is damaged.
     #[error(
         "{file}: found {found}, expected {expected}; replace the node with `unibus-node plan --add`, then `unibusctl \
          node replace`; the other nodes keep working as long as they are a majority"
     )]
     Damaged {
-        /// The file.
+        /// Path of the damaged file.
         file: PathBuf,
         /// The contents that were found.
         found: String,
         /// The contents that were expected.
         expected: &'static str,
     },
-    /// An operation of the system failed.
+    /// A file operation failed.
     #[error("{step} {path}: {source}")]
     Io {
         /// The failed operation.
         step: &'static str,
-        /// The file.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
-        /// The system's error.
+        /// The operating system's error.
         source: io::Error,
     },
 }
@@ -180,7 +180,7 @@ impl Identity {
         Ok((found, lock))
     }
 
-    /// Adds the settings that must be equal on all nodes.
+    /// Returns this identity with the settings that must be equal on all nodes attached.
     pub fn agreeing(self, agreed: Agreed) -> Self {
         Self { agreed: Some(agreed), ..self }
     }
@@ -189,28 +189,28 @@ impl Identity {
     /// a WAL without an identity.
     pub async fn load<E: Env>(env: &E, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let wal = has_wal(env, dir).await?;
-        if let Some(found) = Self::read(env, &dir.join(IDENTITY)).await? {
+        if let Some(found) = Self::read(env, &dir.join(IDENTITY_FILE)).await? {
             let without = IdentityError::WithoutWal { path: dir.to_path_buf(), node: found.node };
             return if wal { Ok(Some(found)) } else { Err(without) };
         }
-        match Self::read(env, &dir.join(MINTING)).await? {
+        match Self::read(env, &dir.join(PENDING_IDENTITY_FILE)).await? {
             Some(minting) => Ok(Some(minting)),
             None if wal => Err(IdentityError::WithoutIdentity { path: dir.to_path_buf() }),
             None => Ok(None),
         }
     }
 
-    /// True if the identity was created but its WAL was not finished. The contents of the WAL do not count
-    /// then.
+    /// Returns whether the creation of the directory is unfinished: the identity is written, but the WAL is not
+    /// confirmed. Any WAL in such a directory is discarded.
     pub(crate) async fn is_minting<E: Env>(env: &E, dir: &Path) -> Result<bool, IdentityError> {
-        let minted = exists(env, &dir.join(IDENTITY)).await?;
-        Ok(!minted && exists(env, &dir.join(MINTING)).await?)
+        let minted = exists(env, &dir.join(IDENTITY_FILE)).await?;
+        Ok(!minted && exists(env, &dir.join(PENDING_IDENTITY_FILE)).await?)
     }
 
     /// Records durably that both identity and WAL exist.
     pub(crate) async fn finish_minting<E: Env>(env: &E, dir: &Path) -> Result<(), IdentityError> {
-        let to = dir.join(IDENTITY);
-        env.disk().rename(&dir.join(MINTING), &to).await.map_err(io_at("rename", &to))?;
+        let to = dir.join(IDENTITY_FILE);
+        env.disk().rename(&dir.join(PENDING_IDENTITY_FILE), &to).await.map_err(io_at("rename", &to))?;
         env.disk().sync_dir(dir).await.map_err(io_at("sync", dir))
     }
 
@@ -222,7 +222,7 @@ impl Identity {
         fields.push("cluster", identity.cluster);
         fields.push("node", identity.node);
         fields.push("directory", identity.directory);
-        write(env, dir, MINTING, fields).await?;
+        write(env, dir, PENDING_IDENTITY_FILE, fields).await?;
         Ok(identity)
     }
 
@@ -237,12 +237,13 @@ impl Identity {
     }
 }
 
-/// A node's commitment from the formation of the cluster.
+/// What a node has durably agreed to while the cluster was formed: the plan, the initialising node and the first
+/// members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promise {
-    /// SHA-256 of the plan.
+    /// SHA-256 hash of the cluster's plan.
     pub plan_hash: [u8; 32],
-    /// The directory of the node that initialises the cluster.
+    /// Id of the data directory of the node that initialises the cluster.
     pub initializer: DirectoryId,
     /// The first membership, once the cluster has formed.
     pub formed: Option<BTreeMap<NodeId, DirectoryId>>,
@@ -251,7 +252,7 @@ pub struct Promise {
 impl Promise {
     /// Loads the promise in `dir`, if one was made.
     pub async fn load<E: Env>(env: &E, dir: &Path) -> Result<Option<Self>, IdentityError> {
-        let file = &dir.join(PROMISE);
+        let file = &dir.join(PROMISE_FILE);
         let Some(fields) = read_fields(env, file, "unibus-promise").await? else { return Ok(None) };
         let plan: ClusterId = fields.take(file, "plan", "32 hexadecimal digits")?;
         let rest: ClusterId = fields.take(file, "plan-rest", "32 hexadecimal digits")?;
@@ -276,7 +277,7 @@ impl Promise {
         for (node, directory) in self.formed.iter().flatten() {
             fields.push("member", format_args!("{node} {directory}"));
         }
-        write(env, dir, PROMISE, fields).await
+        write(env, dir, PROMISE_FILE, fields).await
     }
 }
 
@@ -319,14 +320,14 @@ async fn read_fields<E: Env>(env: &E, file: &Path, what: &'static str) -> Result
     }
     let read = async {
         let open = env.disk().open(file, OpenMode::Read).await?;
-        let len = open.len().await?.min(text::BYTES_MAX);
+        let len = open.len().await?.min(text::FILE_BYTES_MAX);
         open.read_at(0, len as usize).await
     };
     let bytes = read.await.map_err(io_at("read", file))?;
     match Fields::parse(file, what, &bytes) {
         Ok(fields) => Ok(Some(fields)),
         Err(error) => {
-            let fields = Fields::correct(file, what, &bytes).ok_or(error)?;
+            let fields = Fields::correct_bit_flip(file, what, &bytes).ok_or(error)?;
             tracing::warn!(file = %file.display(), "corrected one flipped bit");
             if let (Some(dir), Some(name)) = (file.parent(), file.file_name()) {
                 // If this fails, the next start corrects the file again.

@@ -1,4 +1,4 @@
-//! The inspection of a group, for comparing its replicas.
+//! Methods that inspect a group's replica, so that it can be compared with the replicas on other nodes.
 
 use crate::env::Env;
 use crate::group::Group;
@@ -6,20 +6,19 @@ use crate::segment::SegmentEntry;
 use crate::tables::StateHash;
 
 impl<E: Env> Group<E> {
-    /// The state hash at `index`. Hashes are taken at each multiple of 256 and at each tick, and kept for a
-    /// while.
+    /// Returns the state hash at `index`, if it is still remembered. Hashes are recorded at each multiple of 256 and at
+    /// each tick entry, and only the newest are kept.
     pub fn state_hash_at(&self, index: u64) -> Option<StateHash> {
         self.0.replica.hash_at(index)
     }
 
-    /// Stops this node after a comparison found that its replica differs from the others. If most of the
-    /// others agree with each other, the node takes their state at its next start; otherwise it is not known
-    /// which replica is right.
+    /// Stops this node because its replica was found to differ from the others. If `others_agree`, the node replaces
+    /// its state with the majority's at its next start. Otherwise it is not known which replica is right.
     pub async fn distrust(&self, why: String, others_agree: bool) {
         self.0.replica.distrust(why, others_agree).await;
     }
 
-    /// Changes this replica's state without the log, as faulty memory would.
+    /// Corrupts this replica's state without a log entry, as faulty memory would. For tests.
     #[cfg(any(test, feature = "testing"))]
     pub fn spoil(&self) {
         self.0.replica.spoil();
@@ -30,8 +29,8 @@ impl<E: Env> Group<E> {
         self.0.replica.segments.manifest().into_iter().filter(|segment| segment.sealed).collect()
     }
 
-    /// Verifies every sealed segment that is fully written, at full speed. Returns the damaged ones, each
-    /// with the problem found.
+    /// Verifies every fully written sealed segment, without a rate limit. Returns the id of each damaged segment and a
+    /// description of the damage.
     pub async fn scrub(&self) -> Vec<(u64, String)> {
         let segments = &self.0.replica.segments;
         let mut damaged = vec![];
@@ -42,13 +41,13 @@ impl<E: Env> Group<E> {
         damaged
     }
 
-    /// The snapshots that are kept, each with the index of its last entry and the BLAKE3 hash of its
-    /// manifest. Replicas have equal manifests at equal indexes.
+    /// Returns, for each retained snapshot, the index of its last entry and the BLAKE3 hash of its manifest. Replicas
+    /// have equal manifests at equal indexes.
     pub fn snapshots(&self) -> Vec<(u64, [u8; 32])> {
         self.0.replica.snapshots.manifests()
     }
 
-    /// Bytes of log since a snapshot was last requested.
+    /// Returns the bytes of log that were applied since the log's growth last triggered a snapshot.
     pub fn log_bytes(&self) -> u64 {
         self.0.replica.log_bytes()
     }

@@ -1,4 +1,4 @@
-//! Planned changes of leadership: a leader hands it over, or another node takes it at the leader's request.
+//! Planned changes of leadership: a leader transfers it, or another node takes over at the leader's request.
 
 use std::time::Duration;
 
@@ -10,13 +10,14 @@ use crate::distance::{allowance, extra_depth};
 use crate::env::{Env, Instant, WatchReceiver};
 use crate::group::Group;
 
-/// Most entries that a voter may lag behind to be handed the leadership; it would have to catch up first.
+/// Maximum number of entries by which the target of a leadership transfer may lag, since it must catch up first.
 const TRANSFER_LAG_MAX: u64 = 64;
-/// Bytes that a distant voter may always lack: a quarter of a second at 1 Mbit/s.
+/// Bytes of log by which a distant target of a leadership transfer may always lag: a quarter of a second at 1 Mbit/s.
 const TRANSFER_LAG_BYTES: u64 = 32 << 10;
 
 impl<E: Env> Group<E> {
-    /// Hands the leadership to `to`. Refuses if that cannot succeed, since the group takes no writes meanwhile.
+    /// Transfers the leadership to the voter `to`. Refuses a transfer that is unlikely to succeed, since the group
+    /// accepts no writes during the attempt.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), String> {
         self.check_transfer(to)?;
         let vote = self.0.raft.metrics().borrow_watched().vote;
@@ -25,9 +26,9 @@ impl<E: Env> Group<E> {
         Ok(())
     }
 
-    /// Stands for election at once, at the request of the leader `from`. The voters grant it although they
-    /// still hear from that leader (Ongaro, Consensus: Bridging Theory and Practice, section 4.2.3). Entries
-    /// that the leader has not committed may be dropped.
+    /// Starts an election immediately, at the request of the current leader `from`. The voters grant their votes
+    /// although they still hear from that leader (Ongaro, Consensus: Bridging Theory and Practice, section 4.2.3).
+    /// Entries that the leader has not committed may be dropped.
     pub async fn take_over(&self, from: NodeId) -> Result<(), String> {
         let metrics = self.0.raft.metrics().borrow_watched().clone();
         if metrics.current_leader != Some(from) {
@@ -42,27 +43,30 @@ impl<E: Env> Group<E> {
         taken.map_err(|error| format!("take over {}: {error}", self.id()))
     }
 
-    /// True if a majority has answered this leader within `age`, even if only its heartbeats.
+    /// Returns whether a majority has answered this leader within `age`. Answers to heartbeats count.
     pub fn is_followed(&self, age: Duration) -> bool {
         let answered = self.0.raft.metrics().borrow_watched().last_quorum_acked;
         answered.is_some_and(|at| at.elapsed() <= age)
     }
 
-    /// Sends nothing to the followers until [`speak`](Self::speak), for a leader whose entries do not get
-    /// through: as long as its heartbeats do, nobody else stands for election. Raft lets such a leader step
-    /// down (Ongaro, section 6.2), which openraft does not. Returns the time until this takes effect: a
-    /// follower waits for the end of the leader's lease, then for its own timeout.
+    /// Stops sending anything to the followers until [`speak`](Self::speak) is called, so that they elect another
+    /// leader. Returns the time until they will do so: a follower waits for the leader's lease to end, and then for its
+    /// own election timeout.
+    ///
+    /// This is for a leader whose heartbeats arrive but whose entries do not. Raft lets such a leader step down
+    /// (Ongaro, section 6.2), but openraft does not.
     pub fn fall_silent(&self) -> Duration {
         self.0.followers.keep_silent(true);
         3 * self.0.peers.transport.timing.election_max + 2 * allowance(self.round_trip_max())
     }
 
-    /// Ends [`fall_silent`](Self::fall_silent).
+    /// Resumes sending to the followers after [`fall_silent`](Self::fall_silent).
     pub fn speak(&self) {
         self.0.followers.keep_silent(false);
     }
 
-    /// The number of elections that this node has taken part in within `time`, up to 16. Hand-overs do not count.
+    /// Returns the number of elections that this node took part in during the last `time`, up to 16. Leadership
+    /// transfers do not count.
     pub fn elections_within(&self, time: Duration) -> usize {
         self.0.peers.elections.count_within(time)
     }

@@ -1,7 +1,7 @@
-//! Durability and consensus: the only importer of openraft.
+//! Storage and consensus for a node. This is the only crate that imports openraft.
 //!
-//! A node opens one [`Store`]: all groups of the node over one write-ahead log. The layers above use the
-//! [`Group`] handles: propose, read barrier, local views, timelines, events.
+//! A node opens one [`Store`], which runs all of the node's Raft groups over one write-ahead log. Higher layers use a
+//! [`Group`] handle to propose commands, wait for a read barrier, read local state and messages, and receive events.
 //!
 //! - [`env`](mod@env): the node's access to the outside world; [`identity`]: the owner of a directory;
 //! - [`wal`]: the log of all groups; [`log`]: openraft's view of it;

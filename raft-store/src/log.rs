@@ -1,8 +1,8 @@
-//! openraft's log storage, over a group's part of the WAL.
+//! Implements openraft's log storage on a group's part of the write-ahead log (WAL).
 //!
-//! Truncations and purges are only queued, in order. Entries are readable at once and acknowledged after
-//! their sync; only votes are waited for. openraft counts entries and never bytes, so the byte limits are
-//! here.
+//! Truncations and purges are queued in order, and return without waiting for the disk. Entries are readable at once,
+//! and are acknowledged after their sync. Only saving a vote waits for the sync. openraft limits reads by entries and
+//! never by bytes, so this module enforces the byte limits.
 
 use std::fmt::Debug;
 use std::io;
@@ -19,10 +19,10 @@ use crate::env::Env;
 use crate::types::{Entry, LogId, Payload, Proposal, TypeConfig, Vote};
 use crate::wal::{Form, GroupLog, LogEntry};
 
-/// Payload bytes per read of the log, for a request to a follower or a step of `apply`.
+/// Maximum payload bytes per read of the log. One read fills a request to a follower or a batch for `apply`.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
-/// The log of a group. Clones share it.
+/// A group's Raft log, as openraft's log storage. Clones share the log.
 #[derive(Debug)]
 pub struct LogStore<E: Env>(GroupLog<E>);
 
@@ -33,12 +33,12 @@ impl<E: Env> Clone for LogStore<E> {
 }
 
 impl<E: Env> LogStore<E> {
-    /// Creates the log over a WAL handle.
+    /// Creates the log storage on a group's part of the write-ahead log.
     pub fn new(log: GroupLog<E>) -> Self {
         Self(log)
     }
 
-    /// The WAL handle.
+    /// Returns the group's handle to the write-ahead log.
     pub fn wal(&self) -> &GroupLog<E> {
         &self.0
     }

@@ -1,8 +1,8 @@
-//! The membership of a group, and changes to it in guarded steps.
+//! The membership of a Raft group, and changes to it in single compare-and-swap steps.
 //!
-//! openraft turns every change of voters into a joint one, in two entries. A crash in between leaves a joint
-//! membership, which is valid but must be ended ([`MembershipStep::FinishJoint`]). Each step names the
-//! membership for which it was decided, and is refused if that has changed.
+//! openraft changes the voters through a joint membership, which takes two log entries. A crash between the two leaves
+//! the joint membership, which is valid but must be ended ([`MembershipStep::FinishJoint`]). Each step names the
+//! membership for which it was planned, and is refused if the membership has changed since.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,23 +13,24 @@ use unibus_proto::peer;
 
 use crate::codec::{self, CodecError};
 use crate::env::{Env, WatchReceiver};
-use crate::group::{Group, not_leader_of};
+use crate::group::{Group, known_leader_of};
 use crate::types::{LogId, Member, StoredMembership};
 
 /// The membership of a group, as its leader knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMembership {
-    /// The log id of its entry; `None` before the group is formed.
+    /// The log id of the entry that set this membership, or `None` before the group is formed.
     pub at: Option<LogId>,
-    /// One set of voters, or two while it is joint: the old ones and the new ones.
+    /// One set of voters, or two sets during a joint membership: the old voters and the new ones.
     pub voters: Vec<BTreeSet<NodeId>>,
-    /// Voters and learners, with their directories.
+    /// All voters and learners, with the ids of their data directories.
     pub members: BTreeMap<NodeId, DirectoryId>,
-    /// True if it is committed.
+    /// True if the entry that set this membership is committed.
     pub committed: bool,
-    /// Last entry of the log.
+    /// Index of the last entry in the reporting node's log.
     pub last_index: u64,
-    /// On the leader: the last entry up to which the log of each other member is known to match.
+    /// For each other member, the index up to which its log is known to match the leader's. Empty on other nodes than
+    /// the leader.
     pub matched: BTreeMap<NodeId, u64>,
 }
 
@@ -40,7 +41,7 @@ pub enum MembershipStep {
     AddLearner(NodeId, DirectoryId),
     /// Turns learners into voters and removes voters from the group, in one change.
     ChangeVoters {
-        /// The new voters.
+        /// The learners that become voters.
         add: BTreeSet<NodeId>,
         /// The voters that leave.
         remove: BTreeSet<NodeId>,
@@ -51,16 +52,16 @@ pub enum MembershipStep {
     RemoveLearner(NodeId),
 }
 
-/// The reason why a step was not taken.
+/// The reason why a membership change failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
     /// This node does not lead the group. Nothing was changed.
     #[error("this node does not lead the group; the leader is {leader:?}")]
     NotLeader {
-        /// The leader, if known and not in doubt.
+        /// The current leader, if this node knows it for certain.
         leader: Option<NodeId>,
     },
-    /// The membership has changed since, or is changing. This step changed nothing.
+    /// The membership has changed since the step was planned, or another change is in progress. The step had no effect.
     #[error("the membership has changed since this step was planned: {0}")]
     Changed(String),
     /// The answer was lost. The membership may or may not have changed.
@@ -78,17 +79,18 @@ impl<E: Env> Group<E> {
             committed: metrics.membership_config == metrics.committed_membership_config,
             last_index: metrics.last_log_index.unwrap_or(0),
             matched: replication.map(|(id, matched)| (*id, matched.map_or(0, |id| id.index))).collect(),
-            ..GroupMembership::of(stored)
+            ..GroupMembership::from_stored(stored)
         }
     }
 
-    /// True if this node votes in the group, or is about to, as far as it knows.
+    /// Returns whether this node is a voter of the group, or is becoming one, according to the membership that it
+    /// knows.
     pub fn votes(&self) -> bool {
         self.membership().target_voters().contains(&self.0.node)
     }
 
-    /// Changes the membership by one step, if it is still the one at `expected`. Returns once the change is
-    /// committed.
+    /// Applies one step to the membership, provided that the log id of the current membership is `expected`. Returns
+    /// once the change is committed.
     pub async fn change_membership(
         &self,
         expected: Option<LogId>,
@@ -97,10 +99,10 @@ impl<E: Env> Group<E> {
         // Adding a learner must not remove voters.
         let retain = matches!(step, MembershipStep::AddLearner(..));
         let still = Precondition::LastMembershipLogId { last_membership_log_id: expected };
-        match self.0.raft.change_membership_if(changes(step), retain, [still]).await {
+        match self.0.raft.change_membership_if(to_openraft_change(step), retain, [still]).await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(MembershipError::NotLeader { leader: not_leader_of(&forward) })
+                Err(MembershipError::NotLeader { leader: known_leader_of(&forward) })
             }
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(
                 why,
@@ -113,7 +115,7 @@ impl<E: Env> Group<E> {
     }
 }
 
-fn changes(step: MembershipStep) -> ChangeMembers<NodeId, Member> {
+fn to_openraft_change(step: MembershipStep) -> ChangeMembers<NodeId, Member> {
     match step {
         MembershipStep::AddLearner(node, directory) => ChangeMembers::AddNodes([(node, Member { directory })].into()),
         MembershipStep::ChangeVoters { add, remove } => {
@@ -125,7 +127,7 @@ fn changes(step: MembershipStep) -> ChangeMembers<NodeId, Member> {
 }
 
 impl GroupMembership {
-    fn of(stored: &StoredMembership) -> Self {
+    fn from_stored(stored: &StoredMembership) -> Self {
         Self {
             at: *stored.log_id(),
             voters: stored.membership().get_joint_config().clone(),
@@ -136,17 +138,17 @@ impl GroupMembership {
         }
     }
 
-    /// The voters after the current change.
+    /// Returns the voters that the group will have once any change in progress is complete.
     pub fn target_voters(&self) -> BTreeSet<NodeId> {
         self.voters.last().cloned().unwrap_or_default()
     }
 
-    /// True if no change is under way.
+    /// Returns whether the membership is committed and no change is in progress.
     pub fn is_settled(&self) -> bool {
         self.committed && self.voters.len() == 1
     }
 
-    /// Encodes it as a message.
+    /// Encodes the membership as a report for a peer.
     pub fn encode(&self) -> peer::MembershipReport {
         let voters = |set: &BTreeSet<NodeId>| peer::VoterSet { node_ids: set.iter().map(|id| id.0).collect() };
         let member = |(id, directory): (&NodeId, &DirectoryId)| peer::Member {
@@ -167,7 +169,7 @@ impl GroupMembership {
         }
     }
 
-    /// Decodes it from a message.
+    /// Decodes a membership from a peer's report.
     pub fn decode(report: &peer::MembershipReport) -> Result<Self, CodecError> {
         let stored = codec::required(report.membership.as_ref(), "membership of a report")?;
         let matched = report.matched.iter().map(|matched| (NodeId(matched.node_id), matched.index));
@@ -175,13 +177,14 @@ impl GroupMembership {
             committed: report.committed,
             last_index: report.last_index,
             matched: matched.collect(),
-            ..Self::of(&codec::decode_stored_membership(stored)?)
+            ..Self::from_stored(&codec::decode_stored_membership(stored)?)
         })
     }
 }
 
 impl MembershipStep {
-    /// Encodes it as a message for the group's leader.
+    /// Encodes the step as a request to the group's leader. `expected` is the log id of the membership for which the
+    /// step was planned.
     pub fn encode(&self, group: u32, expected: Option<LogId>) -> peer::MembershipChange {
         use peer::membership_change::Step;
         let ids = |set: &BTreeSet<NodeId>| set.iter().map(|id| id.0).collect();
@@ -198,7 +201,7 @@ impl MembershipStep {
         peer::MembershipChange { group, expected: expected.as_ref().map(codec::encode_log_id), step: Some(step) }
     }
 
-    /// Decodes the step, with the log id of the membership for which it was decided.
+    /// Decodes a request into the log id of the membership for which the step was planned, and the step.
     pub fn decode(change: &peer::MembershipChange) -> Result<(Option<LogId>, Self), CodecError> {
         use peer::membership_change::Step;
         let ids = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect();

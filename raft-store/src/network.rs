@@ -1,4 +1,4 @@
-//! Raft between the nodes: openraft's messages over the streams of [`Net`](crate::env::Net).
+//! Sends openraft's messages between nodes, over the streams of [`Net`](crate::env::Net).
 //!
 //! Each group has, per peer, one long-lived append stream with a bounded window, control streams for votes and
 //! hand-overs (so that small requests do not wait behind large ones), and a bulk stream for each snapshot. The
@@ -57,7 +57,7 @@ pub(crate) use followers::Followers;
 pub(crate) use serve::{serve, serve_heartbeats};
 pub(crate) use transport::Transport;
 
-use append::{AppendLink, Context, Parking};
+use append::{AppendLink, IdleStreamSlot, SessionContext};
 use control::{ControlLink, response};
 use elections::Elections;
 use heartbeats::LatestAnswer;
@@ -65,54 +65,53 @@ use lazy_followers::LazyFollowers;
 use position::Position;
 use progress::Progress;
 
-/// Requests on an append stream that may wait for their answers between local nodes, where a larger window gains
-/// nothing.
-const WINDOW: usize = 4;
+/// Maximum number of unanswered requests on an append stream to a local peer, where a larger window gains nothing.
+const REQUESTS_IN_FLIGHT_MAX: usize = 4;
 
 type RpcResult<E, T> = Result<T, RPCError<TypeConfig<E>>>;
 type PerPeer<T> = Mutex<BTreeMap<(NodeId, DirectoryId), Arc<T>>>;
 
-/// Creates the clients of one group.
+/// openraft's network factory for one group: creates the group's client for each peer.
 pub struct Network<E: Env> {
     peers: Arc<GroupPeers<E>>,
 }
 
-/// The state that the clients and the served streams of one group share.
+/// A group's network state, shared by its outgoing clients and its incoming streams.
 pub(crate) struct GroupPeers<E: Env> {
     pub transport: Arc<Transport<E>>,
     pub elections: Elections<E>,
     pub progress: Arc<Progress<E>>,
     group: GroupId,
-    /// The source of snapshots.
+    /// The local replica, whose snapshots are sent to followers.
     replica: Arc<Replica<E>>,
     log: GroupLog<E>,
     lazy_followers: Arc<LazyFollowers>,
     links: PerPeer<ControlLink<E>>,
-    /// Number of snapshots that were sent. A snapshot changes a follower's [`Position`].
+    /// Number of snapshot transfers so far. A transfer makes the follower's cached [`Position`] stale.
     snapshots_sent: AtomicU64,
 }
 
-/// The traffic of a group's stream.
+/// The kind of Raft traffic that a stream carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StreamKind {
-    /// Appends; a client of this kind also sends votes.
+    /// Log entries. A client of this kind also sends vote requests.
     Replication,
-    /// Small requests, one at a time.
+    /// Heartbeats and other small requests, one at a time.
     Heartbeat,
-    /// One snapshot.
+    /// The transfer of one snapshot.
     Snapshot,
 }
 
-/// A client of one group to one peer.
+/// Sends one group's Raft requests to one peer.
 pub struct Client<E: Env> {
     peers: Arc<GroupPeers<E>>,
     peer: NodeId,
     member: Member,
     kind: StreamKind,
-    /// The vote under which openraft created the client; replication ends with that leadership.
+    /// This node's vote when openraft created the client. The client's replication ends when that leadership ends.
     vote: Option<Vote>,
     latest_heartbeat: Arc<LatestAnswer<E>>,
-    parking: Parking<E>,
+    idle_stream: IdleStreamSlot<E>,
     /// The value of [`GroupPeers::snapshots_sent`] when the append stream was last used.
     snapshots_seen: u64,
 }
@@ -139,12 +138,12 @@ impl<E: Env> Network<E> {
         Self { peers: Arc::new(peers) }
     }
 
-    /// The state that the clients share with the rest of the group.
+    /// Returns the network state that the group's clients and incoming streams share.
     pub(crate) fn peers(&self) -> Arc<GroupPeers<E>> {
         self.peers.clone()
     }
 
-    /// The leader's own questions to the followers, and its control over what they are sent.
+    /// Creates the handle with which a leader confirms its leadership and pauses sending to its followers.
     pub(crate) fn followers(&self) -> Arc<Followers<E>> {
         Arc::new(Followers::new(self.peers()))
     }
@@ -157,7 +156,7 @@ impl<E: Env> Network<E> {
             kind,
             vote: self.peers.log.state().vote,
             latest_heartbeat: Arc::default(),
-            parking: Arc::default(),
+            idle_stream: Arc::default(),
             snapshots_seen: 0,
         }
     }
@@ -180,16 +179,16 @@ impl<E: Env> RaftNetworkFactory<TypeConfig<E>> for Network<E> {
 }
 
 impl<E: Env> GroupPeers<E> {
-    fn stream(&self) -> peer::GroupStream {
+    fn group_stream(&self) -> peer::GroupStream {
         peer::GroupStream { group: self.group.0 }
     }
 
     /// Sends a small request and waits for its answer.
     async fn call(&self, (peer, member): (NodeId, Member), request: Request) -> Result<Response, String> {
         let link = self.links.lock().entry((peer, member.directory)).or_default().clone();
-        let open = || self.transport.open((peer, member), Purpose::Control(self.stream()), Lane::Control);
+        let open = || self.transport.open((peer, member), Purpose::Control(self.group_stream()), Lane::Control);
         let request = peer::RaftRequest { request: Some(request) };
-        self.transport.answered(peer, link.call(open, &request)).await.and_then(response)
+        self.transport.with_request_timeout(peer, link.call(open, &request)).await.and_then(response)
     }
 
     async fn heartbeat(
@@ -198,21 +197,22 @@ impl<E: Env> GroupPeers<E> {
         append: peer::AppendRequest,
     ) -> Result<Response, String> {
         if self.transport.env.net().is_legacy(peer) {
-            let sent_ms = Some(self.transport.delays.stamp());
+            let sent_ms = Some(self.transport.delays.timestamp_ms());
             return self.call((peer, member), Request::Append(peer::AppendRequest { sent_ms, ..append })).await;
         }
         heartbeats::send(&self.transport, (peer, member), self.group, append).await
     }
 
-    /// Records a vote that this node asks of `peer` or has granted to it, and gives the election time to end.
+    /// Records a vote that this node requests from `peer` or has granted to it, and suppresses pre-votes long enough
+    /// for the election to finish.
     fn note_vote(&self, peer: NodeId, request: &VoteRequest<TypeConfig<E>>) {
-        self.elections.hold(self.transport.allowance(peer));
+        self.elections.suppress_pre_votes(self.transport.allowance(peer));
         if request.leadership_transfer_from.is_none() {
             self.elections.count(request.vote.leader_id.term);
         }
     }
 
-    /// True if this node has accepted a later vote than that of the leader of `vote`.
+    /// Returns whether this node's saved vote is for a newer leader than the one in `vote`.
     fn is_superseded(&self, vote: &Vote) -> bool {
         self.log.state().vote.is_some_and(|own| own.leader_id > vote.leader_id)
     }
@@ -223,23 +223,25 @@ impl<E: Env> Client<E> {
         self.peers.call((self.peer, self.member), request).await.map_err(unreachable)
     }
 
-    /// Returns the append stream of the previous session, or a new one.
+    /// Returns the idle append stream that the previous replication session left, or opens a new one.
     async fn append_link(&mut self) -> Result<AppendLink<E>, String> {
         let snapshots = self.peers.snapshots_sent.load(Ordering::SeqCst);
         let is_current = std::mem::replace(&mut self.snapshots_seen, snapshots) == snapshots;
-        let parked = self.parking.lock().take();
+        let parked = self.idle_stream.lock().take();
         if let Some(link) = parked.filter(|_| is_current) {
             return Ok(link);
         }
 
         let transport = &self.peers.transport;
-        let open = transport.open((self.peer, self.member), Purpose::Append(self.peers.stream()), Lane::Log);
-        let duplex = transport.answered(self.peer, async { open.await.map_err(|error| error.to_string()) }).await?;
+        let open = transport.open((self.peer, self.member), Purpose::Append(self.peers.group_stream()), Lane::Log);
+        let duplex =
+            transport.with_request_timeout(self.peer, async { open.await.map_err(|error| error.to_string()) }).await?;
         // The follower spends this round trip on admitting the stream anyway.
         Ok(AppendLink::new(duplex, self.locate().await?))
     }
 
-    /// Asks the follower for its position; `None` if openraft has to search for it.
+    /// Asks the follower how far its log matches this leader's. Returns `None` if openraft must find that out by
+    /// probing.
     async fn locate(&self) -> Result<Option<Position>, String> {
         let GroupPeers { transport, log, .. } = &*self.peers;
         let run_ends = position::run_ends(log).iter().map(encode_log_id).collect();
@@ -251,7 +253,7 @@ impl<E: Env> Client<E> {
 
         // openraft creates replication clients once a majority has granted the vote, but before it saves that fact.
         let vote = Some(encode_vote(&Vote { committed: true, ..vote }));
-        let request = peer::LocateRequest { vote, run_ends, sent_ms: transport.delays.stamp() };
+        let request = peer::LocateRequest { vote, run_ends, sent_ms: transport.delays.timestamp_ms() };
         Ok(match self.peers.call((self.peer, self.member), Request::Locate(request)).await? {
             Response::Located(found) => {
                 Some(Position { matched: found.matched.as_ref().map(decode_log_id), missing_from: found.missing_from })
@@ -260,23 +262,23 @@ impl<E: Env> Client<E> {
         })
     }
 
-    /// Runs one of openraft's replication sessions: a probe, or the stream of all further entries.
-    async fn session<S>(&mut self, input: S) -> RpcResult<E, BoxStream<'static, append::Item<E>>>
+    /// Runs one of openraft's replication sessions, which sends either a single probe or all further entries.
+    async fn run_replication_session<S>(&mut self, input: S) -> RpcResult<E, BoxStream<'static, append::Item<E>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig<E>>> + Send + Unpin + 'static,
     {
-        self.peers.lazy_followers.check_speaking().map_err(unreachable)?;
+        self.peers.lazy_followers.check_may_send().map_err(unreachable)?;
         let link = self.append_link().await.map_err(unreachable)?;
 
         let peers = &self.peers;
-        let context = Context {
+        let context = SessionContext {
             env: peers.transport.env.clone(),
             follower: self.peer,
             slot: peers.lazy_followers.enter(self.peer),
             delays: peers.transport.delays.clone(),
             progress: peers.progress.clone(),
-            parking: self.parking.clone(),
-            silence_max: append::SILENCE_MAX.max(peers.transport.timing.election_max),
+            idle_stream: self.idle_stream.clone(),
+            silence_timeout: append::SILENCE_TIMEOUT.max(peers.transport.timing.election_max),
         };
         Ok(Box::pin(append::stream(link, input, context)))
     }
@@ -290,7 +292,7 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         rpc: AppendEntriesRequest<TypeConfig<E>>,
         option: RPCOption,
     ) -> RpcResult<E, AppendResult<TypeConfig<E>>> {
-        self.peers.lazy_followers.check_speaking().map_err(unreachable)?;
+        self.peers.lazy_followers.check_may_send().map_err(unreachable)?;
         let heartbeat = self.peers.clone().heartbeat((self.peer, self.member), message::encode_append(&rpc));
         let age_max = match mutants::is("late-heartbeats-lost") {
             true => Duration::ZERO,
@@ -312,7 +314,7 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         if self.kind == StreamKind::Heartbeat {
             return openraft::network::stream_append_sequential(self, input, option);
         }
-        Box::pin(async move { self.session(input).await.map(|answers| answers as BoxStream<'s, _>) })
+        Box::pin(async move { self.run_replication_session(input).await.map(|answers| answers as BoxStream<'s, _>) })
     }
 
     async fn vote(
@@ -331,7 +333,7 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         rpc: VoteRequest<TypeConfig<E>>,
         _option: RPCOption,
     ) -> RpcResult<E, VoteResponse<TypeConfig<E>>> {
-        self.peers.elections.released().await.map_err(unreachable)?;
+        self.peers.elections.wait_until_pre_votes_allowed().await.map_err(unreachable)?;
         // An unreachable peer must be an error and never a grant, or an isolated node would elect itself.
         let response = self.call(Request::PreVote(message::encode_vote_request(&rpc))).await?;
         message::decode_vote_response(response).map_err(unreachable)
@@ -346,11 +348,11 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
     ) -> Result<SnapshotResponse<TypeConfig<E>>, StreamingError<TypeConfig<E>>> {
         let cancel = std::pin::pin!(cancel);
         let send = std::pin::pin!(async {
-            let Transport { env, identity, pace, .. } = &*self.peers.transport;
-            let purpose = Purpose::Snapshot(self.peers.stream());
+            let Transport { env, identity, rate_limiter, .. } = &*self.peers.transport;
+            let purpose = Purpose::Snapshot(self.peers.group_stream());
             let opened = open_stream_to(env, identity, (self.peer, self.member.directory), purpose, Lane::Bulk).await;
             let duplex = opened.map_err(|error| error.to_string())?;
-            let sent = transfer::send(env, &self.peers.replica, pace, duplex, &vote, &snapshot.snapshot).await;
+            let sent = transfer::send(env, &self.peers.replica, rate_limiter, duplex, &vote, &snapshot.snapshot).await;
             self.peers.snapshots_sent.fetch_add(1, Ordering::SeqCst);
             sent
         });

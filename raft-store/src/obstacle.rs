@@ -1,32 +1,33 @@
-//! The reasons why a node gets no stream to a peer. This is the only module that reads the texts of such failures.
+//! Classifies the reasons why a node cannot open a stream to a peer. No other module parses the text of such errors.
 //!
 //! On the wire, a refusal is a stable lower-case word, then ": " and an explanation. Nodes of all versions write and
-//! read these words, so they never change. The network reports its failures only as text, which partly is the peer's.
+//! read these words, so they never change. The network reports its failures only as text, part of which comes from the
+//! peer.
 
 use std::fmt;
 
 use crate::env::NetError;
 use crate::stream::StreamError;
 
-/// Stable prefix of the refusal of a node whose settings differ from the cluster's.
+/// Stable prefix of the error text with which a peer refuses a node whose settings differ from its own.
 pub const SETTINGS: &str = "settings: ";
-/// Stable prefix of the refusal of a node that was removed from the cluster.
+/// Stable prefix of the error text with which a peer refuses a node that was removed from the cluster.
 pub const REMOVED: &str = "removed: ";
-/// Stable prefix of the refusal of a stream whose purpose the peer's version does not know.
+/// Stable prefix of the error text with which a peer refuses a kind of stream that its version does not know.
 pub const UNKNOWN_PURPOSE: &str = "purpose: ";
-/// Stable prefix of the report of a node that has committed other entries than its peers.
+/// Stable prefix of the error text of a node whose committed entries contradict those of its peers.
 pub const CONFLICT: &str = "conflict: ";
-/// The words with which the network reports that it has no address for a peer's name.
+/// The phrase in a network error which means that a peer's host name could not be resolved.
 pub const LOOK_UP_FAILED: &str = "its name cannot be looked up";
 
-/// The words of TLS for a peer that has dialled another id than the one at this address.
-const OTHER_ID: &str = "certificate not valid for name";
-/// The words with which QUIC reports that either side has rejected a certificate.
-const TLS_FAILURE: &str = "cryptographic handshake failed";
-/// The words with which the network reports a silent peer.
-const SILENCE: [&str; 3] = ["no answer", "did not answer", "timed out"];
+/// The phrase in a TLS error which means that the node at the address has another id than the one that was dialled.
+const WRONG_ID_PHRASE: &str = "certificate not valid for name";
+/// The phrase in a QUIC error which means that one side has rejected the other's certificate.
+const TLS_FAILURE_PHRASE: &str = "cryptographic handshake failed";
+/// The phrases in a network error which mean that the peer did not answer.
+const TIMEOUT_PHRASES: [&str; 3] = ["no answer", "did not answer", "timed out"];
 
-/// A reason that a peer has stated for not working with this node.
+/// The reason that a peer has given for refusing to work with this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Refusal {
@@ -38,7 +39,7 @@ pub enum Refusal {
     UnknownPurpose,
     /// The peer has committed other entries, and stays out of the cluster.
     Conflict,
-    /// A reason on which no node acts.
+    /// Any other reason. Nodes do not handle it specially.
     Other,
 }
 
@@ -55,7 +56,7 @@ impl Refusal {
     }
 }
 
-/// The kind of an [`Obstacle`].
+/// The category of a failure to reach a peer ([`Obstacle`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cause {
@@ -65,29 +66,29 @@ pub enum Cause {
     OtherId,
     /// One side has rejected the certificate of the other.
     Untrusted,
-    /// The peer's name has no address.
+    /// The peer's host name could not be resolved.
     Unresolved,
-    /// Nothing came back.
+    /// The peer did not answer in time.
     Silent,
-    /// A failure on which no node acts.
+    /// Any other failure. Nodes do not handle it specially.
     Other,
 }
 
 impl Cause {
-    /// Decodes a failure of the network.
+    /// Classifies a network error by its text.
     pub fn of_network(error: &impl fmt::Display) -> Self {
         let why = error.to_string();
         match why {
             // A wrong id also fails the handshake, and a look-up can time out.
-            _ if why.contains(OTHER_ID) => Self::OtherId,
-            _ if why.contains(TLS_FAILURE) => Self::Untrusted,
+            _ if why.contains(WRONG_ID_PHRASE) => Self::OtherId,
+            _ if why.contains(TLS_FAILURE_PHRASE) => Self::Untrusted,
             _ if why.contains(LOOK_UP_FAILED) => Self::Unresolved,
-            _ if SILENCE.iter().any(|words| why.contains(words)) => Self::Silent,
+            _ if TIMEOUT_PHRASES.iter().any(|words| why.contains(words)) => Self::Silent,
             _ => Self::Other,
         }
     }
 
-    /// Decodes the failure to open a stream.
+    /// Classifies a failure to open a stream.
     pub fn of_stream(error: &StreamError) -> Self {
         match error {
             StreamError::Net(error) => Self::of_network(error),
@@ -102,24 +103,24 @@ impl Cause {
 #[error("{text}")]
 #[non_exhaustive]
 pub struct Obstacle {
-    /// The kind, on which this node acts.
+    /// The category of the failure, which decides how this node reacts.
     pub cause: Cause,
-    /// The explanation for people.
+    /// The human-readable explanation.
     pub text: String,
 }
 
 impl Obstacle {
-    /// Creates an obstacle of a known kind.
+    /// Creates the error from its category and its explanation.
     pub fn new(cause: Cause, text: impl fmt::Display) -> Self {
         Self { cause, text: text.to_string() }
     }
 
-    /// Creates an obstacle on which no node acts.
+    /// Creates an error of the category `Cause::Other`, which nodes do not handle specially.
     pub fn other(text: impl fmt::Display) -> Self {
         Self::new(Cause::Other, text)
     }
 
-    /// The obstacle of a request whose time limit has passed.
+    /// Creates the error for a request that has timed out.
     pub fn timeout() -> Self {
         Self::new(Cause::Silent, "no answer")
     }

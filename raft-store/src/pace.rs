@@ -6,27 +6,27 @@ use parking_lot::Mutex;
 
 use crate::env::{Env, InstantOf, now, sleep};
 
-/// A budget of bytes per second.
-pub struct Pace<E: Env> {
+/// A rate limiter for bytes per second.
+pub struct RateLimiter<E: Env> {
     bytes_per_second: u64,
-    /// Time at which everything so far is paid for.
-    paid: Mutex<Option<InstantOf<E>>>,
+    /// The time at which all bytes granted so far are within the rate, and the next caller may proceed.
+    next_allowed_at: Mutex<Option<InstantOf<E>>>,
 }
 
-impl<E: Env> Pace<E> {
-    /// Creates a budget of `bytes_per_second`.
+impl<E: Env> RateLimiter<E> {
+    /// Creates a limiter that allows `bytes_per_second`.
     pub fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second: bytes_per_second.max(1), paid: Mutex::new(None) }
+        Self { bytes_per_second: bytes_per_second.max(1), next_allowed_at: Mutex::new(None) }
     }
 
     /// Waits until `bytes` may be sent or copied. Unused budget does not accumulate.
     pub async fn wait(&self, bytes: u64) {
         let cost = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / self.bytes_per_second);
         let wait = {
-            let mut paid = self.paid.lock();
+            let mut next_allowed_at = self.next_allowed_at.lock();
             let now = now::<E>();
-            let begin = paid.filter(|paid| *paid > now).unwrap_or(now);
-            *paid = Some(begin + cost);
+            let begin = next_allowed_at.filter(|next_allowed_at| *next_allowed_at > now).unwrap_or(now);
+            *next_allowed_at = Some(begin + cost);
             begin - now
         };
         if wait > Duration::ZERO {

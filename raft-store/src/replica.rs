@@ -1,5 +1,5 @@
-//! A group's replicated state on this node: the machine over its rows, the segments and the snapshots. Shared
-//! by openraft's state machine and by all local readers.
+//! A group's replicated state on this node: the state machine with its rows, the segments and the snapshots. openraft
+//! applies entries to it, and all local readers read from it.
 
 use std::io;
 use std::path::Path;
@@ -26,8 +26,8 @@ use crate::tables::{StateHash, Tables};
 use crate::types::{Entry, Payload, ProposalReply, SnapshotMeta, StoredMembership};
 use crate::wal::GroupLog;
 use crate::watched::{WatchReceiverOf, Watched};
-pub(crate) use renewal::Renewer;
-pub(crate) use rewrite::Copier;
+pub(crate) use renewal::TreeRenewer;
+pub(crate) use rewrite::RewriteLimiter;
 use state::State;
 
 mod checkpoint;
@@ -35,21 +35,21 @@ mod renewal;
 mod rewrite;
 mod state;
 
-/// Interval of indexes at which every replica takes its state hash.
+/// Every replica records its state hash at each log index that is a multiple of this number.
 pub const HASH_INTERVAL: u64 = 256;
-/// Bytes counted per entry beside its proposal, when deciding whether a snapshot is due.
+/// Bytes added to the size of each entry's proposal when the growth of the log is measured.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
-/// Factor by which snapshots of many rows may be less frequent.
-const RARER_MAX: u64 = 4;
+/// Maximum factor by which the interval between snapshots is stretched for a group with a large state.
+const SNAPSHOT_INTERVAL_FACTOR_MAX: u64 = 4;
 
-/// The machine with its tables.
+/// A group's state machine, which stores its rows in `Tables`.
 pub type GroupMachine = Machine<Tables>;
 
-/// Resolves when this node's own log is durable up to an index.
+/// A function that waits until this node's log is durable up to the given index.
 pub type LogSynced = Arc<dyn Fn(u64) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
 
 /// Ensures that only one checkpoint is written at a time, so that their syncs do not compete.
-pub(crate) type CheckpointTurn = Arc<tokio::sync::Mutex<()>>;
+pub(crate) type CheckpointLock = Arc<tokio::sync::Mutex<()>>;
 
 /// Returns a function that waits until the group's log is durable on this node up to an index.
 pub(crate) fn log_synced<E: Env>(log: GroupLog<E>) -> LogSynced {
@@ -64,22 +64,24 @@ pub(crate) fn log_synced<E: Env>(log: GroupLog<E>) -> LogSynced {
     })
 }
 
-/// Bytes of log after which a snapshot is due: `log_bytes`, and more for a group with many rows. A snapshot
-/// writes all rows, which should cost no more than the log did; but a start must read the log.
+/// Returns the bytes of log between two snapshots: `log_bytes`, or more if the group's rows (`row_bytes`) are larger. A
+/// snapshot may write all rows, which should cost no more than the log did. The result is capped, because a starting
+/// node must read the log.
 pub(crate) fn snapshot_interval(log_bytes: u64, row_bytes: u64) -> u64 {
-    row_bytes.clamp(log_bytes, log_bytes.saturating_mul(RARER_MAX))
+    row_bytes.clamp(log_bytes, log_bytes.saturating_mul(SNAPSHOT_INTERVAL_FACTOR_MAX))
 }
 
-/// An applied entry with its events.
+/// The events that applying one log entry has produced.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppliedEntry {
-    /// The group.
+    /// The group that applied the entry.
     pub group: GroupId,
-    /// Its index.
+    /// The entry's log index.
     pub index: u64,
     /// The events, in order.
     pub events: Vec<Event>,
-    /// True if a snapshot was installed instead: anything may have changed, without events.
+    /// True if a snapshot was installed instead of an entry applied. Any state may then have changed, and there are no
+    /// events.
     pub reset: bool,
 }
 
@@ -96,19 +98,19 @@ pub struct Replica<E: Env> {
     config: ReplicaConfig,
     limits: Limits,
     pub(crate) checkpoints: Checkpoints<E>,
-    sealed: Mutex<Option<checkpoint::Sealed>>,
-    /// The index of the newest checkpoint.
+    sealed: Mutex<Option<checkpoint::PendingCheckpoint>>,
+    /// The log index of the newest checkpoint.
     checkpointed: Watched<E, u64>,
     checkpoint_due: Watched<E, u64>,
-    /// Held while a checkpoint is written, by one of the replicas that share it.
-    turn: CheckpointTurn,
-    /// True from the request for a checkpoint until its overlay is sealed.
-    checkpoint_asked: AtomicBool,
-    /// Bytes of log since the overlay was last sealed.
+    /// A lock that all replicas of the node share, so that only one of them writes a checkpoint at a time.
+    checkpoint_lock: CheckpointLock,
+    /// True if a checkpoint has been requested but has not begun yet.
+    is_checkpoint_requested: AtomicBool,
+    /// Bytes of log that were applied since the last checkpoint began.
     unwritten_log_bytes: AtomicU64,
-    /// Collects damage that the tables find in the tree.
+    /// Records the first damage that is found in the tree on disk.
     damage: Faults,
-    /// True while a pending segment file can be neither written nor fetched.
+    /// True while the result of a segment rewrite can be neither written locally nor fetched from a peer.
     is_rewrite_stuck: AtomicBool,
 }
 
@@ -117,17 +119,18 @@ pub struct Replica<E: Env> {
 pub struct ReplicaConfig {
     /// Bytes of log after which a snapshot is built; up to four times as many for a group with many rows.
     pub snapshot_log_bytes: u64,
-    /// Size at which segments are cut, in bytes; the same on all replicas of a cluster.
+    /// Size in bytes at which a segment file is sealed. It must be the same on all replicas of a cluster.
     pub segment_bytes: u64,
     /// Bytes of the newest timeline entries that are kept in memory.
     pub timeline_tail_bytes: u64,
     /// Bytes of log after which a checkpoint is written.
     pub checkpoint_log_bytes: u64,
-    /// Bytes of changed rows in memory at which a checkpoint is written. `apply` waits at twice as many.
+    /// Bytes of changed rows in memory that trigger a checkpoint. At twice this amount, `apply` waits for the
+    /// checkpoint.
     pub overlay_bytes: usize,
     /// Memory for rows that were read from the tree, in bytes.
     pub row_cache_bytes: usize,
-    /// The settings of the tree.
+    /// The settings of the tree that stores the rows on disk.
     pub tree: TreeConfig,
 }
 
@@ -138,8 +141,8 @@ impl Default for ReplicaConfig {
 }
 
 impl<E: Env> Replica<E> {
-    /// Opens the state in the directory of a group, from the tree or the newest snapshot, whichever is newer.
-    /// `purged` is the last index that is no longer in the log. Damaged segments are fetched with `repair`.
+    /// Opens the replica in a group's directory, from the tree or the newest snapshot, whichever is newer. `purged` is
+    /// the last index that was purged from the log. Damaged segments are fetched with `repair`.
     pub async fn open(
         env: &E,
         dir: &Path,
@@ -150,8 +153,8 @@ impl<E: Env> Replica<E> {
     ) -> Result<Self, StoreError> {
         let checkpoints = Box::pin(Checkpoints::open(env, dir, owner, config.tree)).await?;
         let checkpoints = checkpoints.leaving_free(config.checkpoint_log_bytes);
-        let is_disowned = checkpoints.is_disowned().await?;
-        if is_disowned {
+        let is_diverged = checkpoints.is_diverged().await?;
+        if is_diverged {
             tracing::warn!(group = %owner.group, "this node's state differed from the majority's, and is being rebuilt \
                 from the log or from their state");
             Snapshots::discard_all(env, dir).await?;
@@ -171,8 +174,8 @@ impl<E: Env> Replica<E> {
             );
             checkpoints.rebuild(&mut current, marker, rows).await?;
         }
-        if is_disowned {
-            checkpoints.own().await?;
+        if is_diverged {
+            checkpoints.clear_diverged().await?;
         }
         let damage = Faults::default();
         let tables = checkpoint::tables(&checkpoints, &current, &config, &damage);
@@ -194,20 +197,20 @@ impl<E: Env> Replica<E> {
             sealed: Mutex::new(None),
             checkpointed: Watched::new(index),
             checkpoint_due: Watched::new(0),
-            turn: CheckpointTurn::default(),
-            checkpoint_asked: AtomicBool::new(false),
+            checkpoint_lock: CheckpointLock::default(),
+            is_checkpoint_requested: AtomicBool::new(false),
             unwritten_log_bytes: AtomicU64::new(0),
             damage,
             is_rewrite_stuck: AtomicBool::new(false),
         })
     }
 
-    /// Writes checkpoints one at a time among all replicas that share `turn`.
-    pub(crate) fn with_turn(self, turn: CheckpointTurn) -> Self {
-        Self { turn, ..self }
+    /// Sets the lock that replicas share so that only one of them writes a checkpoint at a time.
+    pub(crate) fn with_checkpoint_lock(self, checkpoint_lock: CheckpointLock) -> Self {
+        Self { checkpoint_lock, ..self }
     }
 
-    /// Applies the next entry.
+    /// Applies the next log entry to the state machine and the segments. Returns its reply and its events.
     pub(crate) fn apply(&self, entry: &Entry) -> io::Result<(ProposalReply, Vec<Event>)> {
         let mut state = self.write();
         let fault = |why: String| io::Error::other(format!("apply {} entry {}: {why}", self.owner.group, entry.log_id));
@@ -223,22 +226,22 @@ impl<E: Env> Replica<E> {
                 log_bytes += proposal.0.len() as u64;
                 let proposal: log::Proposal =
                     decode_message(proposal.0.clone(), "proposal").map_err(|e| fault(e.to_string()))?;
-                is_tick = holds_tick(proposal.command.as_ref());
-                state.run(self.owner.group, entry.log_id, proposal).map_err(fault)?
+                is_tick = contains_tick(proposal.command.as_ref());
+                state.apply_proposal(self.owner.group, entry.log_id, proposal).map_err(fault)?
             }
         };
-        events.iter().try_for_each(|event| self.store(event)).map_err(fault)?;
+        events.iter().try_for_each(|event| self.update_segments(event)).map_err(fault)?;
         state.last_applied = Some(entry.log_id);
-        state.take_hash(entry.log_id.index, is_tick);
-        self.count_unwritten(&state, log_bytes);
+        state.record_hash_if_due(entry.log_id.index, is_tick);
+        self.count_toward_checkpoint(&state, log_bytes);
         drop(state);
         self.applied.update(|applied| *applied = entry.log_id.index);
         self.count_log_bytes(log_bytes);
         Ok((answer, events))
     }
 
-    /// Applies an event to the segments.
-    fn store(&self, event: &Event) -> Result<(), String> {
+    /// Updates the segments according to an event of the state machine.
+    fn update_segments(&self, event: &Event) -> Result<(), String> {
         match event {
             Event::Appended { segment, room, deliveries } => self.segments.append(*segment, *room, deliveries),
             Event::SegmentCut { segment } => self.segments.cut(*segment).map(drop),
@@ -267,27 +270,27 @@ impl<E: Env> Replica<E> {
         let least = self.config.snapshot_log_bytes;
         if bytes >= least && bytes >= snapshot_interval(least, self.row_bytes()) {
             self.log_bytes.store(0, Ordering::Relaxed);
-            self.ask_snapshot();
+            self.request_snapshot();
         }
     }
 
-    /// Size of the rows in bytes, as of the last summation.
+    /// Returns the total size of the rows in bytes, as of the last time that the state hash was computed.
     pub(crate) fn row_bytes(&self) -> u64 {
         self.view(|machine| machine.rows().summed_bytes())
     }
 
-    /// Bytes of segment files that only snapshots keep.
-    pub(crate) fn spare_bytes(&self) -> u64 {
-        self.snapshots.spare_bytes(&self.segments)
+    /// Returns the bytes of dropped segment files that stay on disk only because of snapshots.
+    pub(crate) fn reclaimable_bytes(&self) -> u64 {
+        self.snapshots.reclaimable_bytes(&self.segments)
     }
 
     /// Requests a snapshot.
-    pub(crate) fn ask_snapshot(&self) {
+    pub(crate) fn request_snapshot(&self) {
         self.snapshot_due.update(|asked| *asked += 1);
     }
 
-    /// Reports that a file of a snapshot cannot be read, or has the wrong hash. A complete segment is repaired from the
-    /// other nodes, and a file of rows is written again from the tables.
+    /// Reports that a file of a snapshot is unreadable or has the wrong hash. A sealed segment is then repaired from
+    /// peers, and a row file is written again from the tables.
     pub(crate) fn suspect(&self, data: &SnapshotData, path: &Path) {
         let group = self.owner.group;
         if let Some((entry, _)) = data.segments.iter().find(|(_, listed)| listed == path) {
@@ -298,17 +301,17 @@ impl<E: Env> Replica<E> {
             }
         } else if self.snapshots.suspect_rows(path) {
             tracing::warn!(%group, path = %path.display(), "a file of a snapshot is damaged; the snapshot is written again");
-            self.ask_snapshot();
+            self.request_snapshot();
         }
     }
 
-    /// Follows the number of requested snapshots.
+    /// Returns a watcher for the counter of snapshot requests.
     pub(crate) fn snapshot_due(&self) -> WatchReceiverOf<E, u64> {
         self.snapshot_due.subscribe()
     }
 
     /// Sends events to the subscriber, if there is one; waits while it lags behind.
-    pub(crate) async fn tell(&self, index: u64, events: Vec<Event>, reset: bool) {
+    pub(crate) async fn send_events(&self, index: u64, events: Vec<Event>, reset: bool) {
         let sender = self.events.lock().clone();
         let Some(sender) = sender else { return };
         let entry = AppliedEntry { group: self.owner.group, index, events, reset };
@@ -324,19 +327,19 @@ impl<E: Env> Replica<E> {
         receiver
     }
 
-    /// Reads the machine. Keep it short, since `apply` waits.
+    /// Calls `read` with the state machine. Keep `read` short, since it blocks `apply`.
     pub fn view<T>(&self, read: impl FnOnce(&GroupMachine) -> T) -> T {
         read(&self.read().machine)
     }
 
-    /// Follows the last applied index.
+    /// Returns a watcher for the last applied index.
     pub(crate) fn applied(&self) -> WatchReceiverOf<E, u64> {
         self.applied.subscribe()
     }
 
-    /// The last applied entry, and the membership at that point.
-    pub(crate) fn coverage(&self) -> SnapshotMeta {
-        self.read().coverage()
+    /// Returns the log id of the last applied entry, and the membership at that entry.
+    pub(crate) fn applied_meta(&self) -> SnapshotMeta {
+        self.read().applied_meta()
     }
 
     /// The state hash at the last multiple of [`HASH_INTERVAL`].
@@ -344,24 +347,24 @@ impl<E: Env> Replica<E> {
         self.read().hash
     }
 
-    /// The current state hash, with its index.
+    /// Returns the last applied index and the state hash at that index.
     pub fn hash_now(&self) -> (u64, StateHash) {
         let mut state = self.write();
         (state.last_applied.map_or(0, |id| id.index), state.machine.rows_mut().state_hash())
     }
 
-    /// Changes the state without the log, as faulty memory would.
+    /// Corrupts the state without a log entry, as faulty memory would. For tests.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn spoil(&self) {
         unibus_machine::Rows::put(self.write().machine.rows_mut(), vec![u8::MAX], b"spoilt".as_slice().into());
     }
 
-    /// The state hash at `index`, if one was taken there lately.
+    /// Returns the state hash at `index`, if one was recorded there and is still remembered.
     pub fn hash_at(&self, index: u64) -> Option<StateHash> {
         self.read().hashes.iter().find(|(at, _)| *at == index).map(|(_, hash)| *hash)
     }
 
-    /// Bytes of log since a snapshot was last requested.
+    /// Returns the bytes of log that were applied since the log's growth last triggered a snapshot.
     pub fn log_bytes(&self) -> u64 {
         self.log_bytes.load(Ordering::Relaxed)
     }
@@ -382,11 +385,11 @@ impl<E: Env> Replica<E> {
         drop(current);
         self.checkpointed.update(|checkpointed| *checkpointed = index);
         self.applied.update(|applied| *applied = index);
-        self.tell(index, vec![], true).await;
+        self.send_events(index, vec![], true).await;
         Ok(())
     }
 
-    fn sealed(&self) -> MutexGuard<'_, Option<checkpoint::Sealed>> {
+    fn sealed(&self) -> MutexGuard<'_, Option<checkpoint::PendingCheckpoint>> {
         self.sealed.lock()
     }
 
@@ -399,11 +402,12 @@ impl<E: Env> Replica<E> {
     }
 }
 
-/// True if `verify` may ask for the state after this entry. It proposes ticks, alone or in a batch.
-fn holds_tick(command: Option<&Command>) -> bool {
+/// Returns whether `command` is a tick or a batch that contains one. `unibusctl verify` proposes a tick, and then asks
+/// for the state hash at that entry.
+fn contains_tick(command: Option<&Command>) -> bool {
     match command {
         Some(Command::Tick(_)) => true,
-        Some(Command::CommandBatch(batch)) => batch.commands.iter().any(|one| holds_tick(one.command.as_ref())),
+        Some(Command::CommandBatch(batch)) => batch.commands.iter().any(|one| contains_tick(one.command.as_ref())),
         _ => false,
     }
 }

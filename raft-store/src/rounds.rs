@@ -1,5 +1,5 @@
-//! Shared rounds for a question that many callers ask at once. An answer counts only for callers who asked
-//! before its round began; later ones get the answer of the next round.
+//! Batches concurrent callers that need the answer to the same request into rounds, with one request per round. A
+//! caller only gets the answer of a round that began after its call, so the answer is never stale.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,12 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::distance::extra_depth;
 use crate::env::{Env, spawn, timeout};
 
-/// Maximum number of rounds in flight between distant nodes. A caller waits for at most this fraction of a round
-/// trip before its round begins.
-const OVERLAP_MAX: u32 = 6;
+/// Maximum number of concurrent rounds to a distant peer. A caller waits for at most the round-trip time divided by
+/// this number before its round begins.
+const CONCURRENT_ROUNDS_MAX: u32 = 6;
 
-/// The waiting callers of one question. The caller that starts the rounds runs them until nobody waits.
+/// Batches callers that need the same request into shared rounds. The first caller runs the rounds until nobody is
+/// waiting.
 pub struct Rounds<C> {
     state: Mutex<State<C>>,
     in_flight: Arc<Semaphore>,
@@ -28,20 +29,21 @@ struct State<C> {
 impl<C> Default for Rounds<C> {
     fn default() -> Self {
         let state = Mutex::new(State { running: false, waiting: Vec::new() });
-        Self { state, in_flight: Arc::new(Semaphore::new(OVERLAP_MAX as usize)) }
+        Self { state, in_flight: Arc::new(Semaphore::new(CONCURRENT_ROUNDS_MAX as usize)) }
     }
 }
 
 impl<C> Rounds<C> {
-    /// Adds a caller. Returns true if no round is running, in which case the caller must run them.
+    /// Adds a caller to the next round. Returns true if nobody is running the rounds, in which case this caller must
+    /// run them.
     pub fn join(&self, caller: C) -> bool {
         let mut state = self.state();
         state.waiting.push(caller);
         !std::mem::replace(&mut state.running, true)
     }
 
-    /// Takes the callers for the next round, without those that have left. The rounds are over when there are
-    /// none.
+    /// Removes and returns the callers for the next round, dropping those for which `waits` is false. An empty result
+    /// ends the rounds, and the next caller must start them again.
     pub fn take(&self, waits: impl FnMut(&C) -> bool) -> Vec<C> {
         let mut state = self.state();
         state.waiting.retain(waits);
@@ -49,7 +51,8 @@ impl<C> Rounds<C> {
         std::mem::take(&mut state.waiting)
     }
 
-    /// Runs rounds until nobody `waits`: one after another between local nodes, overlapping between distant ones.
+    /// Calls `round` with each batch of callers until none is left. `waits` tells whether a caller is still waiting.
+    /// Rounds to a local peer run one after another, and rounds to a distant peer overlap.
     pub async fn run<E: Env, F: Future<Output = ()> + Send + 'static>(
         &self,
         round_trip: impl Fn() -> Duration,
@@ -73,7 +76,7 @@ impl<C> Rounds<C> {
                 round.await;
                 drop((running, permit));
             });
-            timeout::<E, _>(round_trip / OVERLAP_MAX, finished).await;
+            timeout::<E, _>(round_trip / CONCURRENT_ROUNDS_MAX, finished).await;
         }
     }
 

@@ -1,11 +1,11 @@
-//! Snapshots of a group: its rows at an index, in our own checksummed format, with a manifest of the segment
-//! files that belong to them.
+//! A group's snapshots. Each holds the rows at one log index, in a checksummed format, and lists the segment files that
+//! belong to that state.
 //!
-//! A snapshot consists of a manifest and the files that it lists: files of rows, by key range and named after
-//! their hashes, and segments. The last two snapshots are kept, and the log is purged only below the older
-//! one, so that a node can start from either. The older one is deleted early if disk space depends on it
-//! alone (`spare.rs`). A file is deleted when no snapshot lists it that is kept or being transferred. A
-//! snapshot from a peer is staged (`stage.rs`), verified by hash, and takes effect with one rename.
+//! A snapshot consists of a manifest and the files that it lists: segments, and row files, which each hold a key range
+//! and are named after their hash. The last two snapshots are retained, and the log is purged only up to the older one,
+//! so that a node can start from either. The older one is deleted early if that frees disk space (`spare.rs`). A file
+//! is deleted when no retained snapshot and no running transfer needs it. A snapshot from a peer is staged
+//! (`stage.rs`), verified by its hashes, and installed with one rename.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -46,23 +46,23 @@ pub use unibus_proto::stored::rows::RowPage;
 use files::{manifest_name, segments_of};
 
 /// Number of snapshots that are kept.
-const KEPT: usize = 2;
+const RETAINED_SNAPSHOTS: usize = 2;
 
-/// A snapshot on disk, as openraft passes it around. Clones share it, and its files are not removed while one
-/// of them exists.
+/// A handle to a snapshot on disk, which openraft passes around. The snapshot's files are not deleted while a clone of
+/// the handle exists.
 #[derive(Clone, Debug)]
 pub struct SnapshotData(Arc<SnapshotFiles>);
 
-/// The files of a snapshot.
+/// The manifest of a snapshot, and the paths of its files.
 #[derive(Clone, Debug)]
 pub struct SnapshotFiles {
     /// The manifest: the state that the snapshot covers, and its segments.
     pub manifest: Manifest,
-    /// The files of rows with their paths, in the order of their keys.
+    /// The row files with their paths, in key order.
     pub rows: Vec<(RowsFile, PathBuf)>,
     /// The segment files of the manifest with their paths.
     pub segments: Vec<(SegmentEntry, PathBuf)>,
-    /// The manifest file.
+    /// Path of the manifest file.
     pub path: PathBuf,
     /// The contents of the manifest file.
     pub encoded: Bytes,
@@ -81,7 +81,7 @@ impl SnapshotData {
         Self(Arc::new(files))
     }
 
-    /// The snapshot of a backup; `place` returns the path of the file with a hash.
+    /// Decodes the manifest `encoded` of a snapshot in a backup. `place` maps a file's length and hash to its path.
     pub(crate) fn of_backup(
         owner: FileOwner,
         encoded: Bytes,
@@ -97,18 +97,18 @@ impl SnapshotData {
         Ok(Self::of(SnapshotFiles { manifest, rows, segments, path, encoded }))
     }
 
-    /// The last entry that it covers, and the membership at that point.
+    /// Returns the log id of the snapshot's last entry, and the membership at that entry.
     pub fn meta(&self) -> &SnapshotMeta {
         &self.manifest.meta
     }
 
-    /// Index of the last entry that it covers.
+    /// Returns the index of the last log entry in the snapshot.
     pub fn index(&self) -> Option<u64> {
         self.manifest.index()
     }
 
-    /// All files but the manifest, each with the length and hash that it needs. Segments come first, since a
-    /// received part of them is useful for a later snapshot too.
+    /// Returns the path and the expected length and hash of every file except the manifest. Segments come first,
+    /// because a partly received segment is also useful for a later snapshot.
     pub fn files(&self) -> impl Iterator<Item = (&Path, FileSum)> {
         let segments = self.segments.iter().map(|(entry, path)| {
             let sum = FileSum { length: entry.length, hash: entry.hash };
@@ -124,33 +124,46 @@ pub struct Snapshots<E: Env> {
     owner: FileOwner,
     dir: PathBuf,
     segments_dir: PathBuf,
-    /// The kept snapshots, oldest first.
+    /// The retained snapshots, oldest first.
     kept: Mutex<Vec<SnapshotData>>,
-    /// All snapshots that may still be in use: kept, being sent, or being received.
+    /// Weak handles to all snapshots that may be in use: those that are retained, being sent, or being received.
     known: Mutex<Vec<Weak<SnapshotFiles>>>,
-    /// Snapshots that are being backed up. Their files are kept, but not the log after them.
+    /// Snapshots that are being backed up. They keep their files, but do not keep the log from being purged.
     exported: Mutex<Vec<Weak<SnapshotFiles>>>,
-    /// The segment files that are older than the newest snapshot, as far as that is known.
+    /// Tells which segment files are known to have been created before the newest snapshot.
     horizon: Mutex<Horizon>,
-    /// True if the newest snapshot was found damaged, until it is written again.
+    /// True if the newest snapshot was found damaged and has not been written again yet.
     is_damaged: AtomicBool,
-    /// Held while files of snapshots change.
-    changing: tokio::sync::Mutex<()>,
+    /// Held while snapshot files are created or removed.
+    files_lock: tokio::sync::Mutex<()>,
     /// Held while a snapshot is received.
-    receiving: tokio::sync::Mutex<()>,
-    /// Number of offered snapshots. A later offer ends an earlier one.
+    receive_lock: tokio::sync::Mutex<()>,
+    /// Counts the snapshots that leaders have offered. A new offer cancels the reception of an earlier one.
     offers: Watched<E, u64>,
 }
 
 impl<E: Env> Snapshots<E> {
     fn new(env: E, owner: FileOwner, dir: PathBuf, segments_dir: PathBuf, kept: Vec<SnapshotData>) -> Self {
-        let (changing, receiving) = (tokio::sync::Mutex::new(()), tokio::sync::Mutex::new(()));
+        let (files_lock, receive_lock) = (tokio::sync::Mutex::new(()), tokio::sync::Mutex::new(()));
         let known = Mutex::new(kept.iter().map(|data| Arc::downgrade(&data.0)).collect());
         let horizon = Mutex::new(Horizon::of(segments_of(&kept)));
         let is_damaged = AtomicBool::new(false);
         let offers = Watched::new(0);
         let (kept, exported) = (Mutex::new(kept), Mutex::default());
-        Self { env, owner, dir, segments_dir, kept, known, exported, horizon, is_damaged, changing, receiving, offers }
+        Self {
+            env,
+            owner,
+            dir,
+            segments_dir,
+            kept,
+            known,
+            exported,
+            horizon,
+            is_damaged,
+            files_lock,
+            receive_lock,
+            offers,
+        }
     }
 
     /// The newest snapshot.
@@ -164,18 +177,18 @@ impl<E: Env> Snapshots<E> {
         self.kept().iter().map(of).collect()
     }
 
-    /// The index up to which the log may be purged. This is the index of the older of two snapshots, or of an
-    /// even older one that is being sent, since its receiver continues from there.
+    /// Returns the index up to which the log may be purged: that of the older retained snapshot. If an even older
+    /// snapshot is being sent, returns its index, since the receiver needs the log from there.
     pub fn purge_bound(&self) -> Option<u64> {
         let older = {
             let kept = self.kept();
-            kept.len().checked_sub(KEPT).and_then(|older| kept[older].index())?
+            kept.len().checked_sub(RETAINED_SNAPSHOTS).and_then(|older| kept[older].index())?
         };
-        Some(self.followed().iter().filter_map(SnapshotData::index).fold(older, u64::min))
+        Some(self.snapshots_needing_log().iter().filter_map(SnapshotData::index).fold(older, u64::min))
     }
 
-    /// Keeps the files of a snapshot until the result is dropped. Pass that to [`release`](Self::release), since
-    /// otherwise they stay until the next snapshot.
+    /// Returns a handle that protects the snapshot's files from deletion during a backup. Pass it to
+    /// [`release`](Self::release) afterwards. If it is merely dropped, the files stay until the next snapshot.
     pub(crate) fn export(&self, data: &SnapshotData) -> SnapshotData {
         let exported = SnapshotData::of(SnapshotFiles::clone(data));
         let mut all = self.exported.lock();
@@ -184,9 +197,9 @@ impl<E: Env> Snapshots<E> {
         exported
     }
 
-    /// The segment files of all snapshots that are kept or being transferred.
+    /// Returns the ids of the segment files that any retained snapshot or running transfer needs.
     pub fn listed_segments(&self) -> BTreeSet<u64> {
-        segments_of(&self.listed())
+        segments_of(&self.snapshots_in_use())
     }
 
     /// Writes a snapshot of `rows`. The segments in its manifest must be durable already.
@@ -194,26 +207,27 @@ impl<E: Env> Snapshots<E> {
         self.save_changes(manifest, rows, &mut UnchangedFiles::default()).await
     }
 
-    /// The same, but takes over the `unchanged` files of rows, and replaces them with those of the new snapshot.
+    /// Like `save`, but reuses the `unchanged` row files instead of writing them again. Afterwards `unchanged` lists
+    /// the files of the new snapshot.
     pub(crate) async fn save_changes(
         &self,
         manifest: Manifest,
         rows: &dyn RowSource,
         unchanged: &mut UnchangedFiles,
     ) -> Result<SnapshotData, StoreError> {
-        let _changing = self.changing.lock().await;
+        let _changing = self.files_lock.lock().await;
         if let Some(current) = self.current().filter(|current| current.index() > manifest.index()) {
             // It was installed while this call waited.
             return Ok(current);
         }
         match Box::pin(self.write(manifest, rows, unchanged)).await {
             Ok(data) => {
-                self.keep(data.clone(), horizon_of(rows).await.unwrap_or_default()).await?;
+                self.retain_as_newest(data.clone(), horizon_of(rows).await.unwrap_or_default()).await?;
                 Ok(data)
             }
             Err(error) => {
                 // The files that were written may take the space that is missing.
-                files::sweep_rows(&self.env, &self.dir, &self.listed()).await.ok();
+                files::sweep_rows(&self.env, &self.dir, &self.snapshots_in_use()).await.ok();
                 if matches!(&error, StoreError::Io { source, .. } if is_full(source)) {
                     self.make_space().await;
                 }
@@ -235,38 +249,39 @@ impl<E: Env> Snapshots<E> {
         let name = manifest_name(manifest.meta.last_log_id);
         let path = self.dir.join(&name);
         write_whole(self.env.disk(), &self.dir, &name, encoded.clone()).await.map_err(io_at("write", &path))?;
-        Ok(placed((manifest, files, encoded), path, &self.dir, &self.segments_dir))
+        Ok(installed_snapshot((manifest, files, encoded), path, &self.dir, &self.segments_dir))
     }
 
-    /// Starts or continues to receive a snapshot. `segments` are the segments of this node. An earlier
-    /// receiver is ended through [`offers`](Self::offers).
+    /// Starts or resumes receiving the snapshot with the manifest `encoded`. Sealed files that are in the local
+    /// `segments` are reused. An earlier reception is cancelled through [`offers`](Self::offers).
     pub(crate) async fn stage(&self, encoded: Bytes, segments: &Segments<E>) -> Result<Staging<E>, StoreError> {
-        let _changing = self.changing.lock().await;
+        let _changing = self.files_lock.lock().await;
         let own = |entry: &SegmentEntry| entry.sealed && segments.sealed(entry.id) == Some(*entry);
         let staging =
             Box::pin(Staging::begin(&self.env, &self.dir, &self.segments_dir, self.owner, encoded, own)).await?;
-        self.know(staging.data());
+        self.track_in_use(staging.data());
         Ok(staging)
     }
 
-    /// Announces a receiver and waits for its turn, which lasts as long as the lock. The returned watch
-    /// reports later offers, including those that come while it waits.
-    pub(crate) async fn offered(&self) -> (WatchReceiverOf<E, u64>, tokio::sync::MutexGuard<'_, ()>) {
+    /// Cancels any running reception of a snapshot, and waits for the lock that allows the next one. The returned
+    /// watcher signals later offers, including those that arrive during the wait.
+    pub(crate) async fn begin_receiving(&self) -> (WatchReceiverOf<E, u64>, tokio::sync::MutexGuard<'_, ()>) {
         self.offers.update(|offers| *offers += 1);
         let offers = self.offers.subscribe();
-        (offers, self.receiving.lock().await)
+        (offers, self.receive_lock.lock().await)
     }
 
-    /// The final path of a staged segment file. The file there may be missing or incomplete.
-    pub(crate) fn segment_in_place(&self, staged: &Path) -> Option<PathBuf> {
+    /// Returns the path that a staged segment file will have once it is installed. The file at that path may be missing
+    /// or incomplete.
+    pub(crate) fn installed_segment_path(&self, staged: &Path) -> Option<PathBuf> {
         let id = crate::segment::segment_id(&staged.file_name()?.to_string_lossy())?;
         Some(segment_path(&self.segments_dir, id))
     }
 
-    /// Installs a snapshot from another node as this group's newest; a single rename decides. Segment files
-    /// of this node that belong to it must be durable.
+    /// Installs a peer's snapshot as this group's newest, atomically with a single rename. Local segment files that the
+    /// snapshot reuses must already be durable.
     pub(crate) async fn install(&self, data: &SnapshotData) -> Result<(SnapshotData, RowPages<E>), StoreError> {
-        let _changing = self.changing.lock().await;
+        let _changing = self.files_lock.lock().await;
         if !stage::is_staged(&self.dir, data) {
             let none = |_: &SegmentEntry| false;
             let encoded = data.encoded.clone();
@@ -276,34 +291,35 @@ impl<E: Env> Snapshots<E> {
         }
         let path = Box::pin(stage::commit(&self.env, &data.encoded, &self.dir, &self.segments_dir, self.owner)).await?;
         let read = manifest::read(&self.env, &path, self.owner).await?;
-        let installed = placed(read, path, &self.dir, &self.segments_dir);
+        let installed = installed_snapshot(read, path, &self.dir, &self.segments_dir);
         self.kept().clear();
-        self.keep(installed.clone(), Horizon::default()).await?;
+        self.retain_as_newest(installed.clone(), Horizon::default()).await?;
         let rows = RowPages::new(self.env.clone(), self.owner, installed.rows.clone());
         Ok((installed, rows))
     }
 
-    /// Keeps a snapshot as the newest. `horizon` is that of its rows, if it is known.
-    async fn keep(&self, data: SnapshotData, horizon: Horizon) -> Result<(), StoreError> {
+    /// Makes `data` the newest retained snapshot, and deletes the files that are no longer needed. `horizon` is the
+    /// horizon recorded in the snapshot's rows, or the default if that is unknown.
+    async fn retain_as_newest(&self, data: SnapshotData, horizon: Horizon) -> Result<(), StoreError> {
         {
             let mut kept = self.kept();
             kept.retain(|other| other.path != data.path);
             kept.push(data.clone());
-            let surplus = kept.len().saturating_sub(KEPT);
+            let surplus = kept.len().saturating_sub(RETAINED_SNAPSHOTS);
             kept.drain(..surplus);
         }
-        // Must come first, or `forget_sent` would treat the snapshot as one that is only being sent.
-        self.know(&data);
+        // Must come first, or `release_transfers` would treat the snapshot as one that is only being sent.
+        self.track_in_use(&data);
         let horizon = self.horizon().join(horizon).join(Horizon::of(segments_of([&data])));
         *self.horizon.lock() = horizon;
-        self.sweep(&data).await;
+        self.remove_unused_files(&data).await;
         // A snapshot that was being received may be out of date now.
         stage::discard_stale(&self.env, &self.dir, self.owner, data.index()).await
     }
 
     /// Removes the files that no snapshot lists.
-    async fn sweep(&self, newest: &SnapshotData) {
-        let listed = self.listed();
+    async fn remove_unused_files(&self, newest: &SnapshotData) {
+        let listed = self.snapshots_in_use();
         let rows = files::sweep_rows(&self.env, &self.dir, &listed).await;
         let needed = segments_of(listed.iter().chain([newest]));
         let segments = files::sweep_segments(&self.env, &self.segments_dir, self.horizon(), &needed).await;
@@ -313,29 +329,29 @@ impl<E: Env> Snapshots<E> {
         }
     }
 
-    /// Removes the files of a snapshot that was being transferred, once nobody needs them.
+    /// Drops the handle of a snapshot that was being transferred, and deletes the files that nothing needs any more.
     pub(crate) async fn release(&self, data: SnapshotData) {
         drop(data);
-        if let (Ok(_changing), Some(newest)) = (self.changing.try_lock(), self.current()) {
-            self.sweep(&newest).await;
+        if let (Ok(_changing), Some(newest)) = (self.files_lock.try_lock(), self.current()) {
+            self.remove_unused_files(&newest).await;
         }
     }
 
-    fn know(&self, data: &SnapshotData) {
+    fn track_in_use(&self, data: &SnapshotData) {
         let mut known = self.known.lock();
         known.retain(|data| data.strong_count() > 0);
         known.push(Arc::downgrade(&data.0));
     }
 
     /// All snapshots whose files are in use.
-    fn listed(&self) -> Vec<SnapshotData> {
+    fn snapshots_in_use(&self) -> Vec<SnapshotData> {
         let exported = self.exported.lock();
         let exported = exported.iter().filter_map(Weak::upgrade).map(SnapshotData);
-        self.followed().into_iter().chain(exported).collect()
+        self.snapshots_needing_log().into_iter().chain(exported).collect()
     }
 
-    /// The snapshots after which the log goes on: kept, being sent, or being received.
-    fn followed(&self) -> Vec<SnapshotData> {
+    /// Returns the snapshots that need the log after them: those that are retained, being sent, or being received.
+    fn snapshots_needing_log(&self) -> Vec<SnapshotData> {
         let known = self.known.lock();
         known.iter().filter_map(Weak::upgrade).map(SnapshotData).collect()
     }
@@ -349,7 +365,8 @@ impl<E: Env> Snapshots<E> {
     }
 }
 
-/// Copies a snapshot into the directory of a group that is not open, as its newest one. Verifies all its bytes.
+/// Copies the snapshot `from` into the directory of a group that is not open, and makes it the group's newest. Verifies
+/// every byte.
 pub(crate) async fn import<E: Env>(
     env: &E,
     group_dir: &Path,
@@ -365,7 +382,8 @@ pub(crate) async fn import<E: Env>(
     Box::pin(stage::commit(env, &from.encoded, &dir, &segments_dir, owner)).await.map(drop)
 }
 
-/// The horizon that the rows of a snapshot state. It also covers the newest files if they were dropped.
+/// Reads from a snapshot's rows how many segments and rewrites the shard has had. Unlike the manifest, this also covers
+/// the newest files if they were dropped.
 async fn horizon_of(rows: &dyn RowSource) -> Result<Horizon, StoreError> {
     let first = rows.scan(None, 1).await?.pop();
     let group = first.filter(|(key, _)| key[..] == Key::Group.encode()[..]);
@@ -378,19 +396,19 @@ pub(crate) fn snapshots_dir(group_dir: &Path) -> PathBuf {
     group_dir.join("snapshots")
 }
 
-/// The manifest file of the newest snapshot in `dir`, which may be damaged.
+/// Returns the path of the newest snapshot manifest in `dir`, without checking it for damage.
 pub(crate) async fn newest_manifest<E: Env>(env: &E, dir: &Path) -> Option<PathBuf> {
     files::manifests(env, dir).await.ok()?.pop().map(|name| dir.join(name))
 }
 
-/// The name of the file of rows with this hash.
+/// Returns the name of the row file with this hash.
 pub(crate) fn rows_name(hash: &[u8; 32]) -> String {
     let hex = hash.iter().map(|byte| format!("{byte:02x}"));
     hex.chain([ROWS_SUFFIX.to_owned()]).collect()
 }
 
-/// A snapshot whose files are in their final places.
-fn placed(
+/// Creates the handle of an installed snapshot, whose row files are in `dir` and whose segments are in `segments_dir`.
+fn installed_snapshot(
     (manifest, rows, encoded): (Manifest, Vec<RowsFile>, Bytes),
     path: PathBuf,
     dir: &Path,

@@ -1,11 +1,12 @@
-//! The free space of this node's disk, and the limits that follow from it.
+//! Monitors the free space on this node's disk, and limits what the node accepts as the disk fills.
 //!
-//! There are two marks. Below the *low* one, the node accepts no new messages as a leader, and leads nothing
-//! while others can. Below the *reserve*, it also refuses entries from other leaders: the rest is for votes,
-//! commit indexes and purges, and for the checkpoints and snapshots that free files of the log. So a disk
-//! fills up in steps, and everything that was promised before the last one can be kept.
+//! There are two thresholds. Below the *low* mark, the node accepts no new messages as a leader, and gives up its
+//! leaderships if other nodes can take them. Below the *reserve*, it also refuses entries from other leaders. The
+//! reserve is kept for votes, commit indexes and purges, and for the checkpoints and snapshots that free log files. The
+//! node thus degrades in steps, and can still keep everything that it has acknowledged.
 //!
-//! A node that can open only few more files behaves as below the low mark, because a file that cannot be opened ends it.
+//! A node that is nearly out of file descriptors behaves as below the low mark, because failing to open a file is
+//! fatal.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,25 +19,26 @@ use crate::env::{Disk, Env, Instant, InstantOf, WatchReceiver, now, pause};
 use crate::wal::Wal;
 use crate::watched::WatchReceiverOf;
 
-/// Interval between checks of the disk.
-const PERIOD: Duration = Duration::from_millis(100);
-/// The interval while there are [`FAR_BYTES`] more than the low mark: no disk fills up faster than that.
-const PERIOD_FAR: Duration = Duration::from_secs(1);
-const FAR_BYTES: u64 = 8 << 30;
-/// Time for which the disk counts as full after a failed allocation, whatever it reports, since quotas and
-/// inodes may be exhausted too.
-const FAILED_FOR: Duration = Duration::from_secs(1);
-/// Descriptors that stay free for checkpoints, snapshots and new files of the log.
+/// Interval between measurements of the free disk space.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between measurements while the free space is more than [`AMPLE_SPACE_BYTES`] above the low mark. No disk
+/// fills that much within this interval.
+const AMPLE_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const AMPLE_SPACE_BYTES: u64 = 8 << 30;
+/// Time for which the disk counts as full after a failed allocation, even if it reports free space. A quota or the
+/// inodes may be exhausted instead.
+const FULL_AFTER_FAILURE_DURATION: Duration = Duration::from_secs(1);
+/// Number of file descriptors that must stay free for checkpoints, snapshots and new log files.
 const DESCRIPTORS_RESERVED: u64 = 64;
-/// Shortest interval between log messages about refusals, which are retried at once.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+/// Minimum interval between log messages about refused operations, which their callers retry immediately.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Free bytes below which a node accepts less.
+/// The thresholds of free disk space below which a node refuses writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpaceMarks {
-    /// Below this, it accepts no new messages.
+    /// With fewer free bytes than this, the node accepts no new messages.
     pub low_bytes: u64,
-    /// Below this, it also accepts no entries from other leaders.
+    /// With fewer free bytes than this, the node also refuses log entries from other leaders.
     pub reserve_bytes: u64,
 }
 
@@ -48,24 +50,24 @@ impl Default for SpaceMarks {
     }
 }
 
-/// The amount that a node accepts.
+/// How scarce free disk space is, which determines what the node accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SpaceLevel {
-    /// Everything.
+    /// There is enough space, and the node accepts everything.
     #[default]
     Enough,
-    /// Everything but new messages.
+    /// Free space is below the low mark, and the node refuses new messages.
     Low,
-    /// Only what Raft itself needs.
+    /// Free space is below the reserve, and the node writes only what Raft itself needs.
     Reserve,
 }
 
-/// True if the error says that there is no space.
+/// Returns whether `error` means that the disk is full or a quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// The free space of a node, measured periodically.
+/// Monitors the free space on a node's disk, and tells what the node may still accept.
 pub struct Space<E: Env> {
     env: E,
     dir: PathBuf,
@@ -78,35 +80,35 @@ struct State<E: Env> {
     level: SpaceLevel,
     /// True if fewer than [`DESCRIPTORS_RESERVED`] descriptors are free.
     lacks_descriptors: bool,
-    /// The last failed allocation, with its time.
+    /// The time and the error text of the last failed allocation.
     failed: Option<(InstantOf<E>, String)>,
     /// Time of the last log message about a refusal.
-    told: Option<InstantOf<E>>,
+    refusal_logged_at: Option<InstantOf<E>>,
 }
 
 impl<E: Env> State<E> {
-    /// The reason of a recent failed allocation.
-    fn failed_lately(&self) -> Option<&String> {
-        self.failed.as_ref().filter(|(at, _)| at.elapsed() < FAILED_FOR).map(|(_, why)| why)
+    /// Returns the error text of the last failed allocation, if it is recent.
+    fn recent_failure(&self) -> Option<&String> {
+        self.failed.as_ref().filter(|(at, _)| at.elapsed() < FULL_AFTER_FAILURE_DURATION).map(|(_, why)| why)
     }
 }
 
 impl<E: Env> Space<E> {
-    /// Measures the file system that holds `dir`.
+    /// Creates the monitor for the file system that holds `dir`, and takes a first measurement.
     pub async fn measure(env: E, dir: PathBuf, marks: SpaceMarks) -> Self {
         let state = State {
             free_bytes: u64::MAX,
             level: SpaceLevel::Enough,
             lacks_descriptors: false,
             failed: None,
-            told: None,
+            refusal_logged_at: None,
         };
         let space = Self { env, dir, marks, state: Mutex::new(state) };
         space.look().await;
         space
     }
 
-    /// Measures the disk until the store stops.
+    /// Measures the free space periodically, until the store stops.
     pub(crate) async fn watch(self: Arc<Self>, wal: Wal<E>, mut stop: WatchReceiverOf<E, bool>) {
         loop {
             if let Some(why) = wal.stalled() {
@@ -116,16 +118,20 @@ impl<E: Env> Space<E> {
             tokio::select! {
                 biased;
                 _ = stop.changed() => return,
-                () = pause::<E>(self.period()) => {}
+                () = pause::<E>(self.poll_interval()) => {}
             }
         }
     }
 
-    fn period(&self) -> Duration {
-        if self.free_bytes() > self.marks.low_bytes.saturating_add(FAR_BYTES) { PERIOD_FAR } else { PERIOD }
+    fn poll_interval(&self) -> Duration {
+        if self.free_bytes() > self.marks.low_bytes.saturating_add(AMPLE_SPACE_BYTES) {
+            AMPLE_SPACE_POLL_INTERVAL
+        } else {
+            POLL_INTERVAL
+        }
     }
 
-    /// Measures the disk now.
+    /// Measures the free disk space and file descriptors now, and updates the level.
     pub async fn look(&self) {
         self.note_descriptors(self.env.disk().free_descriptors());
 
@@ -139,7 +145,7 @@ impl<E: Env> Space<E> {
             (before, state.level)
         };
         match level.cmp(&before) {
-            std::cmp::Ordering::Greater => tracing::warn!(?level, "{}", self.found(level, free)),
+            std::cmp::Ordering::Greater => tracing::warn!(?level, "{}", self.describe_level(level, free)),
             std::cmp::Ordering::Less => tracing::info!(?level, free, "the disk has space again"),
             std::cmp::Ordering::Equal => {}
         }
@@ -149,7 +155,7 @@ impl<E: Env> Space<E> {
         let lacks = free.is_some_and(|free| free < DESCRIPTORS_RESERVED);
         let lacked = std::mem::replace(&mut self.state().lacks_descriptors, lacks);
         if lacks && !lacked {
-            tracing::warn!("{FEW_DESCRIPTORS}");
+            tracing::warn!("{OPEN_FILES_WARNING}");
         }
     }
 
@@ -158,7 +164,7 @@ impl<E: Env> Space<E> {
         self.state().failed = Some((now::<E>(), why));
     }
 
-    /// The marks.
+    /// Returns the configured thresholds of free disk space.
     pub fn marks(&self) -> SpaceMarks {
         self.marks
     }
@@ -168,11 +174,11 @@ impl<E: Env> Space<E> {
         self.state().free_bytes
     }
 
-    /// The amount that the node accepts now.
+    /// Returns the current space level, which also reflects recent failed allocations and a lack of file descriptors.
     pub fn level(&self) -> SpaceLevel {
         let state = self.state();
         match state.level {
-            _ if state.failed_lately().is_some() => SpaceLevel::Reserve,
+            _ if state.recent_failure().is_some() => SpaceLevel::Reserve,
             SpaceLevel::Enough if state.lacks_descriptors => SpaceLevel::Low,
             level => level,
         }
@@ -180,65 +186,65 @@ impl<E: Env> Space<E> {
 
     /// True if an allocation failed recently.
     pub fn has_failed(&self) -> bool {
-        self.state().failed_lately().is_some()
+        self.state().recent_failure().is_some()
     }
 
-    /// Refuses an operation that needs `needed` bytes if they are not free now. Also logs this, but not each
-    /// time.
+    /// Measures the free space, and fails if fewer than `needed` bytes are free. `what` names the purpose in the error,
+    /// which is also logged at a limited rate.
     pub(crate) async fn check(&self, what: &str, needed: u64) -> Result<(), String> {
         self.look().await;
         let free = self.free_bytes();
         if free >= needed {
             return Ok(());
         }
-        let refused = format!("no space for {what}: {}", self.lacks(free, needed));
-        let told = &mut self.state().told;
-        if told.is_none_or(|told| told.elapsed() >= TELL_EVERY) {
+        let refused = format!("no space for {what}: {}", self.describe_shortage(free, needed));
+        let refusal_logged_at = &mut self.state().refusal_logged_at;
+        if refusal_logged_at.is_none_or(|refusal_logged_at| refusal_logged_at.elapsed() >= REFUSAL_LOG_INTERVAL) {
             tracing::warn!("{refused}");
-            *told = Some(now::<E>());
+            *refusal_logged_at = Some(now::<E>());
         }
         Err(refused)
     }
 
-    /// The reason why this node accepts no new messages, if it does not.
+    /// Returns the reason why this node refuses new messages, or `None` if it accepts them.
     pub fn refuses_writes(&self) -> Option<String> {
-        self.refuses(SpaceLevel::Low)
+        self.refusal_from_level(SpaceLevel::Low)
     }
 
-    /// The reason why this node accepts no entries from other leaders, if it does not.
+    /// Returns the reason why this node refuses entries from other leaders, or `None` if it accepts them.
     pub fn refuses_entries(&self) -> Option<String> {
-        self.refuses(SpaceLevel::Reserve)
+        self.refusal_from_level(SpaceLevel::Reserve)
     }
 
-    fn refuses(&self, from: SpaceLevel) -> Option<String> {
+    fn refusal_from_level(&self, from: SpaceLevel) -> Option<String> {
         let level = self.level();
         if level < from {
             return None;
         }
         let (free, failed) = {
             let state = self.state();
-            (state.free_bytes, state.failed_lately().cloned())
+            (state.free_bytes, state.recent_failure().cloned())
         };
         // A measurement that explains the refusal says more than a failed allocation.
         let failed = failed.filter(|_| self.marks.level(free, SpaceLevel::Enough) < level);
         Some(match failed {
-            Some(why) => format!("{why}; {REMEDY}"),
-            None if level == SpaceLevel::Low && self.state().lacks_descriptors => FEW_DESCRIPTORS.into(),
-            None => self.found(level, free),
+            Some(why) => format!("{why}; {DISK_FULL_REMEDY}"),
+            None if level == SpaceLevel::Low && self.state().lacks_descriptors => OPEN_FILES_WARNING.into(),
+            None => self.describe_level(level, free),
         })
     }
 
-    fn found(&self, level: SpaceLevel, free: u64) -> String {
+    fn describe_level(&self, level: SpaceLevel, free: u64) -> String {
         let needed = match level {
             SpaceLevel::Reserve => self.marks.reserve_bytes,
             _ => self.marks.low_bytes,
         };
-        self.lacks(free, needed.saturating_add(needed / MARGIN))
+        self.describe_shortage(free, needed.saturating_add(needed / HYSTERESIS_DIVISOR))
     }
 
-    fn lacks(&self, free: u64, needed: u64) -> String {
+    fn describe_shortage(&self, free: u64, needed: u64) -> String {
         let needed = needed.div_ceil(1 << 20);
-        format!("{} has {} MiB free, {needed} MiB are needed; {REMEDY}", self.dir.display(), free >> 20)
+        format!("{} has {} MiB free, {needed} MiB are needed; {DISK_FULL_REMEDY}", self.dir.display(), free >> 20)
     }
 
     fn state(&self) -> MutexGuard<'_, State<E>> {
@@ -246,17 +252,17 @@ impl<E: Env> Space<E> {
     }
 }
 
-const FEW_DESCRIPTORS: &str = "the node has nearly reached its hard limit of open files; raise the limit to 65536 \
-                               (`ulimit -Hn`, or LimitNOFILE under systemd), and restart the node";
-const REMEDY: &str = "free space there or enlarge the disk, and the node will continue by itself";
-/// Part of a mark that must be free on top before the level improves again, so that a node at the mark does
-/// not switch back and forth.
-const MARGIN: u64 = 8;
+const OPEN_FILES_WARNING: &str = "the node has nearly reached its hard limit of open files; raise the limit to 65536 \
+                                  (`ulimit -Hn`, or LimitNOFILE under systemd), and restart the node";
+const DISK_FULL_REMEDY: &str = "free space there or enlarge the disk, and the node will continue by itself";
+/// The space level improves only once free space exceeds a threshold by the threshold divided by this number. This
+/// keeps a node near a threshold from switching back and forth.
+const HYSTERESIS_DIVISOR: u64 = 8;
 
 impl SpaceMarks {
     fn level(self, free: u64, before: SpaceLevel) -> SpaceLevel {
         let is_below = |mark: u64, level| {
-            let margin = if before >= level { mark / MARGIN } else { 0 };
+            let margin = if before >= level { mark / HYSTERESIS_DIVISOR } else { 0 };
             free < mark.saturating_add(margin)
         };
         if is_below(self.reserve_bytes, SpaceLevel::Reserve) {
@@ -302,10 +308,10 @@ mod tests {
         assert!(why.starts_with("no inode is left; free space"), "{why}");
         let over = async {
             while space.has_failed() {
-                pause::<TestEnv>(PERIOD).await;
+                pause::<TestEnv>(POLL_INTERVAL).await;
             }
         };
-        timeout::<TestEnv, _>(10 * FAILED_FOR, over).await.expect("it counts for a while only");
+        timeout::<TestEnv, _>(10 * FULL_AFTER_FAILURE_DURATION, over).await.expect("it counts for a while only");
         let why = space.refuses_entries().expect("there is less than is needed");
         assert!(why.contains("has 85 MiB free, 90 MiB are needed"), "{why}");
     }
@@ -316,7 +322,7 @@ mod tests {
         let space = Space::measure(TestEnv::new(1), dir.path().into(), SpaceMarks::default()).await;
 
         space.note_descriptors(Some(DESCRIPTORS_RESERVED - 1));
-        assert_eq!(space.refuses_writes().as_deref(), Some(FEW_DESCRIPTORS));
+        assert_eq!(space.refuses_writes().as_deref(), Some(OPEN_FILES_WARNING));
         assert_eq!(space.refuses_entries(), None);
 
         space.note_descriptors(Some(DESCRIPTORS_RESERVED));

@@ -1,4 +1,4 @@
-//! The state machine that openraft drives: it takes entries and returns answers and events.
+//! Implements openraft's state machine interface, which applies entries to a replica and handles its snapshots.
 
 use std::io;
 use std::mem::replace;
@@ -18,14 +18,14 @@ use crate::wal::GroupLog;
 /// A snapshot with its metadata, as openraft passes it on.
 pub(crate) type Snapshot = openraft::Snapshot<LeaderId, Membership, SnapshotData>;
 
-/// Drives a [`Replica`]. Clones share it.
+/// openraft's state machine, implemented on a [`Replica`].
 pub struct StateMachine<E: Env> {
     replica: Arc<Replica<E>>,
     log: GroupLog<E>,
 }
 
 impl<E: Env> StateMachine<E> {
-    /// Creates the driver of `replica`, whose entries are in `log`.
+    /// Creates openraft's state machine for `replica`, whose entries are in `log`.
     pub fn new(replica: Arc<Replica<E>>, log: GroupLog<E>) -> Self {
         Self { replica, log }
     }
@@ -40,7 +40,7 @@ impl<E: Env> RaftStateMachine<TypeConfig<E>> for StateMachine<E> {
     type SnapshotBuilder = SnapshotBuilder<E>;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let meta = self.replica.coverage();
+        let meta = self.replica.applied_meta();
         Ok((meta.last_log_id, meta.last_membership))
     }
 
@@ -62,15 +62,15 @@ impl<E: Env> RaftStateMachine<TypeConfig<E>> for StateMachine<E> {
             self.replica.make_space_for(&entry).await;
             let (answer, events) = match self.replica.apply(&entry) {
                 Ok(applied) => applied,
-                Err(error) => return Err(self.replica.explain(error).await),
+                Err(error) => return Err(self.replica.root_cause(error).await),
             };
             if let Some(responder) = responder {
                 responder.send(answer);
             }
             if !events.is_empty() {
-                self.replica.tell(entry.log_id.index, events, false).await;
+                self.replica.send_events(entry.log_id.index, events, false).await;
             }
-            self.replica.room().await;
+            self.replica.wait_for_overlay_room().await;
             self.replica.segments.flush().await?;
         }
         Ok(())
@@ -98,7 +98,7 @@ impl<E: Env> RaftStateMachine<TypeConfig<E>> for StateMachine<E> {
     }
 }
 
-/// Passes the newest snapshot to openraft.
+/// Gives openraft the newest snapshot, or builds one if openraft demands it.
 pub struct SnapshotBuilder<E: Env> {
     replica: Arc<Replica<E>>,
     synced: LogSynced,

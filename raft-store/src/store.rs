@@ -1,4 +1,5 @@
-//! All groups of a node over one write-ahead log: opening, serving peers, snapshots, faults, shutdown.
+//! The store, which runs all Raft groups of a node over one write-ahead log. It opens them, serves their peers, starts
+//! their background tasks and shuts them down.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use crate::identity::{Agreed, Identity, WAL_DIR};
 use crate::log::LogStore;
 use crate::network::{self, Network, StreamKind, Transport};
 use crate::repair::Repair;
-use crate::replica::{CheckpointTurn, Copier, LogSynced, Renewer, Replica, log_synced};
+use crate::replica::{CheckpointLock, LogSynced, Replica, RewriteLimiter, TreeRenewer, log_synced};
 use crate::segment::FileOwner;
 use crate::space::Space;
 use crate::state::StateMachine;
@@ -27,7 +28,7 @@ use crate::types::Raft;
 use crate::waits::Waits;
 use crate::wal::{GroupLog, Wal};
 use crate::watched::{WatchReceiverOf, Watched};
-use witness::{Followed, Witness};
+use witness::{FollowerProgress, Witness};
 
 mod compact;
 mod config;
@@ -41,9 +42,9 @@ mod witness;
 pub use config::{RaftTiming, StoreConfig};
 
 /// Delay before another attempt to build a snapshot.
-const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// All groups of a node; cheap to clone.
+/// A handle to all Raft groups of a node and their storage. It is cheap to clone.
 pub struct Store<E: Env>(Arc<Shared<E>>);
 
 struct Shared<E: Env> {
@@ -55,9 +56,10 @@ struct Shared<E: Env> {
     repair: Arc<Repair<E>>,
     witness: Arc<Witness<E>>,
     stop: Arc<Watched<E, bool>>,
-    /// Held by each stream while it is served, so that all streams end before Raft does.
+    /// Each stream holds a read lock while it is served, so that shutdown can wait for all streams before it stops
+    /// Raft.
     serving: RwLock<()>,
-    /// True until the first shutdown.
+    /// True until `shutdown` is first called.
     running: Mutex<bool>,
 }
 
@@ -68,13 +70,13 @@ impl<E: Env> Clone for Store<E> {
 }
 
 impl<E: Env> Store<E> {
-    /// Opens the groups in `config.dir`, which must be the directory of `identity`, and begins to take part
-    /// in them. An empty directory gets an empty log first.
+    /// Opens the Raft groups in `config.dir`, which must be the data directory of `identity`, and starts them. A new
+    /// directory first gets an empty write-ahead log.
     pub async fn open(env: E, identity: Identity, config: StoreConfig) -> Result<Self, StoreError> {
         let raft_config = Arc::new(config.raft_config(&identity)?);
         let wal = open_wal(&env, &identity, &config).await?;
         let is_blank = (0..config.groups).all(|id| wal.group(GroupId(id)).state().last.is_none());
-        Agreed::of(&config).keep(&env, &config.dir, is_blank).await?;
+        Agreed::of(&config).check_and_save(&env, &config.dir, is_blank).await?;
         let repair = Arc::new(Repair::new(env.clone(), identity, &config.peers, &config.dir, wal.clone()));
         Box::pin(repair.log()).await?;
         let witness = Witness::open(env.clone(), identity, config.dir.clone(), wal.clone(), config.groups).await;
@@ -84,13 +86,13 @@ impl<E: Env> Store<E> {
         let faults = Faults::default();
         let build = Arc::new(Semaphore::new(1));
         let stop = Arc::new(Watched::<E, bool>::new(false));
-        let checkpoint = CheckpointTurn::default();
+        let checkpoint = CheckpointLock::default();
         let space = Arc::new(Space::measure(env.clone(), config.dir.clone(), config.space).await);
         spawn::<E>(space.clone().watch(wal.clone(), stop.subscribe()));
         let waits = Waits::default();
         let transport = Arc::new(Transport::new(env.clone(), identity, config.raft, config.snapshot_bytes_per_second));
-        let copier = Arc::new(Copier::new(config.compaction_bytes_per_second));
-        let opening = Opening {
+        let rewrite_limiter = Arc::new(RewriteLimiter::new(config.compaction_bytes_per_second));
+        let opening = GroupOpener {
             began_ms: env.clock().now_ms(),
             env,
             identity,
@@ -99,7 +101,7 @@ impl<E: Env> Store<E> {
             faults,
             build,
             checkpoint,
-            copier,
+            rewrite_limiter,
             space,
             waits,
             transport,
@@ -112,7 +114,11 @@ impl<E: Env> Store<E> {
         let groups = Box::pin(opening.groups(&wal)).await.inspect_err(|_| stop.update(|stop| *stop = true))?;
         let (log_bytes, file_bytes) = (opening.config.trim_log_bytes(), opening.config.wal.file_bytes);
         witness.compare(&known, &groups);
-        spawn::<E>(stand_for_election(groups.values().cloned().collect(), witness.barred(), stop.subscribe()));
+        spawn::<E>(enable_elections_unless_barred(
+            groups.values().cloned().collect(),
+            witness.barred(),
+            stop.subscribe(),
+        ));
         spawn::<E>(trigger_heartbeats(
             groups.values().cloned().collect(),
             opening.config.raft.heartbeat,
@@ -124,17 +130,17 @@ impl<E: Env> Store<E> {
         let scrubbed = groups.values().cloned().collect();
         spawn::<E>(scrub::run(scrubbed, opening.config.scrub_bytes_per_second, stop.subscribe()));
         let renewed = groups.values().cloned().collect();
-        spawn::<E>(scrub::renew(renewed, opening.repair.clone(), stop.subscribe()));
+        spawn::<E>(scrub::snapshot_on_peer_request(renewed, opening.repair.clone(), stop.subscribe()));
         let trimmed = groups.values().cloned().collect();
         spawn::<E>(trim::run(wal.clone(), trimmed, log_bytes, file_bytes, stop.subscribe()));
-        let renewer = Arc::new(Renewer::new(opening.space.clone()));
+        let renewer = Arc::new(TreeRenewer::new(opening.space.clone()));
         for group in groups.values() {
-            spawn::<E>(renewer.clone().tend(group.0.replica.clone(), stop.subscribe()));
+            spawn::<E>(renewer.clone().run_renewals(group.0.replica.clone(), stop.subscribe()));
         }
         let dir = opening.config.dir.clone();
         let wiped = groups.values().cloned().collect();
         spawn::<E>(wipe::run(opening.env.clone(), dir, wal.clone(), wiped, renewer, stop.subscribe()));
-        let Opening { faults, space, waits, repair, .. } = opening;
+        let GroupOpener { faults, space, waits, repair, .. } = opening;
         let (serving, running) = (RwLock::default(), Mutex::new(true));
         Ok(Self(Arc::new(Shared { groups, wal, faults, space, waits, repair, witness, stop, serving, running })))
     }
@@ -154,31 +160,32 @@ impl<E: Env> Store<E> {
         &self.0.wal
     }
 
-    /// The free space of the node.
+    /// Returns the monitor of the node's free disk space.
     pub fn space(&self) -> &Space<E> {
         &self.0.space
     }
 
-    /// Counts local readers that wait for a commit, so that leaders notify this node early.
+    /// Returns the counter of local readers that wait for commits. While there are any, leaders notify this node of
+    /// commits without delay.
     pub fn waits(&self) -> &Waits {
         &self.0.waits
     }
 
-    /// Replaces the other nodes, from which damaged data is repaired.
+    /// Sets the peers from which intact copies of damaged data are fetched.
     pub fn set_peers(&self, peers: Vec<NodeId>) {
         self.0.repair.set_peers(peers);
     }
 
-    /// True if `directory` is the one that the membership of the meta group has for `peer`; `None` while this
-    /// node knows no membership.
+    /// Returns whether `directory` is the data directory that the meta group's membership records for `peer`, or `None`
+    /// if this node knows no membership yet.
     pub fn knows_peer(&self, peer: NodeId, directory: DirectoryId) -> Option<bool> {
         let meta = self.0.groups.get(&GroupId::META)?;
         let members: BTreeMap<_, _> = meta.members().collect();
         (!members.is_empty()).then(|| members.get(&peer) == Some(&directory))
     }
 
-    /// Serves a stream that `peer` opened for Raft or for repairs, until it ends. Its cluster, node and
-    /// directory were checked when it was accepted.
+    /// Serves a stream that `peer` has opened for Raft or for repairs, until it ends. The peer's cluster, node id and
+    /// directory must have been checked when the stream was accepted.
     pub async fn serve_peer(&self, peer: NodeId, purpose: Purpose, duplex: Duplex<E::Net>) {
         let (kind, group) = match purpose {
             Purpose::Append(group) => (StreamKind::Replication, group.group),
@@ -200,7 +207,7 @@ impl<E: Env> Store<E> {
             self.0.witness.admit(peer, &group.0, kind).await?;
             network::serve(&group.0, kind, peer, duplex).await.map_err(|error| error.to_string())
         };
-        self.while_taking_part(peer, Box::pin(serve)).await;
+        self.serve_until_stopped(peer, Box::pin(serve)).await;
     }
 
     async fn serve_heartbeats(&self, peer: NodeId, duplex: Duplex<E::Net>) {
@@ -211,11 +218,11 @@ impl<E: Env> Store<E> {
         };
         let serve =
             async { network::serve_heartbeats(peer, duplex, admitted).await.map_err(|error| error.to_string()) };
-        self.while_taking_part(peer, serve).await;
+        self.serve_until_stopped(peer, serve).await;
     }
 
-    /// Serves a stream until it ends, the store stops or this node is barred.
-    async fn while_taking_part(&self, peer: NodeId, serve: impl Future<Output = Result<(), String>>) {
+    /// Runs `serve` until it finishes, the store stops, or this node must leave the cluster.
+    async fn serve_until_stopped(&self, peer: NodeId, serve: impl Future<Output = Result<(), String>>) {
         let _serving = self.0.serving.read().await;
         let (mut stop, mut barred) = (self.0.stop.subscribe(), self.0.witness.barred());
         if *stop.borrow_watched() || barred.borrow_watched().is_some() {
@@ -231,8 +238,8 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Supplies a peer from this node's files. The newest bytes of a quiet shard may be in memory only, so they are
-    /// written first.
+    /// Answers a peer's repair requests from this node's files. First writes out the segments, since the newest bytes
+    /// of an idle shard may be only in memory.
     async fn serve_repair(&self, peer: NodeId, duplex: Duplex<E::Net>) {
         tracing::warn!(%peer, "a node is fetching intact copies of its damaged data");
         for group in self.0.groups.values() {
@@ -243,7 +250,7 @@ impl<E: Env> Store<E> {
         self.0.repair.serve(duplex).await.ok();
     }
 
-    /// Answers a peer's questions about its own log.
+    /// Answers a peer that asks what this node remembers about the peer's log.
     async fn serve_logs(&self, peer: NodeId, duplex: Duplex<E::Net>) {
         let _serving = self.0.serving.read().await;
         let mut stop = self.0.stop.subscribe();
@@ -252,9 +259,9 @@ impl<E: Env> Store<E> {
         }
         let followed = |group| {
             let status = self.group(group).map(|group| group.status()).filter(|status| status.role == Role::Leader);
-            status.map_or_else(Followed::default, |status| {
+            status.map_or_else(FollowerProgress::default, |status| {
                 let confirmed = status.matched.get(&peer).copied().unwrap_or(0).min(status.committed_index);
-                Followed { leads: true, confirmed }
+                FollowerProgress { leads: true, confirmed }
             })
         };
         tokio::select! {
@@ -266,9 +273,9 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// The reason why this node must not take part, if there is one: it was reset to an older copy of its
-    /// directory, or others have committed other entries. It then answers nobody and stands for no election;
-    /// the process should report the reason and stop the store.
+    /// Returns the reason, if any, why this node must stay out of the cluster: it was started from an old copy of its
+    /// directory, or its committed entries conflict with those of its peers. Such a node answers no peer and starts no
+    /// election. The process should report the reason and stop the store.
     pub fn barred(&self) -> Option<Barred> {
         self.0.witness.barred().borrow_watched().clone()
     }
@@ -278,7 +285,7 @@ impl<E: Env> Store<E> {
         self.0.faults.wait()
     }
 
-    /// Stops all groups, then the write-ahead log. Hand leaderships over before calling this.
+    /// Stops all groups, and then the write-ahead log. Transfer this node's leaderships before calling this.
     pub async fn shutdown(&self) {
         if !std::mem::replace(&mut *self.0.running.lock(), false) {
             return;
@@ -297,8 +304,8 @@ impl<E: Env> Store<E> {
     }
 }
 
-/// Everything that opening a group needs.
-struct Opening<E: Env> {
+/// The settings and shared resources with which a store opens its groups.
+struct GroupOpener<E: Env> {
     /// Wall-clock time at which the opening began.
     began_ms: u64,
     env: E,
@@ -307,8 +314,8 @@ struct Opening<E: Env> {
     raft_config: Arc<openraft::Config>,
     faults: Faults,
     build: Arc<Semaphore>,
-    checkpoint: CheckpointTurn,
-    copier: Arc<Copier<E>>,
+    checkpoint: CheckpointLock,
+    rewrite_limiter: Arc<RewriteLimiter<E>>,
     space: Arc<Space<E>>,
     waits: Waits,
     transport: Arc<Transport<E>>,
@@ -316,9 +323,9 @@ struct Opening<E: Env> {
     stop: Arc<Watched<E, bool>>,
 }
 
-impl<E: Env> Opening<E> {
-    /// Opens all groups. Stops at the first fatal error: Raft replays the log, which may wait for a
-    /// checkpoint, and after such an error none will come.
+impl<E: Env> GroupOpener<E> {
+    /// Opens all groups. Aborts at the first fatal error, because Raft's replay of the log might otherwise wait for a
+    /// checkpoint that never comes.
     async fn groups(&self, wal: &Wal<E>) -> Result<BTreeMap<GroupId, Group<E>>, StoreError> {
         let opened = async {
             let mut groups = BTreeMap::new();
@@ -326,10 +333,15 @@ impl<E: Env> Opening<E> {
                 let group = self.group(id, wal.group(id)).await?;
                 spawn::<E>(watch_faults(group.clone(), self.faults.clone(), self.stop.subscribe()));
                 spawn::<E>(build_snapshots(group.clone(), self.stop.subscribe()));
-                spawn::<E>(scrub::mend(group.clone(), self.repair.clone(), self.stop.subscribe()));
+                spawn::<E>(scrub::repair_damaged_segments(group.clone(), self.repair.clone(), self.stop.subscribe()));
                 if !id.is_meta() {
                     let segment_bytes = self.config.segment_bytes;
-                    spawn::<E>(compact::run(group.clone(), self.copier.clone(), segment_bytes, self.stop.subscribe()));
+                    spawn::<E>(compact::run(
+                        group.clone(),
+                        self.rewrite_limiter.clone(),
+                        segment_bytes,
+                        self.stop.subscribe(),
+                    ));
                 }
                 groups.insert(id, group);
             }
@@ -348,16 +360,16 @@ impl<E: Env> Opening<E> {
         let purged = log.state().purged.map(|id| id.index);
         let dir = group_dir(&config.dir, id);
         let replica = Replica::open(&self.env, &dir, owner, purged, config.replica(), Some(&self.repair));
-        let replica = Arc::new(Box::pin(replica).await?.with_turn(self.checkpoint.clone()));
-        let base = replica.coverage().last_log_id;
+        let replica = Arc::new(Box::pin(replica).await?.with_checkpoint_lock(self.checkpoint.clone()));
+        let base = replica.applied_meta().last_log_id;
         log.begin_after(base).await.map_err(io_at("purge the log in", &config.dir))?;
         if config.recover {
-            let alone = recover::go_on_alone(&log, &self.identity, self.began_ms);
+            let alone = recover::append_sole_member_entries(&log, &self.identity, self.began_ms);
             alone.await.map_err(io_at("recover the log in", &dir))?;
         }
         replica.segments.report_to(self.faults.clone());
         let synced = log_synced(log.clone());
-        self.tend(&replica, &synced);
+        self.spawn_replica_tasks(&replica, &synced);
         let network = Network::new(self.transport.clone(), id, replica.clone(), log.clone());
         let peers = network.peers();
         let followers = network.followers();
@@ -378,24 +390,24 @@ impl<E: Env> Opening<E> {
             waits: self.waits.clone(),
             followers,
             peers,
-            wiped: wipe::recorded(&self.env, &dir).await.into(),
+            wiped: wipe::load_wipe_number(&self.env, &dir).await.into(),
         };
         let group = Group(Arc::new(inner));
         self.check_directory(&group)?;
         Ok(group)
     }
 
-    /// Starts the tasks of a replica. Called before Raft starts, since Raft replays the log and `apply` may
+    /// Starts the background tasks of a replica. Call it before Raft starts, since Raft replays the log and `apply` may
     /// wait for a checkpoint.
-    fn tend(&self, replica: &Arc<Replica<E>>, synced: &LogSynced) {
+    fn spawn_replica_tasks(&self, replica: &Arc<Replica<E>>, synced: &LogSynced) {
         let (tended, synced) = (replica.clone(), synced.clone());
         let stop = self.stop.subscribe();
-        spawn::<E>(async move { tended.tend(synced, stop).await });
+        spawn::<E>(async move { tended.run_checkpoints(synced, stop).await });
         let rewriter = replica.clone();
-        let copier = self.copier.clone();
+        let rewrite_limiter = self.rewrite_limiter.clone();
         let repair = self.repair.clone();
         let stop = self.stop.subscribe();
-        spawn::<E>(async move { rewriter.write_rewrites(copier, repair, stop).await });
+        spawn::<E>(async move { rewriter.write_rewrites(rewrite_limiter, repair, stop).await });
         let (watched, faults) = (replica.clone(), self.faults.clone());
         let mut stop = self.stop.subscribe();
         spawn::<E>(async move {
@@ -407,8 +419,8 @@ impl<E: Env> Opening<E> {
         });
     }
 
-    /// Checks that the membership has this very directory: a copy of the identity on another disk does not
-    /// count.
+    /// Checks that the group's membership records this data directory's id for this node. The same node id on another
+    /// disk is refused.
     fn check_directory(&self, group: &Group<E>) -> Result<(), StoreError> {
         let own = self.identity.directory;
         match group.members().find(|(node, _)| *node == self.identity.node) {
@@ -440,8 +452,8 @@ async fn open_wal<E: Env>(env: &E, identity: &Identity, config: &StoreConfig) ->
     Ok(Wal::open(env, &dir, identity.cluster, config.wal.clone()).await?)
 }
 
-/// Lets the groups elect this node as long as it may take part.
-async fn stand_for_election<E: Env>(
+/// Enables elections in all groups, and disables them again if this node must leave the cluster.
+async fn enable_elections_unless_barred<E: Env>(
     groups: Vec<Group<E>>,
     mut barred: WatchReceiverOf<E, Option<Barred>>,
     mut stop: WatchReceiverOf<E, bool>,
@@ -457,7 +469,7 @@ async fn stand_for_election<E: Env>(
     }
 }
 
-/// Has all groups that this node leads send their heartbeats at the same moment, so that they share a packet.
+/// Triggers the heartbeats of all groups that this node leads at the same moment, so that they share a packet.
 async fn trigger_heartbeats<E: Env>(groups: Vec<Group<E>>, interval: Duration, mut stop: WatchReceiverOf<E, bool>) {
     loop {
         tokio::select! {
@@ -472,7 +484,7 @@ async fn trigger_heartbeats<E: Env>(groups: Vec<Group<E>>, interval: Duration, m
     }
 }
 
-/// Reports when a group's Raft stops for any reason but shutdown.
+/// Reports a fatal error if the group's Raft instance stops for any reason other than a shutdown.
 async fn watch_faults<E: Env>(group: Group<E>, faults: Faults, mut stop: WatchReceiverOf<E, bool>) {
     let mut watch = group.watch();
     loop {
@@ -504,8 +516,8 @@ async fn watch_wal<E: Env>(
     }
 }
 
-/// Reports a disk that hangs. A leader with such a disk would keep leading, since heartbeats need no disk,
-/// and serve nobody.
+/// Reports a fatal error if a write to the log takes longer than `patience`. Heartbeats need no disk, so a leader whose
+/// disk hangs would otherwise keep leading without serving anybody.
 async fn watch_disk<E: Env>(wal: Wal<E>, patience: Duration, faults: Faults, mut stop: WatchReceiverOf<E, bool>) {
     loop {
         tokio::select! {
@@ -543,7 +555,7 @@ async fn build_snapshots<E: Env>(group: Group<E>, mut stop: WatchReceiverOf<E, b
             tokio::select! {
                 biased;
                 _ = stop.changed() => return,
-                () = sleep::<E>(SNAPSHOT_RETRY) => {}
+                () = sleep::<E>(SNAPSHOT_RETRY_DELAY) => {}
             }
         }
     }

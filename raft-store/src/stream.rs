@@ -1,5 +1,5 @@
-//! The opening of a stream between two nodes. The opener states its identity and the purpose; the accepter
-//! checks cluster, node and directory before it reads anything else.
+//! The handshake that opens a stream between two nodes. The opener states its identity and the stream's purpose. The
+//! other node checks the cluster, node and directory ids before it reads anything else.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::obstacle::UNKNOWN_PURPOSE;
 
 /// The version of the peer protocol.
 pub const PEER_VERSION: u32 = 1;
-/// Time without an answer after which a peer counts as unreachable.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+/// Timeout for the handshake of a stream, after which the peer counts as unreachable.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a stream was not opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,31 +24,31 @@ pub enum StreamError {
     /// The network failed.
     #[error(transparent)]
     Net(#[from] NetError),
-    /// The peer refused.
+    /// The peer refused the stream.
     #[error("node {peer} refused the stream: {why}")]
     Refused {
-        /// The peer.
+        /// The peer that refused the stream.
         peer: NodeId,
-        /// Its reason.
+        /// The reason that the peer gave.
         why: String,
     },
-    /// This node refused.
+    /// This node refused the stream.
     #[error("stream of node {peer} refused: {why}")]
     Rejected {
-        /// The peer.
+        /// The peer whose stream this node refused.
         peer: NodeId,
         /// The reason that the peer was given.
         why: String,
     },
 }
 
-/// An accepted stream.
+/// An incoming stream whose handshake has succeeded.
 pub struct Accepted<E: Env> {
-    /// The peer's directory.
+    /// Id of the peer's data directory.
     pub directory: DirectoryId,
     /// The purpose of the stream.
     pub purpose: Purpose,
-    /// The stream.
+    /// The sending and receiving halves of the stream.
     pub duplex: Duplex<E::Net>,
 }
 
@@ -63,8 +63,8 @@ pub async fn open_stream<E: Env>(
     open(env, identity, (peer, None), purpose, lane).await
 }
 
-/// Opens a stream to `peer`, whose data directory must be `expected`: the same node id on another disk has
-/// forgotten its votes.
+/// Opens a stream to `peer`, and fails unless its data directory has the id `expected`. A node with the same id but
+/// another disk has forgotten its votes.
 pub async fn open_stream_to<E: Env>(
     env: &E,
     identity: &Identity,
@@ -84,11 +84,12 @@ async fn open<E: Env>(
 ) -> Result<Duplex<E::Net>, StreamError> {
     let handshake = async {
         let (tx, mut rx) = open_eagerly(env, identity, (peer, expected), purpose, lane).await?;
-        rx.accepted().await?;
+        rx.wait_until_accepted().await?;
         Ok((tx, rx.rx))
     };
-    let silent = || NetError::Unreachable(format!("node {peer} did not answer within {} s", HANDSHAKE.as_secs()));
-    timeout::<E, _>(HANDSHAKE, handshake).await.ok_or_else(silent)?
+    let silent =
+        || NetError::Unreachable(format!("node {peer} did not answer within {} s", HANDSHAKE_TIMEOUT.as_secs()));
+    timeout::<E, _>(HANDSHAKE_TIMEOUT, handshake).await.ok_or_else(silent)?
 }
 
 /// A stream that the peer may not have accepted yet.
@@ -118,7 +119,7 @@ pub(crate) async fn open_eagerly<E: Env>(
     let mut rx = EagerRx { rx, unconfirmed: Some((peer, expected)) };
     if env.net().is_legacy(peer) {
         // Such a peer would serve requests that are meant for another directory.
-        rx.accepted().await?;
+        rx.wait_until_accepted().await?;
     }
     Ok((tx, rx))
 }
@@ -126,7 +127,7 @@ pub(crate) async fn open_eagerly<E: Env>(
 /// The receiving half of a stream from [`open_eagerly`]. A refusal is the error of the first `recv`.
 pub(crate) struct EagerRx<E: Env> {
     rx: <E::Net as Net>::Rx,
-    /// The peer and its expected directory, until it has accepted the stream.
+    /// The peer and its expected directory id. `None` once the peer has accepted the stream.
     unconfirmed: Option<(NodeId, Option<DirectoryId>)>,
 }
 
@@ -136,7 +137,7 @@ impl<E: Env> EagerRx<E> {
         Self { rx, unconfirmed: None }
     }
 
-    async fn accepted(&mut self) -> Result<(), StreamError> {
+    async fn wait_until_accepted(&mut self) -> Result<(), StreamError> {
         let Some((peer, expected)) = self.unconfirmed else { return Ok(()) };
         let accept: peer::StreamAccept = decode(self.rx.recv().await?)?;
         let found = DirectoryId::from_bytes(&accept.directory_id).map_err(malformed)?;
@@ -157,13 +158,14 @@ impl<E: Env> EagerRx<E> {
 
 impl<E: Env> FrameRx for EagerRx<E> {
     async fn recv(&mut self) -> Result<Option<Bytes>, NetError> {
-        self.accepted().await.map_err(|error| NetError::Closed(error.to_string()))?;
+        self.wait_until_accepted().await.map_err(|error| NetError::Closed(error.to_string()))?;
         self.rx.recv().await
     }
 }
 
-/// Reads the opening of a stream and answers it. `peer` is the authenticated node id. `check` decides whether
-/// the membership has the directory; its error begins with a stable lower-case word and ": ".
+/// Reads the handshake of an incoming stream, and accepts or refuses it. `peer` is the authenticated node id. `check`
+/// may refuse the peer's directory id or the stream's purpose; its error must begin with a stable lower-case word and
+/// ": ".
 pub async fn accept_stream<E: Env>(
     identity: &Identity,
     peer: NodeId,
@@ -186,7 +188,7 @@ pub async fn accept_stream<E: Env>(
         checked.map_err(|why| StreamError::Rejected { peer, why })
     };
     let silent = || NetError::Closed(format!("node {peer} opened a stream but sent nothing"));
-    let (directory, purpose) = timeout::<E, _>(HANDSHAKE, handshake).await.ok_or_else(silent)??;
+    let (directory, purpose) = timeout::<E, _>(HANDSHAKE_TIMEOUT, handshake).await.ok_or_else(silent)??;
     Ok(Accepted { directory, purpose, duplex: (tx, rx) })
 }
 
@@ -224,7 +226,7 @@ fn check_open(own: &Identity, peer: NodeId, open: peer::StreamOpen) -> Result<(D
     Ok((directory, purpose))
 }
 
-/// Decodes a frame; it is an error if there is none.
+/// Decodes a frame as a protobuf message. `None` means that the stream has ended, which is an error.
 pub(crate) fn decode<M: Message + Default>(frame: Option<Bytes>) -> Result<M, NetError> {
     let frame = frame.ok_or_else(|| NetError::Closed("the peer ended the stream".into()))?;
     M::decode(frame).map_err(malformed)

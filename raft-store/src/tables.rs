@@ -1,5 +1,5 @@
-//! The rows of a group's machine, in three layers: an overlay with the changes since the last checkpoint, a
-//! bounded cache of rows, and the tree, which is frozen at that checkpoint and larger than memory.
+//! Stores the rows of a group's state machine in three layers: an in-memory overlay with the changes since the last
+//! checkpoint, a bounded cache, and the tree on disk, which stays at that checkpoint and may be larger than memory.
 //!
 //! A checkpoint seals the overlay and opens a second one. While the sealed one is written to the tree, it
 //! still serves its rows, so readers see no difference. Wrong data from the tree is never returned: the
@@ -34,10 +34,10 @@ pub use overlay::Overlay;
 /// A consistent copy of the rows, ascending by key.
 pub type FrozenRows = BTreeMap<Bytes, Bytes>;
 
-/// The sum over all rows.
+/// The hash, count and total size of a set of rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RowSum {
-    /// The state hash.
+    /// The state hash of the rows, which is the sum of their individual hashes.
     pub hash: StateHash,
     /// Number of rows.
     pub rows: u64,
@@ -53,7 +53,7 @@ impl RowSum {
         self.bytes += (key.len() + value.len()) as u64;
     }
 
-    /// The sum of these and other rows.
+    /// Returns the sum of the rows of `self` and `other` together.
     pub(crate) fn plus(mut self, other: Self) -> Self {
         self.hash.add(other.hash);
         self.rows += other.rows;
@@ -68,14 +68,14 @@ impl RowSum {
     }
 }
 
-/// The rows; see the [module documentation](self).
+/// The rows of a group's state machine: in-memory changes over a tree on disk. See the [module documentation](self).
 pub struct Tables {
     open: Overlay,
     sealed: Option<Arc<Overlay>>,
     cache: Mutex<RowCache>,
     tree: CheckedRows,
     sum: RowSum,
-    /// Rows changed since `sum` was computed, with the values that it includes for them.
+    /// The rows changed since `sum` was computed, each with its old value, which `sum` still includes.
     dirty: BTreeMap<Bytes, Option<Bytes>>,
     damage: Faults,
 }
@@ -95,12 +95,13 @@ impl Tables {
         }
     }
 
-    /// The hash of all current rows. Costs only the rows changed since the last call.
+    /// Returns the hash of all current rows. Only the rows changed since the last call are hashed again.
     pub fn state_hash(&mut self) -> StateHash {
         self.sum().hash
     }
 
-    /// The sum over all current rows. Costs only the rows changed since the last call.
+    /// Returns the hash, count and size of all current rows. Only the rows changed since the last call are hashed
+    /// again.
     pub fn sum(&mut self) -> RowSum {
         for (key, before) in std::mem::take(&mut self.dirty) {
             if let Some(before) = before {
@@ -113,17 +114,18 @@ impl Tables {
         self.sum
     }
 
-    /// Size of all rows at the last summation, in bytes.
+    /// Returns the total size of all rows in bytes, as of the last call to `sum` or `state_hash`.
     pub fn summed_bytes(&self) -> u64 {
         self.sum.bytes
     }
 
-    /// Approximate memory use of the open overlay, in bytes.
+    /// Returns the approximate memory use in bytes of the rows changed since the last checkpoint began.
     pub fn open_bytes(&self) -> usize {
         self.open.bytes()
     }
 
-    /// Seals the overlay and opens another one. The previously sealed one must be written.
+    /// Freezes and returns the changed rows for a checkpoint, and starts a new overlay for further changes. Panics if
+    /// the previous checkpoint is not written yet.
     pub fn seal(&mut self) -> Arc<Overlay> {
         assert!(self.sealed.is_none(), "a checkpoint is finished before the next one begins");
         let sealed = Arc::new(std::mem::take(&mut self.open));
@@ -131,8 +133,8 @@ impl Tables {
         sealed
     }
 
-    /// Notes that the tree holds the sealed rows. Returns the overlay if it is still shared, so that the
-    /// caller can drop it when nobody waits.
+    /// Records that a checkpoint has written the sealed overlay to the tree. Returns the overlay if it is still shared,
+    /// so that the caller can drop it without blocking readers.
     pub fn written(&mut self) -> Option<Arc<Overlay>> {
         let (overlay, shared) = match Arc::try_unwrap(self.sealed.take()?) {
             Ok(overlay) => (Some(overlay), None),
@@ -142,7 +144,7 @@ impl Tables {
         shared
     }
 
-    /// Continues over another tree that has the same rows.
+    /// Switches to another tree, which must contain the same rows.
     pub(crate) fn move_to(&mut self, tree: CheckedRows) {
         self.tree = tree;
     }
@@ -150,7 +152,7 @@ impl Tables {
     fn change(&mut self, key: Bytes, value: Option<Bytes>) {
         let before = match self.open.get(&key) {
             Some(changed) => changed.cloned(),
-            None => self.take_below(&key),
+            None => self.take_from_lower_layers(&key),
         };
         if before.is_none() && value.is_none() {
             return;
@@ -159,26 +161,27 @@ impl Tables {
         self.open.set(key, value);
     }
 
-    /// Takes the current value below the open overlay, which is about to hide it. No cache needs it any more.
-    fn take_below(&self, key: &[u8]) -> Option<Bytes> {
+    /// Returns the value of `key` in the layers below the open overlay, and evicts it from the cache, since the overlay
+    /// is about to hide it.
+    fn take_from_lower_layers(&self, key: &[u8]) -> Option<Bytes> {
         let cached = self.cache().take(key);
         if let Some(changed) = self.sealed.as_ref().and_then(|sealed| sealed.get(key)) {
             return changed.cloned();
         }
-        cached.unwrap_or_else(|| self.tree.get(key).unwrap_or_else(|error| self.stop(&error)))
+        cached.unwrap_or_else(|| self.tree.get(key).unwrap_or_else(|error| self.panic_on_damage(&error)))
     }
 
-    fn stored(&self, key: &[u8]) -> Option<Bytes> {
+    fn read_through_cache(&self, key: &[u8]) -> Option<Bytes> {
         if let Some(known) = self.cache().get(key) {
             return known;
         }
-        let value = self.tree.get(key).unwrap_or_else(|error| self.stop(&error));
+        let value = self.tree.get(key).unwrap_or_else(|error| self.panic_on_damage(&error));
         self.cache().insert(Bytes::copy_from_slice(key), value.clone());
         value
     }
 
-    /// Panics, since no answer is known to be right.
-    fn stop(&self, error: &std::io::Error) -> ! {
+    /// Reports damage in the tree and panics, since no correct value can be returned.
+    fn panic_on_damage(&self, error: &std::io::Error) -> ! {
         self.damage.report(format!("tables: {error}; the tree is discarded at the next start, which rebuilds it"));
         panic!("tables: {error}");
     }
@@ -193,7 +196,7 @@ impl Rows for Tables {
         let sealed = || self.sealed.as_ref().and_then(|sealed| sealed.get(key));
         match self.open.get(key).or_else(sealed) {
             Some(changed) => changed.cloned(),
-            None => self.stored(key),
+            None => self.read_through_cache(key),
         }
     }
 
@@ -211,6 +214,6 @@ impl Rows for Tables {
             return vec![];
         }
         let layers = [Some(&self.open), self.sealed.as_deref()];
-        scan::merge(&self.tree, layers, (from, to), limit).unwrap_or_else(|error| self.stop(&error))
+        scan::merge(&self.tree, layers, (from, to), limit).unwrap_or_else(|error| self.panic_on_damage(&error))
     }
 }

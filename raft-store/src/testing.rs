@@ -22,7 +22,7 @@ use unibus_proto::id::NodeId;
 use crate::env::{Clock, Disk, DiskFile, Duplex, Env, FrameRx, FrameTx, Lane, Net, NetError, OpenMode, Rng};
 use crate::tree::LogTrees;
 
-/// Tokio, `std::fs`, no network unless one is given, a wall clock that stands still, seeded randomness.
+/// An `Env` for tests: tokio, real files, a fixed wall clock, seeded randomness, and no network unless one is given.
 #[derive(Clone, Debug)]
 pub struct TestEnv<N = NoNet> {
     net: N,
@@ -68,8 +68,8 @@ impl<N: Net + Clone> Env for TestEnv<N> {
     }
 }
 
-/// A wall clock that stands still. The store puts no timestamps on data, so no test depends on the date. The
-/// time since boot is tokio's, even where a test has paused that.
+/// A test clock whose wall-clock time never changes, which is fine because the store puts no timestamps on data. Its
+/// time since boot follows tokio's clock, also when a test has paused that.
 #[derive(Clone, Copy, Debug)]
 pub struct FixedClock;
 
@@ -97,12 +97,12 @@ impl Clock for FixedClock {
     }
 }
 
-/// SplitMix64 from a seed; clones share the stream.
+/// A deterministic random generator (SplitMix64) for tests. Clones share its state.
 #[derive(Clone, Debug)]
 pub struct SeededRng(Arc<Mutex<u64>>);
 
 impl SeededRng {
-    /// Creates the stream that `seed` determines.
+    /// Creates a generator that starts from `seed`.
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(seed)))
     }
@@ -124,7 +124,7 @@ impl Rng for SeededRng {
     }
 }
 
-/// Files through `std::fs`.
+/// A `Disk` for tests that uses real files through `std::fs`.
 #[derive(Clone, Copy, Debug)]
 pub struct FsDisk;
 
@@ -194,7 +194,8 @@ impl Disk for FsDisk {
     }
 }
 
-/// Name of a file that sets the reported free space of its directory, in bytes. Without it, there is plenty.
+/// Name of a file in which a test can write the number of free bytes that `FsDisk` reports for the directory. Without
+/// the file, it reports 1 TiB.
 pub const FREE_BYTES_FILE: &str = "free-bytes-of-test";
 
 /// A file of [`FsDisk`].
@@ -255,7 +256,7 @@ impl Net for NoNet {
     }
 }
 
-/// A stream that cannot exist.
+/// The stream type of `NoNet`. It has no values, since that network never connects.
 #[derive(Debug)]
 pub enum NoStream {}
 

@@ -1,10 +1,10 @@
-//! The interface below the tables: an ordered map on disk that is larger than memory, and is not trusted.
+//! The interface of a tree: the ordered key-value map on disk that stores a group's rows. It may be larger than memory,
+//! and is not trusted.
 //!
-//! A [`Tree`] promises little: written rows can be read while the process lives, and after [`Tree::sync`]
-//! they probably survive a power cut. Everything that must hold (batches that are complete or absent, values
-//! as they were written, rows with the right sum) is verified above it, by [`checkpoint`](crate::checkpoint)
-//! and [`tables`](crate::tables). Production uses [`SledTrees`], the only importer of sled; the simulator and
-//! the tests use [`LogTrees`] over their own [`Disk`](crate::env::Disk).
+//! A [`Tree`] guarantees little: written rows can be read while the process lives, and after [`Tree::sync`] they
+//! probably survive a power cut. The modules [`checkpoint`](crate::checkpoint) and [`tables`](crate::tables) provide
+//! the rest: atomic batches, and verification of each value and of the sum of all rows. Production uses [`SledTrees`],
+//! the only user of sled. The simulator and the tests use [`LogTrees`] on their own [`Disk`](crate::env::Disk).
 
 use std::future::Future;
 use std::io;
@@ -19,15 +19,15 @@ mod sled_trees;
 pub use log_trees::{LogTree, LogTrees};
 pub use sled_trees::{SledTree, SledTrees};
 
-/// File in the directory above a tree which says that the tree returned wrong data, or none.
+/// Name of the flag file, next to a tree's directory, which records that the tree returned wrong data or hung.
 pub const DAMAGED: &str = "tree-damaged";
 
-/// A row of a tree.
+/// A row of a tree, as its key and value.
 pub type TreeRow = (Bytes, Bytes);
 /// A change to a key: its new value, or `None` to delete it.
 pub type TreeWrite = (Bytes, Option<Bytes>);
 
-/// Read access to a tree. Both functions block for as long as a page fault takes, but never for a writer.
+/// Read access to a tree. Reads are synchronous and may block on the disk, but never wait for a writer.
 pub trait TreeRead: Send + Sync + 'static {
     /// The value of a key.
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>>;
@@ -37,8 +37,8 @@ pub trait TreeRead: Send + Sync + 'static {
 
 /// An ordered map on disk.
 pub trait Tree: TreeRead + Clone {
-    /// Allocates the space for writing `bytes` bytes of rows, so that [`Tree::write`] and [`Tree::sync`] do
-    /// not run out of it half-way: a tree that does is lost.
+    /// Preallocates disk space for `bytes` bytes of rows, so that [`Tree::write`] and [`Tree::sync`] cannot run out of
+    /// space halfway, which would destroy the tree.
     fn reserve(&self, bytes: u64) -> impl Future<Output = io::Result<()>> + Send;
     /// Writes rows, neither durably nor atomically.
     fn write(&self, rows: Vec<TreeWrite>) -> impl Future<Output = io::Result<()>> + Send;
@@ -46,7 +46,7 @@ pub trait Tree: TreeRead + Clone {
     fn sync(&self) -> impl Future<Output = io::Result<()>> + Send;
 }
 
-/// Opens trees.
+/// A factory that opens trees, which are ordered key-value maps on disk.
 pub trait Trees: Clone + Send + Sync + 'static {
     /// An open tree.
     type Tree: Tree;

@@ -14,7 +14,7 @@ use unibus_proto::log;
 
 use crate::env::Env;
 
-/// The openraft configuration of an environment.
+/// Selects the types that openraft uses in the environment `E`.
 pub struct TypeConfig<E>(PhantomData<fn() -> E>);
 
 impl<E> fmt::Debug for TypeConfig<E> {
@@ -83,9 +83,9 @@ impl<E: Env> RaftTypeConfig for TypeConfig<E> {
 
 /// Term and node of a leader. The node is part of it because openraft allows several leaders in one term.
 pub type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
-/// A position in a group's log.
+/// Identifies a log entry by its index and the leader that wrote it.
 pub type LogId = impls::LogId<LeaderId>;
-/// A vote.
+/// A Raft vote: a term and a candidate, and whether a majority has granted it.
 pub type Vote = impls::Vote<LeaderId>;
 /// The payload of a log entry.
 pub type Payload = impls::EntryPayload<Proposal, Membership>;
@@ -93,14 +93,14 @@ pub type Payload = impls::EntryPayload<Proposal, Membership>;
 pub type Entry = impls::Entry<LeaderId, Payload>;
 /// Voters and learners of a group.
 pub type Membership = impls::Membership<NodeId, Member>;
-/// A membership with the position of its entry.
+/// A membership, with the log id of the entry that set it.
 pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
-/// The position, membership and id of a snapshot.
+/// The log id of a snapshot's last entry, and the membership at that entry.
 pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
-/// The handle of a group's Raft, with its state machine.
+/// The handle of a group's openraft instance, whose state machine has the type `SM`.
 pub type Raft<E, SM> = openraft::Raft<TypeConfig<E>, SM>;
 
-/// The position `index` in the log, written by the leader `node` of `term`.
+/// Builds the log id of the entry at `index` that the leader `node` wrote in `term`.
 pub fn log_id(term: u64, node: NodeId, index: u64) -> LogId {
     LogId { leader_id: LeaderId { term, node_id: node }, index }
 }
@@ -121,11 +121,11 @@ impl fmt::Debug for Proposal {
     }
 }
 
-/// The answer from `apply`; empty for entries without a proposal.
+/// The state machine's reply to an applied entry. It is empty for an entry without a proposal.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ProposalReply(pub log::Reply);
 
-/// A member of a group, with the directory (disk) that belongs to its node id.
+/// What a group's membership records about each member: the id of its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// The id that the node created for its data directory.

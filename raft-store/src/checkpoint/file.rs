@@ -1,5 +1,5 @@
-//! The checkpoint file of a group: the newest checkpoint, with the rows that it changed. It is complete on
-//! disk before the tree gets any of them, which makes a checkpoint atomic however the tree survives a crash.
+//! A group's checkpoint file, which holds the marker and the changed rows of the newest checkpoint. The file is durable
+//! before any of these rows is written to the tree, so a checkpoint is atomic whatever a crash does to the tree.
 //!
 //! ```text
 //! magic, version, length of the head
@@ -28,21 +28,21 @@ const MAGIC: &[u8; 8] = b"UNIBCKP1";
 const VERSION: u32 = 1;
 const PREFIX_BYTES: usize = 16;
 const HASH_BYTES: usize = 32;
-/// The value length of a deleted row.
-const DELETED: u32 = u32::MAX;
-/// Bytes per write.
-const PIECE_BYTES: usize = 1 << 20;
+/// The special value length that marks a row as deleted.
+const DELETED_VALUE_LENGTH: u32 = u32::MAX;
+/// Number of buffered bytes at which the buffer is written to the file.
+const WRITE_CHUNK_BYTES: usize = 1 << 20;
 
-/// A checkpoint file.
+/// The decoded contents of a checkpoint file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckpointFile {
-    /// The number of the tree that it belongs to.
+    /// Number of the tree to which the checkpoint belongs.
     pub tree: u64,
-    /// The name of the tree's previous checkpoint.
+    /// BLAKE3 hash of the marker of the tree's previous checkpoint.
     pub base: [u8; 32],
-    /// The new checkpoint.
+    /// The marker of the new checkpoint.
     pub marker: Marker,
-    /// The rows that changed between the two.
+    /// The rows that changed between the previous checkpoint and the new one.
     pub rows: Vec<TreeWrite>,
 }
 
@@ -51,7 +51,7 @@ pub fn path_in(dir: &Path) -> PathBuf {
     dir.join("checkpoint")
 }
 
-/// Durably replaces the file. Until then, the previous one stays complete.
+/// Atomically and durably replaces the checkpoint file. A crash leaves either the old file or the new one.
 pub async fn write<E: Env>(
     env: &E,
     dir: &Path,
@@ -62,11 +62,16 @@ pub async fn write<E: Env>(
     let path = path_in(dir);
     let tmp = path.with_extension("tmp");
     let file = env.disk().open(&tmp, OpenMode::Truncate).await.map_err(io_at("create", &tmp))?;
-    let mut writer =
-        Writer { file, path: &tmp, piece: encode_head(owner, tree, base, marker), at: 0, hasher: Hasher::new() };
+    let mut writer = HashingWriter {
+        file,
+        path: &tmp,
+        buffer: encode_head(owner, tree, base, marker),
+        offset: 0,
+        hasher: Hasher::new(),
+    };
     for (key, value) in rows.iter() {
-        put_row(&mut writer.piece, key, value);
-        if writer.piece.len() >= PIECE_BYTES {
+        put_row(&mut writer.buffer, key, value);
+        if writer.buffer.len() >= WRITE_CHUNK_BYTES {
             writer.flush().await?;
         }
     }
@@ -75,28 +80,28 @@ pub async fn write<E: Env>(
     env.disk().sync_dir(dir).await.map_err(io_at("sync", dir))
 }
 
-struct Writer<'a, F> {
+struct HashingWriter<'a, F> {
     file: F,
     path: &'a Path,
-    piece: BytesMut,
-    at: u64,
+    buffer: BytesMut,
+    offset: u64,
     hasher: Hasher,
 }
 
-impl<F: DiskFile> Writer<'_, F> {
+impl<F: DiskFile> HashingWriter<'_, F> {
     async fn flush(&mut self) -> Result<(), StoreError> {
-        let bytes = self.piece.split().freeze();
+        let bytes = self.buffer.split().freeze();
         self.hasher.update(&bytes);
-        let at = self.at;
-        self.at += bytes.len() as u64;
-        self.file.write_at(at, vec![bytes]).await.map_err(io_at("write", self.path))
+        let offset = self.offset;
+        self.offset += bytes.len() as u64;
+        self.file.write_at(offset, vec![bytes]).await.map_err(io_at("write", self.path))
     }
 
     async fn finish(mut self) -> Result<(), StoreError> {
-        self.hasher.update(&self.piece);
-        self.piece.put_slice(self.hasher.finalize().as_bytes());
-        let last = self.piece.split().freeze();
-        self.file.write_at_sync(self.at, vec![last]).await.map_err(io_at("write", self.path))
+        self.hasher.update(&self.buffer);
+        self.buffer.put_slice(self.hasher.finalize().as_bytes());
+        let last = self.buffer.split().freeze();
+        self.file.write_at_sync(self.offset, vec![last]).await.map_err(io_at("write", self.path))
     }
 }
 
@@ -119,12 +124,12 @@ fn encode_head(owner: FileOwner, tree: u64, base: [u8; 32], marker: &Marker) -> 
 
 fn put_row(out: &mut BytesMut, key: &Bytes, value: Option<&Bytes>) {
     out.put_u32_le(key.len() as u32);
-    out.put_u32_le(value.map_or(DELETED, |value| value.len() as u32));
+    out.put_u32_le(value.map_or(DELETED_VALUE_LENGTH, |value| value.len() as u32));
     out.put_slice(key);
     out.put_slice(value.map_or(&[], |value| value));
 }
 
-/// Reads the file; `None` if it does not exist.
+/// Reads and verifies the checkpoint file in `dir`. Returns `None` if it does not exist.
 pub async fn read<E: Env>(env: &E, dir: &Path, owner: FileOwner) -> Result<Option<CheckpointFile>, StoreError> {
     let path = &path_in(dir);
     if !env.disk().exists(path).await.map_err(io_at("look for", path))? {
@@ -166,7 +171,7 @@ fn parse_rows(mut bytes: Bytes) -> Option<Vec<TreeWrite>> {
     let mut rows = vec![];
     while !bytes.is_empty() {
         let key = bytes.try_get_u32_le().ok()? as usize;
-        let value = Some(bytes.try_get_u32_le().ok()?).filter(|length| *length != DELETED);
+        let value = Some(bytes.try_get_u32_le().ok()?).filter(|length| *length != DELETED_VALUE_LENGTH);
         let stored = value.unwrap_or(0) as usize;
         if bytes.len() < key.checked_add(stored)? {
             return None;

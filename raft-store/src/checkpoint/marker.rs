@@ -1,4 +1,4 @@
-//! The marker of a checkpoint: the state that the checkpoint covers.
+//! The marker of a checkpoint: a record that describes the state which the checkpoint has saved.
 
 use bytes::Bytes;
 use prost::Message;
@@ -13,24 +13,24 @@ use crate::snapshot::Manifest;
 use crate::tables::{RowSum, StateHash};
 use crate::types::SnapshotMeta;
 
-/// The last entry of a checkpoint, with the sum of its rows and its segments.
+/// Describes the state that a checkpoint has saved: its last log entry, a summary of its rows, and its segment files.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Marker {
-    /// The last entry, and the membership at that point.
+    /// The last log entry in the checkpoint, and the group's membership at that entry.
     pub meta: SnapshotMeta,
-    /// The sum of the rows.
+    /// Hash, count and total size of all rows.
     pub sum: RowSum,
-    /// The segment files; for the open one, its length at that point.
+    /// The segment files. The open segment is listed with the length that it had at the checkpoint.
     pub segments: Vec<SegmentEntry>,
 }
 
 impl Marker {
-    /// Index of the last entry that it covers.
+    /// Returns the index of the last log entry in the checkpoint.
     pub fn index(&self) -> Option<u64> {
         self.meta.last_log_id.map(|id| id.index)
     }
 
-    /// The name of the checkpoint: the BLAKE3 hash of its marker.
+    /// Returns the BLAKE3 hash of the encoded marker, which identifies the checkpoint.
     pub fn name(&self) -> [u8; 32] {
         blake3::hash(&self.encode()).into()
     }
@@ -69,7 +69,8 @@ impl From<&Marker> for Manifest {
     }
 }
 
-/// The numbers of rows and bytes are counted when the rows are loaded.
+/// Leaves the count and size of the rows at 0, since a manifest lacks them. They are filled in when the rows are
+/// loaded.
 impl From<&Manifest> for Marker {
     fn from(manifest: &Manifest) -> Self {
         let sum = RowSum { hash: manifest.state_hash, ..RowSum::default() };

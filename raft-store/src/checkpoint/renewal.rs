@@ -1,81 +1,85 @@
-//! Renewing a tree that is in use: its rows are copied into a new tree, which then takes its place. Only this removes
-//! old values from sled's files, and the files that sled leaks when it replaces large pages.
+//! Renews a tree that is in use: copies its rows into a new tree, which then replaces it. This is the only way to
+//! remove old values from sled's files, and to remove the files that sled leaks when it replaces large pages.
 //!
-//! The copy advances in steps, in the order of the keys. The tree is held only during a step, so checkpoints and
-//! snapshots go on, and a checkpoint also writes its changes to the part that is copied already. The new tree takes
-//! effect when the checkpoint file names it. After a crash, the start removes the tree that the file does not name.
+//! The copy advances in steps, in key order. The tree is locked only during a step, so checkpoints and snapshots
+//! continue. A checkpoint also writes its changes to the part that is already copied. The new tree becomes current when
+//! the checkpoint file names it. After a crash, the node removes the tree that this file does not name.
 
 use std::io;
 
 use bytes::Bytes;
 use unibus_machine::key::ordinal;
 
-use super::{Checkpoints, Current, Home, PAGE_ROWS, SPACE_FACTOR, TreeOf, in_time};
+use super::{Checkpoints, Current, DISK_BYTES_PER_ROW_BYTE, PAGE_ROWS, TreeDirectory, TreeOf, with_tree_timeout};
 use crate::env::{Disk, Env};
 use crate::error::{StoreError, io_at};
 use crate::tables::{Overlay, RowSum};
 use crate::tree::{Tree, TreeWrite, Trees};
 
-/// Rows per read. This many of the largest values fill a batch.
-const READ_ROWS: usize = 16;
-/// Size at which a batch of rows is written.
-const BATCH_BYTES: u64 = 1 << 20;
-/// sled gives a page its own file from 128 KiB on, and a page has up to 16 rows.
+/// Number of rows per read while copying a tree. This many rows of the largest size fill one write batch.
+const ROWS_PER_READ: usize = 16;
+/// Size in bytes at which a batch of copied rows is written to the new tree.
+const WRITE_BATCH_BYTES: u64 = 1 << 20;
+/// Size from which a row counts as large. sled stores a page of 128 KiB or more in a file of its own, and a page has up
+/// to 16 rows.
 const LARGE_ROW_BYTES: u64 = 8 << 10;
-/// Bytes that checkpoints write per byte that is copied to free space. This limits the cost of such renewals.
-const WRITTEN_PER_COPIED: u64 = 2;
-/// Least bytes of large rows that are written between two renewals, so that a small tree is not renewed all the time.
-const LARGE_BYTES_MIN: u64 = 16 << 20;
-/// Ratio of files to rows above which a tree is oversized. It is usually 2.4.
+/// A tree is renewed to free space only after checkpoints have written this many times the size of its rows. This
+/// limits the cost of such renewals.
+const BYTES_WRITTEN_PER_BYTE_COPIED: u64 = 2;
+/// Minimum bytes of large rows that must be written before they trigger a renewal, so that a small tree is not renewed
+/// constantly.
+const LARGE_ROW_WRITES_MIN_BYTES: u64 = 16 << 20;
+/// A tree is oversized if its files exceed this multiple of the size of its rows. The usual ratio is 2.4.
 const OVERSIZE_FACTOR: u64 = 4;
 /// Approximate size of a row's checksum and lengths in a tree.
 const ROW_OVERHEAD_BYTES: u64 = 32;
-/// Space that a tree may take in addition. The largest checkpoint reserves 52 MiB.
-const SLACK_BYTES: u64 = 64 << 20;
+/// Extra disk space that a tree may use before it counts as oversized. The largest checkpoint reserves 52 MiB.
+const OVERSIZE_SLACK_BYTES: u64 = 64 << 20;
 
-/// A summary of the changes to a tree, which tells whether a renewal is due.
+/// Statistics about the writes to a tree, which decide when the tree is renewed.
 #[derive(Default)]
-pub(super) struct Wear {
-    /// True if the files may have values of keys, locks or schedules that the rows no longer have.
+pub(super) struct WriteStats {
+    /// True if the tree's files may still contain deleted or overwritten values of keys, locks or schedules.
     has_old_values: bool,
     /// Bytes of large rows that checkpoints have written.
-    large_bytes: u64,
-    /// Bytes of rows that checkpoints have written since the files last had an acceptable size.
-    unmeasured_bytes: u64,
+    large_row_bytes: u64,
+    /// Bytes of rows that checkpoints have written since the tree's files were last measured and found small enough.
+    bytes_since_size_check: u64,
 }
 
-impl Wear {
-    /// The wear of a tree that an earlier process has written.
-    pub(super) const UNKNOWN: Self = Self { has_old_values: true, large_bytes: 0, unmeasured_bytes: u64::MAX };
+impl WriteStats {
+    /// The worst-case statistics, assumed for a tree that was written before this process started.
+    pub(super) const UNKNOWN: Self =
+        Self { has_old_values: true, large_row_bytes: 0, bytes_since_size_check: u64::MAX };
 
     fn note_change(&mut self, key: &[u8], value: Option<&Bytes>) {
         let bytes = row_bytes(key, value);
         self.has_old_values |= matches!(key.first(), Some(&(ordinal::ENTRY | ordinal::CHANGE)));
-        self.unmeasured_bytes = self.unmeasured_bytes.saturating_add(bytes);
+        self.bytes_since_size_check = self.bytes_since_size_check.saturating_add(bytes);
         if bytes >= LARGE_ROW_BYTES {
-            self.large_bytes += bytes;
+            self.large_row_bytes += bytes;
         }
     }
 }
 
-/// A new tree that has the rows of the current one up to a key.
-pub(super) struct Successor<E: Env> {
+/// The new tree of a running renewal. It contains the current tree's rows up to `last_key`.
+pub(super) struct ReplacementTree<E: Env> {
     number: u64,
     tree: TreeOf<E>,
     last_key: Option<Bytes>,
     sum: RowSum,
-    wear: Wear,
-    /// Bytes that checkpoints have written after `last_key` since the last step. The next step copies that much more,
-    /// so that the copy ends under any load.
+    write_stats: WriteStats,
+    /// Bytes that checkpoints have written beyond `last_key` since the last step. The next step copies that much more,
+    /// so that the renewal finishes under any load.
     backlog_bytes: u64,
 }
 
 /// The limits of one step of a renewal.
 #[derive(Clone, Copy)]
 pub(crate) struct RenewalStep {
-    /// Bytes of rows to copy.
+    /// Bytes of rows to copy in this step.
     pub bytes: u64,
-    /// Bytes of the disk that the complete copy must leave free.
+    /// Disk space in bytes that must remain free once the whole tree is copied.
     pub free_bytes: u64,
 }
 
@@ -84,39 +88,41 @@ fn row_bytes(key: &[u8], value: Option<&Bytes>) -> u64 {
 }
 
 impl<E: Env> Current<E> {
-    /// True if the files may have values of keys, locks or schedules that the rows no longer have.
+    /// Returns whether the tree's files may still contain deleted or overwritten values of keys, locks or schedules.
     pub(crate) fn has_old_values(&self) -> bool {
-        self.wear.has_old_values
+        self.write_stats.has_old_values
     }
 }
 
 impl<E: Env> Checkpoints<E> {
-    /// True if a renewal is worth its cost for the files that it frees.
-    pub(crate) async fn is_worn(&self) -> bool {
+    /// Returns whether renewing the tree would free enough disk space to be worth the cost.
+    pub(crate) async fn needs_renewal(&self) -> bool {
         let mut current = self.hold().await;
         let sum = current.marker.sum;
-        let written_min = WRITTEN_PER_COPIED * sum.bytes;
-        if current.wear.large_bytes >= written_min.max(LARGE_BYTES_MIN) {
+        let written_min = BYTES_WRITTEN_PER_BYTE_COPIED * sum.bytes;
+        if current.write_stats.large_row_bytes >= written_min.max(LARGE_ROW_WRITES_MIN_BYTES) {
             return true;
         }
-        if current.wear.unmeasured_bytes < written_min {
+        if current.write_stats.bytes_since_size_check < written_min {
             return false;
         }
 
-        let used = self.home.env.disk().used_bytes(&self.home.tree_dir(current.number)).await;
-        let is_oversized = used > OVERSIZE_FACTOR * (sum.bytes + ROW_OVERHEAD_BYTES * sum.rows) + SLACK_BYTES;
+        let used = self.tree_directory.env.disk().used_bytes(&self.tree_directory.tree_dir(current.number)).await;
+        let is_oversized = used > OVERSIZE_FACTOR * (sum.bytes + ROW_OVERHEAD_BYTES * sum.rows) + OVERSIZE_SLACK_BYTES;
         if !is_oversized {
-            current.wear.unmeasured_bytes = 0;
+            current.write_stats.bytes_since_size_check = 0;
         }
         is_oversized
     }
 
-    /// Begins or continues a renewal. Returns true once the new tree is the current one: the caller must then move its
-    /// readers to the new [`rows`](Self::rows), and call [`remove_unused`](Self::remove_unused).
+    /// Runs one step of a renewal, starting one if necessary. Returns true once the new tree has become current. The
+    /// caller must then move its readers to the new [`rows`](Self::rows), and call
+    /// [`remove_unused`](Self::remove_unused).
     ///
-    /// Any error ends the renewal and frees its space. Only [`StoreError::Tables`] means that the current tree is damaged.
+    /// Any error ends the renewal and frees its space. Only [`StoreError::Tables`] means that the current tree is
+    /// damaged.
     pub(crate) async fn renew(&self, current: &mut Current<E>, step: RenewalStep) -> Result<bool, StoreError> {
-        let renewed = Box::pin(self.home.renew(current, step)).await;
+        let renewed = Box::pin(self.tree_directory.renew(current, step)).await;
         if renewed.is_err() {
             self.remove_unused(current).await.ok();
         }
@@ -126,24 +132,27 @@ impl<E: Env> Checkpoints<E> {
     /// Durably removes all trees but the current one, including that of an unfinished renewal.
     pub(crate) async fn remove_unused(&self, current: &mut Current<E>) -> Result<(), StoreError> {
         current.successor = None;
-        self.home.remove_others(current.number).await
+        self.tree_directory.remove_other_trees(current.number).await
     }
 
-    /// Notes the rows of a checkpoint, and passes them on to a running renewal. If that fails, the renewal starts over.
-    pub(super) async fn note_saved(&self, current: &mut Current<E>, rows: &Overlay) {
-        rows.iter().for_each(|(key, value)| current.wear.note_change(key, value));
+    /// Counts a checkpoint's rows in the tree's write statistics, and copies them to the new tree of a running renewal.
+    /// If copying fails, the renewal starts over.
+    pub(super) async fn record_checkpoint_writes(&self, current: &mut Current<E>, rows: &Overlay) {
+        rows.iter().for_each(|(key, value)| current.write_stats.note_change(key, value));
         let Some(mut successor) = current.successor.take() else { return };
-        match self.home.mirror(&mut successor, rows).await {
+        match self.tree_directory.mirror_changes(&mut successor, rows).await {
             Ok(()) => current.successor = Some(successor),
             Err(error) => {
-                tracing::warn!(group = %self.home.owner.group, %error, "the renewal of the tables starts over");
+                tracing::warn!(
+                    group = %self.tree_directory.owner.group, %error, "the renewal of the tables starts over"
+                );
                 self.remove_unused(current).await.ok();
             }
         }
     }
 }
 
-impl<E: Env> Home<E> {
+impl<E: Env> TreeDirectory<E> {
     async fn renew(&self, current: &mut Current<E>, step: RenewalStep) -> Result<bool, StoreError> {
         let begun = current.successor.take();
         let copied_bytes = begun.as_ref().map_or(0, |successor| successor.sum.bytes);
@@ -157,19 +166,19 @@ impl<E: Env> Home<E> {
         while successor.sum.bytes < target_bytes {
             let batch = self.read_batch(current, &mut successor, target_bytes)?;
             if batch.is_empty() {
-                self.switch(current, successor).await?;
+                self.switch_to_successor(current, successor).await?;
                 return Ok(true);
             }
             self.write_batch(&successor, batch).await?;
         }
         // A single large sync at the end would delay the syncs of the log.
-        in_time::<E, _>("a sync", successor.tree.sync()).await.map_err(|why| self.not_renewed(why))?;
+        with_tree_timeout::<E, _>("a sync", successor.tree.sync()).await.map_err(|why| self.renewal_error(why))?;
         current.successor = Some(successor);
         Ok(false)
     }
 
     async fn check_renewal_space(&self, bytes: u64, step: RenewalStep) -> Result<(), StoreError> {
-        let need = step.free_bytes.max(self.free_bytes).saturating_add(SPACE_FACTOR * bytes);
+        let need = step.free_bytes.max(self.free_bytes).saturating_add(DISK_BYTES_PER_ROW_BYTE * bytes);
         let free = self.measure_space().await?;
         if free >= need {
             return Ok(());
@@ -178,46 +187,55 @@ impl<E: Env> Home<E> {
         Err(io_at("renew the tables in", &self.dir)(io::Error::new(io::ErrorKind::StorageFull, found)))
     }
 
-    async fn begin_successor(&self, current: &mut Current<E>) -> Result<Successor<E>, StoreError> {
+    async fn begin_successor(&self, current: &mut Current<E>) -> Result<ReplacementTree<E>, StoreError> {
         let number = current.next_number();
         let dir = self.tree_dir(number);
         let trees = self.env.trees();
-        let opened = in_time::<E, _>("creating a tree", trees.open(&dir, self.config.cache_bytes)).await;
-        let tree = opened.map_err(|why| self.not_renewed(why))?;
-        Ok(Successor { number, tree, last_key: None, sum: RowSum::default(), wear: Wear::default(), backlog_bytes: 0 })
+        let opened = with_tree_timeout::<E, _>("creating a tree", trees.open(&dir, self.config.cache_bytes)).await;
+        let tree = opened.map_err(|why| self.renewal_error(why))?;
+        Ok(ReplacementTree {
+            number,
+            tree,
+            last_key: None,
+            sum: RowSum::default(),
+            write_stats: WriteStats::default(),
+            backlog_bytes: 0,
+        })
     }
 
-    /// Reads the next rows that the successor lacks, and counts them as copied.
+    /// Reads the next batch of rows that `successor` lacks, and counts them as copied.
     fn read_batch(
         &self,
         current: &Current<E>,
-        successor: &mut Successor<E>,
+        successor: &mut ReplacementTree<E>,
         target_bytes: u64,
     ) -> Result<Vec<TreeWrite>, StoreError> {
         let rows = self.rows(&current.tree);
-        let target_bytes = target_bytes.min(successor.sum.bytes + BATCH_BYTES);
+        let target_bytes = target_bytes.min(successor.sum.bytes + WRITE_BATCH_BYTES);
         let mut batch = vec![];
         while batch.len() < PAGE_ROWS && successor.sum.bytes < target_bytes {
-            let page = rows.page(successor.last_key.as_deref(), READ_ROWS);
-            let page = page.map_err(|error| self.failed(error.to_string()))?;
+            let page = rows.page(successor.last_key.as_deref(), ROWS_PER_READ);
+            let page = page.map_err(|error| self.tables_error(error.to_string()))?;
             let Some((last_key, _)) = page.last() else { break };
             successor.last_key = Some(last_key.clone());
             for (key, value) in page {
                 successor.sum.add(&key, &value);
-                batch.push(self.sealed((key, Some(value))));
+                batch.push(self.with_checksum((key, Some(value))));
             }
         }
         Ok(batch)
     }
 
-    async fn write_batch(&self, successor: &Successor<E>, batch: Vec<TreeWrite>) -> Result<(), StoreError> {
+    async fn write_batch(&self, successor: &ReplacementTree<E>, batch: Vec<TreeWrite>) -> Result<(), StoreError> {
         let bytes = batch.iter().map(|(key, value)| row_bytes(key, value.as_ref())).sum();
         self.reserve(&successor.tree, bytes).await?;
-        in_time::<E, _>("writing rows", successor.tree.write(batch)).await.map_err(|why| self.not_renewed(why))
+        with_tree_timeout::<E, _>("writing rows", successor.tree.write(batch))
+            .await
+            .map_err(|why| self.renewal_error(why))
     }
 
-    /// Writes the changes of a checkpoint that fall into the copied part.
-    async fn mirror(&self, successor: &mut Successor<E>, changes: &Overlay) -> Result<(), StoreError> {
+    /// Applies a checkpoint's changes to the key range that the renewal has already copied.
+    async fn mirror_changes(&self, successor: &mut ReplacementTree<E>, changes: &Overlay) -> Result<(), StoreError> {
         let copied = self.rows(&successor.tree);
         let mut batch = vec![];
         for (key, value) in changes.iter() {
@@ -225,14 +243,14 @@ impl<E: Env> Home<E> {
                 successor.backlog_bytes += row_bytes(key, value);
                 continue;
             }
-            if let Some(before) = copied.get(key).map_err(|error| self.not_renewed(error.to_string()))? {
+            if let Some(before) = copied.get(key).map_err(|error| self.renewal_error(error.to_string()))? {
                 successor.sum.subtract(key, &before);
             }
             if let Some(value) = value {
                 successor.sum.add(key, value);
             }
-            successor.wear.note_change(key, value);
-            batch.push(self.sealed((key.clone(), value.cloned())));
+            successor.write_stats.note_change(key, value);
+            batch.push(self.with_checksum((key.clone(), value.cloned())));
             if batch.len() == PAGE_ROWS {
                 self.write_batch(successor, std::mem::take(&mut batch)).await?;
             }
@@ -240,24 +258,30 @@ impl<E: Env> Home<E> {
         if batch.is_empty() { Ok(()) } else { self.write_batch(successor, batch).await }
     }
 
-    /// Makes a complete successor the current tree.
-    async fn switch(&self, current: &mut Current<E>, successor: Successor<E>) -> Result<(), StoreError> {
-        let Successor { number, tree, sum, wear, .. } = successor;
+    /// Verifies the completely copied `successor`, and makes it the current tree.
+    async fn switch_to_successor(
+        &self,
+        current: &mut Current<E>,
+        successor: ReplacementTree<E>,
+    ) -> Result<(), StoreError> {
+        let ReplacementTree { number, tree, sum, write_stats, .. } = successor;
         let marker = &current.marker;
         if sum != marker.sum {
-            return Err(self.failed(format!("its rows add up to {sum:?}, but its marker records {:?}", marker.sum)));
+            return Err(
+                self.tables_error(format!("its rows add up to {sum:?}, but its marker records {:?}", marker.sum))
+            );
         }
-        self.put(&tree, std::iter::empty(), marker).await.map_err(|why| self.not_renewed(why))?;
-        self.name(number, marker).await?;
+        self.write_rows_and_marker(&tree, std::iter::empty(), marker).await.map_err(|why| self.renewal_error(why))?;
+        self.make_current(number, marker).await?;
 
         current.number = number;
         current.tree = tree;
-        current.wear = wear;
+        current.write_stats = write_stats;
         Ok(())
     }
 
-    /// A failure of the new tree, which does not affect the current one.
-    fn not_renewed(&self, why: String) -> StoreError {
+    /// Builds the error for a failure of the new tree. Such a failure does not affect the current tree.
+    fn renewal_error(&self, why: String) -> StoreError {
         io_at("renew the tables in", &self.dir)(io::Error::other(why))
     }
 }

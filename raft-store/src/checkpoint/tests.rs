@@ -246,7 +246,7 @@ async fn a_disk_that_fills_up_while_a_tree_is_rebuilt_is_waited_for() {
         let rows = rows_at(5).into_iter().collect();
         let rebuilt = checkpoints.rebuild(&mut current, marker(5), Some(RowPages::of(env.clone(), OWNER, rows)));
         let mut rebuilt = Box::pin(rebuilt);
-        let early = timeout::<SpyEnv, _>(3 * SPACE_RETRY, rebuilt.as_mut()).await;
+        let early = timeout::<SpyEnv, _>(3 * SPACE_POLL_INTERVAL, rebuilt.as_mut()).await;
         assert!(early.is_none(), "{early:?}");
         env.disk.set_full(None);
         env.disk.set_capacity(None);
@@ -259,7 +259,7 @@ async fn a_disk_that_fills_up_while_a_tree_is_rebuilt_is_waited_for() {
 #[tokio::test]
 async fn a_tree_that_a_start_did_not_get_through_is_discarded_unopened() {
     let dir = Path::new("/group");
-    for name in [OPENING, DAMAGED] {
+    for name in [OPENING_FLAG_FILE, DAMAGED] {
         let env = SpyEnv::new(1, false);
         let mut saved = 0;
         save_to(&open(&env, dir).await.expect("blank"), 2, &mut saved).await.expect("saved");
@@ -306,7 +306,7 @@ async fn rows_that_do_not_add_up_are_discarded() {
     let checkpoints = open(&env, dir).await.expect("blank");
     save_to(&checkpoints, 2, &mut 0).await.expect("saved");
     // A valid row of this group, but an old one, so only the sum can reveal it.
-    let stale = checkpoints.home.sealed((row(22, 0).0, Some(row(22, 1).1)));
+    let stale = checkpoints.tree_directory.with_checksum((row(22, 0).0, Some(row(22, 1).1)));
     checkpoints.hold().await.tree.write(vec![stale]).await.expect("written");
     assert_eq!(whole(&open(&env, dir).await.expect("starts")).await, 0);
 }
@@ -457,7 +457,7 @@ fn wait_until_closed(tree: &Path) {
     let begun = now::<TestEnv>();
     let file = std::fs::File::open(tree.join("db")).expect("there");
     while file.try_lock().is_err() {
-        assert!(begun.elapsed() < PATIENCE, "it does not close");
+        assert!(begun.elapsed() < TREE_TIMEOUT, "it does not close");
         std::thread::yield_now();
     }
 }

@@ -1,8 +1,8 @@
-//! Settings that must be equal on all nodes of a cluster, for ever. With other values, the same log gives a
-//! different replica.
+//! Settings that must be equal on all nodes of a cluster and can never change. With different values, the same log
+//! would produce different replicas.
 //!
-//! A directory stores them from its first entry on (`agreed`), and nodes exchange them at the start of each
-//! stream.
+//! A data directory records them in the file `agreed`, which is fixed once the log has an entry. Nodes also compare
+//! them whenever they open a stream.
 
 use std::path::Path;
 
@@ -13,31 +13,31 @@ use super::{IdentityError, read_fields, write};
 use crate::env::Env;
 use crate::store::StoreConfig;
 
-const AGREED: &str = "agreed";
-const KIND: &str = "unibus-agreed";
+const AGREED_FILE: &str = "agreed";
+const AGREED_FILE_TYPE: &str = "unibus-agreed";
 
-/// The settings that determine where replicas' data is placed and cut.
+/// The settings that determine the layout of the data, and must therefore be equal on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Agreed {
-    /// Number of shards plus the meta group. Rooms and users are placed by it.
+    /// Number of Raft groups: the shards plus the meta group. It determines which shard stores a room or a user.
     pub groups: u32,
-    /// Size at which segments are cut, in bytes.
+    /// Size in bytes at which a segment file is sealed and the next one begins.
     pub segment_bytes: u64,
 }
 
 /// A setting that differs between two nodes, or between a directory and its configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Differing {
-    /// Its key in the configuration.
+    /// The setting's key in the configuration file.
     pub key: &'static str,
-    /// The first side's value.
+    /// The value on this node or, when a directory is checked, the value stored in the directory.
     pub one: u64,
-    /// The other side's value.
+    /// The value on the peer or, when a directory is checked, the configured value.
     pub other: u64,
 }
 
 impl Agreed {
-    /// The settings of a store.
+    /// Extracts the settings that all nodes must share from a store's configuration.
     pub fn of(config: &StoreConfig) -> Self {
         Self { groups: config.groups, segment_bytes: config.segment_bytes }
     }
@@ -52,9 +52,9 @@ impl Agreed {
         settings.into_iter().find(|setting| setting.one != setting.other)
     }
 
-    /// Refuses a directory that was written with other settings, and stores these. A directory without
-    /// entries (`is_blank`) was not written with any.
-    pub(crate) async fn keep<E: Env>(self, env: &E, dir: &Path, is_blank: bool) -> Result<(), IdentityError> {
+    /// Records these settings in `dir`. Fails if `dir` was written with different ones, unless it has no log entries
+    /// yet (`is_blank`).
+    pub(crate) async fn check_and_save<E: Env>(self, env: &E, dir: &Path, is_blank: bool) -> Result<(), IdentityError> {
         let found = Self::load(env, dir).await?;
         if found == Some(self) {
             return Ok(());
@@ -65,10 +65,10 @@ impl Agreed {
         }
     }
 
-    /// Those that a directory was written with; none in one that is blank.
+    /// Loads the settings that are recorded in `dir`. Returns `None` if none are recorded.
     pub async fn load<E: Env>(env: &E, dir: &Path) -> Result<Option<Self>, IdentityError> {
-        let file = &dir.join(AGREED);
-        let Some(fields) = read_fields(env, file, KIND).await? else { return Ok(None) };
+        let file = &dir.join(AGREED_FILE);
+        let Some(fields) = read_fields(env, file, AGREED_FILE_TYPE).await? else { return Ok(None) };
         Ok(Some(Self {
             groups: fields.take(file, "groups", "a number of groups")?,
             segment_bytes: fields.take(file, "segment-bytes", "a number of bytes")?,
@@ -76,10 +76,10 @@ impl Agreed {
     }
 
     async fn save<E: Env>(self, env: &E, dir: &Path) -> Result<(), IdentityError> {
-        let mut fields = Fields::new(KIND);
+        let mut fields = Fields::new(AGREED_FILE_TYPE);
         fields.push("groups", self.groups);
         fields.push("segment-bytes", self.segment_bytes);
-        write(env, dir, AGREED, fields).await
+        write(env, dir, AGREED_FILE, fields).await
     }
 }
 

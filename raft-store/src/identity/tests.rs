@@ -73,7 +73,7 @@ async fn refuses_half_a_directory() {
 
     let dir = tempfile::tempdir().expect("tempdir");
     made(dir.path()).await;
-    fs::remove_file(dir.path().join(IDENTITY)).expect("wipe");
+    fs::remove_file(dir.path().join(IDENTITY_FILE)).expect("wipe");
     let text = refused(dir.path(), CLUSTER, 1).await;
     assert!(text.contains("has a write-ahead log but no identity"), "{text}");
 }
@@ -83,7 +83,7 @@ async fn refuses_a_newer_version() {
     let dir = tempfile::tempdir().expect("tempdir");
     made(dir.path()).await;
     let body = "unibus-directory 2\n";
-    fs::write(dir.path().join(IDENTITY), body).expect("newer");
+    fs::write(dir.path().join(IDENTITY_FILE), body).expect("newer");
     let text = refused(dir.path(), CLUSTER, 1).await;
     assert!(text.contains("format version 2, expected at most 1"), "{text}");
 }
@@ -92,7 +92,7 @@ async fn refuses_a_newer_version() {
 async fn a_cut_file_is_refused_and_one_wrong_bit_corrected() {
     let dir = tempfile::tempdir().expect("tempdir");
     let identity = made(dir.path()).await;
-    let file = dir.path().join(IDENTITY);
+    let file = dir.path().join(IDENTITY_FILE);
     let good = fs::read(&file).expect("reads");
     for cut in 0..good.len() {
         fs::write(&file, &good[..cut]).expect("cut");

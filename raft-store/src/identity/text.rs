@@ -1,5 +1,5 @@
-//! Small files of `name value` lines with a version and a checksum, readable by people who must find out
-//! whose disk this is.
+//! The text format of the identity files: `name value` lines with a version and a checksum. It is human-readable, so
+//! that an operator can find out which node a disk belongs to.
 
 use std::fmt::{Display, Write};
 use std::path::Path;
@@ -7,25 +7,25 @@ use std::str::FromStr;
 
 use super::{FORMAT_VERSION, IdentityError};
 
-/// Upper bound on the size of such a file; real ones are far smaller.
-pub const BYTES_MAX: u64 = 64 << 10;
+/// Maximum number of bytes that are read from an identity file. Real files are far smaller.
+pub const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Part of a damaged file in which every bit is tried.
-const CORRECTED_BYTES_MAX: usize = 4 << 10;
+/// Number of bytes at the start of a damaged file that are searched for a single flipped bit.
+const BIT_FLIP_SEARCH_BYTES: usize = 4 << 10;
 
-/// The lines of such a file.
+/// The `name value` lines of an identity file.
 #[derive(Clone)]
 pub struct Fields {
     text: String,
 }
 
 impl Fields {
-    /// Starts a file of the kind `what`.
+    /// Starts a new file whose header line names the file type `what` and the format version.
     pub fn new(what: &str) -> Self {
         Self { text: format!("{what} {FORMAT_VERSION}\n") }
     }
 
-    /// Adds a line.
+    /// Appends a `name value` line.
     pub fn push(&mut self, name: &str, value: impl Display) {
         writeln!(self.text, "{name} {value}").expect("a String takes everything");
     }
@@ -36,10 +36,10 @@ impl Fields {
         format!("{}crc {crc:08x}\n", self.text)
     }
 
-    /// Restores a damaged file in which a single bit is wrong, by trying each bit against the checksum.
-    pub fn correct(file: &Path, what: &'static str, bytes: &[u8]) -> Option<Self> {
+    /// Corrects a single flipped bit in a damaged file, by flipping each bit in turn until the checksum matches.
+    pub fn correct_bit_flip(file: &Path, what: &'static str, bytes: &[u8]) -> Option<Self> {
         let mut altered = bytes.to_vec();
-        (0..altered.len().min(CORRECTED_BYTES_MAX) * 8).find_map(|bit| {
+        (0..altered.len().min(BIT_FLIP_SEARCH_BYTES) * 8).find_map(|bit| {
             altered[bit / 8] ^= 1 << (bit % 8);
             let found = Self::parse(file, what, &altered).ok();
             altered[bit / 8] ^= 1 << (bit % 8);
@@ -47,7 +47,7 @@ impl Fields {
         })
     }
 
-    /// Reads a file of the kind `what`.
+    /// Parses a file, and verifies its checksum, its version and that its header names the file type `what`.
     pub fn parse(file: &Path, what: &'static str, bytes: &[u8]) -> Result<Self, IdentityError> {
         let damaged = |found: &str| IdentityError::Damaged {
             file: file.to_path_buf(),

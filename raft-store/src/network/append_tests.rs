@@ -36,15 +36,15 @@ fn request(previous: u64, last: u64, committed: u64) -> Request<PipeEnv> {
     }
 }
 
-fn context(slot: FollowerSlot) -> Context<PipeEnv> {
-    Context {
+fn context(slot: FollowerSlot) -> SessionContext<PipeEnv> {
+    SessionContext {
         env: PipeEnv::with_net(1, PipeNet),
         follower: NodeId(3),
         slot,
-        delays: Arc::new(Delays::new(0, Duration::ZERO)),
+        delays: Arc::new(DelayDetector::new(0, Duration::ZERO)),
         progress: Arc::new(Progress::new(Arc::default())),
-        parking: Arc::default(),
-        silence_max: SILENCE_MAX,
+        idle_stream: Arc::default(),
+        silence_timeout: SILENCE_TIMEOUT,
     }
 }
 
@@ -98,15 +98,15 @@ async fn a_commit_index_goes_with_the_entries_that_come_soon() {
     ends.ask(request(4, 5, 4));
     assert_eq!(ends.sent().await, (Some(5), 4, false));
     ends.answer(5, Some(false));
-    sleep::<PipeEnv>(COMMIT_HOLD).await;
+    sleep::<PipeEnv>(COMMIT_INDEX_DELAY_MAX).await;
     let start = now::<PipeEnv>();
     ends.ask(request(5, 5, 5));
-    sleep::<PipeEnv>(COMMIT_HOLD / 2).await;
+    sleep::<PipeEnv>(COMMIT_INDEX_DELAY_MAX / 2).await;
     ends.ask(request(5, 6, 5));
     assert_eq!(ends.sent().await, (Some(6), 5, false));
-    assert_eq!(start.elapsed(), COMMIT_HOLD / 2);
+    assert_eq!(start.elapsed(), COMMIT_INDEX_DELAY_MAX / 2);
     ends.answer(6, Some(false));
-    sleep::<PipeEnv>(3 * COMMIT_HOLD).await;
+    sleep::<PipeEnv>(3 * COMMIT_INDEX_DELAY_MAX).await;
     assert!(ends.frames.try_recv().is_err(), "it was told");
 }
 
@@ -116,15 +116,15 @@ async fn a_commit_index_is_told_without_entries_in_the_end_and_nobody_answers() 
     ends.ask(request(4, 5, 4));
     ends.sent().await;
     ends.answer(5, Some(false));
-    sleep::<PipeEnv>(COMMIT_HOLD).await;
+    sleep::<PipeEnv>(COMMIT_INDEX_DELAY_MAX).await;
     let start = now::<PipeEnv>();
     for committed in [3, 4, 5] {
         ends.ask(request(5, 5, committed));
-        sleep::<PipeEnv>(COMMIT_HOLD / 4).await;
+        sleep::<PipeEnv>(COMMIT_INDEX_DELAY_MAX / 4).await;
     }
     assert_eq!(ends.sent().await, (None, 5, true), "the newest");
-    assert!(start.elapsed() <= COMMIT_HOLD + Duration::from_millis(1), "after {:?}", start.elapsed());
-    // It would fail after `SILENCE_MAX` if it expected an answer.
+    assert!(start.elapsed() <= COMMIT_INDEX_DELAY_MAX + Duration::from_millis(1), "after {:?}", start.elapsed());
+    // It would fail after `SILENCE_TIMEOUT` if it expected an answer.
     sleep::<PipeEnv>(Duration::from_secs(600)).await;
     ends.ask(request(5, 6, 5));
     assert_eq!(ends.sent().await, (Some(6), 5, false));
@@ -136,7 +136,7 @@ async fn a_commit_index_is_told_at_once_where_somebody_waits_for_it() {
     ends.ask(request(4, 5, 4));
     ends.sent().await;
     ends.answer(5, Some(true));
-    sleep::<PipeEnv>(COMMIT_HOLD).await;
+    sleep::<PipeEnv>(COMMIT_INDEX_DELAY_MAX).await;
     let start = now::<PipeEnv>();
     ends.ask(request(5, 5, 5));
     assert_eq!(ends.sent().await, (None, 5, true));
@@ -173,7 +173,7 @@ async fn spared() -> (FollowerSlot, Ends) {
     ends.ask(request(4, 5, 4));
     assert_eq!(ends.sent().await, (Some(5), 4, false));
     ends.answer(5, Some(false));
-    sleep::<PipeEnv>(LINGER).await;
+    sleep::<PipeEnv>(LAZY_FOLLOWER_DELAY).await;
     (needed, ends)
 }
 
@@ -188,7 +188,11 @@ async fn a_follower_that_no_majority_needs_gets_entries_now_and_then() {
     assert_eq!(start.elapsed(), Duration::ZERO);
     ends.answer(6, Some(false));
     assert_eq!(ends.sent().await, (Some(7), 5, false));
-    assert!((LINGER..LINGER + Duration::from_millis(2)).contains(&start.elapsed()), "after {:?}", start.elapsed());
+    assert!(
+        (LAZY_FOLLOWER_DELAY..LAZY_FOLLOWER_DELAY + Duration::from_millis(2)).contains(&start.elapsed()),
+        "after {:?}",
+        start.elapsed()
+    );
     ends.answer(7, Some(true));
     assert_eq!(ends.sent().await, (Some(8), 5, false));
     ends.answer(8, Some(false));
@@ -209,7 +213,7 @@ async fn p11_who_was_spared_steps_in_for_one_that_is_late_or_gone() {
         assert_eq!(ends.sent().await, (Some(6), 5, false));
         ends.answer(6, Some(false));
         ends.ask(request(6, 7, 5));
-        sleep::<PipeEnv>(LINGER / 4).await;
+        sleep::<PipeEnv>(LAZY_FOLLOWER_DELAY / 4).await;
         assert!(ends.frames.try_recv().is_err(), "it is spared");
         let start = now::<PipeEnv>();
         if is_gone {
@@ -235,9 +239,9 @@ async fn p11_a_silent_leader_tells_a_follower_nothing_on_an_old_stream_or_a_new_
         let mut said = Box::pin(stream(link(PipeTx(tx), PipeRx(rx), None), input, context(slot)));
         assert!(said.next().await.expect("an answer").is_err());
         assert!(frames.try_recv().is_err(), "it was told something");
-        assert_eq!(lazy_followers.check_speaking(), Err(SILENT));
+        assert_eq!(lazy_followers.check_may_send(), Err(LEADER_STOPPED_SENDING));
         lazy_followers.keep_silent(false);
-        assert_eq!(lazy_followers.check_speaking(), Ok(()));
+        assert_eq!(lazy_followers.check_may_send(), Ok(()));
     }
 }
 
@@ -255,7 +259,7 @@ async fn a_request_may_take_any_time_while_its_bytes_arrive_and_silence_ends_the
     let (session, ends) = session(None, vec![request(4, 5, 4), request(5, 6, 4)]);
     let follower = async {
         for _ in 0..20 {
-            sleep::<PipeEnv>(SILENCE_MAX / 2).await;
+            sleep::<PipeEnv>(SILENCE_TIMEOUT / 2).await;
             let progress = peer::RaftResponse { error: String::new(), response: Some(Response::ReceivedBytes(1)) };
             ends.answers.send(progress.encode_to_vec().into()).expect("the leader goes on");
         }
@@ -264,7 +268,7 @@ async fn a_request_may_take_any_time_while_its_bytes_arrive_and_silence_ends_the
     };
     let (answers, last_heard) = futures::join!(session.collect::<Vec<_>>(), follower);
     assert!(matches!(answers[..], [Ok(Ok(Some(matched))), Err(_)] if matched == id(5)), "{answers:?}");
-    assert_eq!(last_heard.elapsed(), SILENCE_MAX);
+    assert_eq!(last_heard.elapsed(), SILENCE_TIMEOUT);
 }
 
 #[tokio::test(start_paused = true)]

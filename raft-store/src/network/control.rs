@@ -1,4 +1,4 @@
-//! Small requests and their responses, on streams that are kept open.
+//! Sends small requests, such as votes and heartbeats, on streams that are kept open for reuse.
 
 use std::future::Future;
 
@@ -11,11 +11,11 @@ use unibus_proto::peer::raft_response::Response;
 use crate::env::{Env, FrameRx, FrameTx, NetError};
 use crate::stream::{EagerDuplex, StreamError, decode};
 
-/// Maximum number of idle streams: as many as heartbeats are in flight at the longest round trip.
-const IDLE_MAX: usize = 3;
+/// Maximum number of idle streams kept per peer. This many heartbeats can be in flight at the longest round-trip time.
+const IDLE_STREAMS_MAX: usize = 3;
 
-/// Streams for small requests to one peer. Each carries one request at a time, so that a lost packet delays no other
-/// request, and the answer to an abandoned request never reaches the next one.
+/// A pool of streams for small requests to one peer. Each stream carries one request at a time, so a lost packet delays
+/// no other request, and the answer to an abandoned request is never mistaken for the next one's.
 pub struct ControlLink<E: Env>(Mutex<Vec<EagerDuplex<E>>>);
 
 impl<E: Env> Default for ControlLink<E> {
@@ -47,7 +47,7 @@ impl<E: Env> ControlLink<E> {
         tx.send_repetitive(frame).await?;
         let answer = rx.recv().await.and_then(decode)?;
         let mut idle = self.0.lock();
-        if idle.len() < IDLE_MAX {
+        if idle.len() < IDLE_STREAMS_MAX {
             idle.push((tx, rx));
         }
         Ok(answer)

@@ -1,6 +1,6 @@
-//! Detection of appends that were delayed on a slow link. Such a link delivers for seconds what was sent
-//! before it became slow. The leader has long given these requests up, but each of them would count as a sign
-//! of life and keep the followers from electing another leader.
+//! Detects append requests that a slow link has delayed. Such a link keeps delivering old requests for seconds. The
+//! leader has long given up on them, but each would count as a sign of life and keep the followers from electing
+//! another leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,89 +11,96 @@ use unibus_proto::id::NodeId;
 use crate::env::{Env, Instant, InstantOf, now};
 use crate::meter::Meter;
 
-/// Largest believable delay. No path holds a datagram for longer, so a larger difference means that a clock
-/// was set.
-const ON_THE_WAY_MAX: Duration = Duration::from_secs(10);
+/// Maximum plausible network delay. No path holds a datagram for longer, so a larger value means that a clock was
+/// changed.
+const PLAUSIBLE_DELAY_MAX: Duration = Duration::from_secs(10);
 
-/// Bytes per second from which on a link counts as busy and not slow; what waits for its turn there is not
-/// late.
-const BUSY_BYTES: u64 = 256 << 10;
+/// Throughput in bytes per second from which a link counts as busy rather than slow. Requests that queue on a busy link
+/// are not refused as late.
+const BUSY_LINK_BYTES_PER_SECOND: u64 = 256 << 10;
 
-/// Measures how long requests from the other nodes take, compared with their usual time. The clocks need not
-/// agree.
-pub(crate) struct Delays<E: Env> {
-    began: InstantOf<E>,
-    began_ms: u64,
-    /// Delay beyond the usual time from which on a request is refused.
-    patience: Duration,
+/// Measures how much longer than usual each peer's requests take to arrive. The nodes' clocks need not agree.
+pub(crate) struct DelayDetector<E: Env> {
+    started_at: InstantOf<E>,
+    started_ms: u64,
+    /// Maximum delay beyond the usual transit time. A request that arrives later is refused.
+    delay_max: Duration,
     peers: Mutex<BTreeMap<NodeId, PeerDelay<InstantOf<E>>>>,
 }
 
-/// Differences between a peer's clock and ours, in ms: the smallest of the current period and of the last
-/// one. Older ones do not count, since clocks drift and stand still in a suspended machine, and a link may
-/// stay slow.
+/// The usual transit time of one peer's requests: the minimum of arrival time minus sending time, in ms, in the current
+/// period and in the previous one. Older periods are dropped, since clocks drift or stop in a suspended machine, and a
+/// link may stay slow.
 struct PeerDelay<I> {
-    since: I,
-    least: i64,
-    before: i64,
+    period_start: I,
+    period_min_ms: i64,
+    previous_period_min_ms: i64,
     received: Meter<I>,
-    /// Arrival of the last request that was not late.
-    punctual: I,
+    /// Arrival time of the last request that was not late.
+    last_on_time_at: I,
 }
 
-impl<E: Env> Delays<E> {
-    /// Creates it for a node that starts at `now_ms` of the wall clock.
-    pub fn new(now_ms: u64, patience: Duration) -> Self {
-        Self { began: now::<E>(), began_ms: now_ms, patience, peers: Mutex::default() }
+impl<E: Env> DelayDetector<E> {
+    /// Creates the detector. `now_ms` is the current wall-clock time, and `delay_max` the delay that is tolerated.
+    pub fn new(now_ms: u64, delay_max: Duration) -> Self {
+        Self { started_at: now::<E>(), started_ms: now_ms, delay_max, peers: Mutex::default() }
     }
 
-    /// The sending time that goes into a request, in ms. It continues after a restart, and does not jump when
-    /// the clock is set.
-    pub fn stamp(&self) -> u64 {
-        self.began_ms + self.began.elapsed().as_millis() as u64
+    /// Returns the timestamp in ms for an outgoing request. It starts from the wall clock, so it continues after a
+    /// restart, but it does not jump when that clock is changed.
+    pub fn timestamp_ms(&self) -> u64 {
+        self.started_ms + self.started_at.elapsed().as_millis() as u64
     }
 
-    /// Refuses a request of `bytes` bytes that has just arrived from `peer` too late, with the reason.
-    /// Requests of an earlier version carry no sending time and are never refused.
-    pub fn refuses(&self, peer: NodeId, sent_ms: Option<u64>, bytes: usize, allowance: Duration) -> Option<String> {
-        let took = (self.stamp() as i64).saturating_sub_unsigned(sent_ms?);
+    /// Records a request of `bytes` bytes that has just arrived from `peer`. Returns a reason to refuse it if it is too
+    /// late. Requests from older versions have no `sent_ms` and are never refused.
+    pub fn refusal_if_late(
+        &self,
+        peer: NodeId,
+        sent_ms: Option<u64>,
+        bytes: usize,
+        allowance: Duration,
+    ) -> Option<String> {
+        let took = (self.timestamp_ms() as i64).saturating_sub_unsigned(sent_ms?);
         // While delayed requests arrive, each is later than the one before, within one period by more than is
         // allowed.
-        let patience = self.patience + allowance;
-        let period = 2 * patience;
+        let delay_max = self.delay_max + allowance;
+        let period = 2 * delay_max;
         let mut peers = self.peers.lock();
         let new = || PeerDelay {
-            since: now::<E>(),
-            least: took,
-            before: took,
+            period_start: now::<E>(),
+            period_min_ms: took,
+            previous_period_min_ms: took,
             received: Meter::default(),
-            punctual: now::<E>(),
+            last_on_time_at: now::<E>(),
         };
         let usual = peers.entry(peer).or_insert_with(new);
         usual.received.add(bytes as u64);
-        let age = usual.since.elapsed();
+        let age = usual.period_start.elapsed();
         if age >= period {
-            let before = if age < 2 * period { usual.least } else { took };
-            (usual.since, usual.least, usual.before) = (now::<E>(), took, before);
+            let previous_period_min_ms = if age < 2 * period { usual.period_min_ms } else { took };
+            (usual.period_start, usual.period_min_ms, usual.previous_period_min_ms) =
+                (now::<E>(), took, previous_period_min_ms);
         }
-        usual.least = usual.least.min(took);
-        let late = took.saturating_sub(usual.least.min(usual.before));
-        if late > ON_THE_WAY_MAX.as_millis() as i64 {
-            (usual.least, usual.before) = (took, took);
+        usual.period_min_ms = usual.period_min_ms.min(took);
+        let late = took.saturating_sub(usual.period_min_ms.min(usual.previous_period_min_ms));
+        if late > PLAUSIBLE_DELAY_MAX.as_millis() as i64 {
+            (usual.period_min_ms, usual.previous_period_min_ms) = (took, took);
             return None;
         }
         let late = Duration::from_millis(late.max(0) as u64);
-        if late <= patience {
-            usual.punctual = now::<E>();
+        if late <= delay_max {
+            usual.last_on_time_at = now::<E>();
             return None;
         }
-        (usual.received.rate(late) < BUSY_BYTES).then(|| format!("the message arrived {} ms late", late.as_millis()))
+        (usual.received.rate(late) < BUSY_LINK_BYTES_PER_SECOND)
+            .then(|| format!("the message arrived {} ms late", late.as_millis()))
     }
 
-    /// True if requests of `peer` have recently arrived in time. Its late entries have then only waited behind other
-    /// entries, which heartbeats pass.
-    pub fn is_punctual(&self, peer: NodeId, allowance: Duration) -> bool {
-        self.peers.lock().get(&peer).is_some_and(|usual| usual.punctual.elapsed() <= self.patience + allowance)
+    /// Returns whether a request from `peer` has recently arrived on time. If so, the peer's late entries have only
+    /// been queued behind other entries, which heartbeats overtake.
+    pub fn was_recently_on_time(&self, peer: NodeId, allowance: Duration) -> bool {
+        self.peers.lock().get(&peer).is_some_and(|usual| usual.last_on_time_at.elapsed() <= self.delay_max + allowance)
     }
 }
 
@@ -108,11 +115,11 @@ mod tests {
     /// Takes requests with the times, in ms, at which a peer sent them and at which they arrived. Returns
     /// which are refused.
     async fn refused(requests: &[(u64, u64)]) -> Vec<bool> {
-        let delays = Delays::<TestEnv>::new(0, Duration::from_millis(500));
+        let delays = DelayDetector::<TestEnv>::new(0, Duration::from_millis(500));
         let mut refused = Vec::new();
         for &(sent, comes) in requests {
-            sleep::<TestEnv>(Duration::from_millis(comes).saturating_sub(delays.began.elapsed())).await;
-            refused.push(delays.refuses(PEER, Some(sent), 1_000, Duration::ZERO).is_some());
+            sleep::<TestEnv>(Duration::from_millis(comes).saturating_sub(delays.started_at.elapsed())).await;
+            refused.push(delays.refusal_if_late(PEER, Some(sent), 1_000, Duration::ZERO).is_some());
         }
         refused
     }
@@ -126,12 +133,12 @@ mod tests {
     /// For example when a follower catches up over 10 Mbit/s, with small heartbeats in between.
     #[tokio::test(start_paused = true)]
     async fn p11_what_waits_for_its_turn_on_a_busy_link_is_not_refused() {
-        let delays = Delays::<TestEnv>::new(0, Duration::from_millis(500));
+        let delays = DelayDetector::<TestEnv>::new(0, Duration::from_millis(500));
         for sent in 0..20 {
             sleep::<TestEnv>(Duration::from_millis(800)).await;
-            assert_eq!(delays.refuses(PEER, Some(delays.stamp()), 50, Duration::ZERO), None);
-            let sent_ms = delays.stamp().saturating_sub(3_200);
-            assert_eq!(delays.refuses(PEER, Some(sent_ms), 1 << 20, Duration::ZERO), None, "request {sent}");
+            assert_eq!(delays.refusal_if_late(PEER, Some(delays.timestamp_ms()), 50, Duration::ZERO), None);
+            let sent_ms = delays.timestamp_ms().saturating_sub(3_200);
+            assert_eq!(delays.refusal_if_late(PEER, Some(sent_ms), 1 << 20, Duration::ZERO), None, "request {sent}");
         }
     }
 
@@ -158,10 +165,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn p14_an_earlier_version_says_no_time_and_is_never_late() {
-        let delays = Delays::<TestEnv>::new(0, Duration::ZERO);
+        let delays = DelayDetector::<TestEnv>::new(0, Duration::ZERO);
         for _ in 0..3 {
             sleep::<TestEnv>(Duration::from_secs(1)).await;
-            assert_eq!(delays.refuses(PEER, None, 0, Duration::ZERO), None);
+            assert_eq!(delays.refusal_if_late(PEER, None, 0, Duration::ZERO), None);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Holds elections back between distant nodes, and counts them.
+//! Delays elections between distant nodes, and counts elections.
 //!
 //! openraft's timeouts are fixed and suit a local network. At a distance, a lost heartbeat or the first request of a
 //! new leader takes longer than they allow. For that additional time, this node neither sends nor grants pre-votes.
@@ -11,73 +11,78 @@ use parking_lot::Mutex;
 use crate::env::{Env, Instant, InstantOf, now, sleep};
 use crate::types::LogId;
 
-/// Number of elections that are remembered.
-const REMEMBERED: usize = 16;
-/// The reason for not taking part in a pre-vote.
-pub(super) const HELD: &str = "a leader or candidate was heard recently";
+/// Number of recent elections whose start times are remembered.
+const ELECTION_HISTORY_LENGTH: usize = 16;
+/// The error text for a pre-vote that is suppressed because a leader or candidate was heard recently.
+pub(super) const PRE_VOTE_SUPPRESSED: &str = "a leader or candidate was heard recently";
 
 /// The elections of one group, as this node sees them.
 pub(crate) struct Elections<E: Env> {
-    held_until: Mutex<InstantOf<E>>,
-    /// Term and start of the last elections, oldest first.
+    pre_votes_suppressed_until: Mutex<InstantOf<E>>,
+    /// Term and start time of each recent election, oldest first.
     recent: Mutex<VecDeque<(u64, InstantOf<E>)>>,
     announced: Mutex<Option<LogId>>,
 }
 
 impl<E: Env> Elections<E> {
     pub(super) fn new() -> Self {
-        Self { held_until: Mutex::new(now::<E>()), recent: Mutex::default(), announced: Mutex::default() }
+        Self {
+            pre_votes_suppressed_until: Mutex::new(now::<E>()),
+            recent: Mutex::default(),
+            announced: Mutex::default(),
+        }
     }
 
-    /// Notes the last committed entry that a leader has announced.
-    pub(super) fn note_announced(&self, committed: Option<LogId>) {
+    /// Records the commit index that a leader has announced.
+    pub(super) fn record_announced_commit(&self, committed: Option<LogId>) {
         let mut announced = self.announced.lock();
         *announced = (*announced).max(committed);
     }
 
-    /// The last entry that leaders have announced as committed since this node started. It may not have arrived yet.
+    /// Returns the highest commit index that a leader has announced since this node started. This node may not have
+    /// received that entry yet.
     pub fn announced(&self) -> Option<LogId> {
         *self.announced.lock()
     }
 
-    /// Refuses a candidate whose log ends before an announced entry. Only the vote of a node that was started from an old
-    /// copy could elect it, and openraft would then take its new entries for the committed ones.
+    /// Refuses a candidate whose log ends at `last`, before the announced commit index. Only a node that was started
+    /// from an old copy could help to elect it, and openraft would then mistake its new entries for the committed ones.
     pub(super) fn check_candidate(&self, last: Option<LogId>) -> Result<(), &'static str> {
         if last < self.announced() { Err("the candidate lacks a committed entry") } else { Ok(()) }
     }
 
-    /// Holds pre-votes back for at least `time`.
-    pub(super) fn hold(&self, time: Duration) {
-        let mut until = self.held_until.lock();
+    /// Suppresses pre-votes for at least `time` from now.
+    pub(super) fn suppress_pre_votes(&self, time: Duration) {
+        let mut until = self.pre_votes_suppressed_until.lock();
         *until = (*until).max(now::<E>() + time);
     }
 
-    /// The time for which pre-votes are still held back.
-    pub(super) fn held_for(&self) -> Duration {
-        self.held_until.lock().saturating_duration_since(now::<E>())
+    /// Returns the remaining time for which pre-votes are suppressed.
+    pub(super) fn pre_vote_suppression_left(&self) -> Duration {
+        self.pre_votes_suppressed_until.lock().saturating_duration_since(now::<E>())
     }
 
-    /// Waits for the end of the current hold. Fails if the hold was renewed meanwhile.
-    pub(super) async fn released(&self) -> Result<(), &'static str> {
-        let remaining = self.held_for();
+    /// Waits until pre-votes are no longer suppressed. Fails if the suppression was extended meanwhile.
+    pub(super) async fn wait_until_pre_votes_allowed(&self) -> Result<(), &'static str> {
+        let remaining = self.pre_vote_suppression_left();
         if !remaining.is_zero() {
             sleep::<E>(remaining).await;
         }
-        if self.held_for().is_zero() { Ok(()) } else { Err(HELD) }
+        if self.pre_vote_suppression_left().is_zero() { Ok(()) } else { Err(PRE_VOTE_SUPPRESSED) }
     }
 
-    /// Counts the election of `term`, once.
+    /// Records an election in `term`, unless that term or a later one is recorded already.
     pub(super) fn count(&self, term: u64) {
         let mut recent = self.recent.lock();
         if recent.back().is_none_or(|(last, _)| *last < term) {
             recent.push_back((term, now::<E>()));
         }
-        if recent.len() > REMEMBERED {
+        if recent.len() > ELECTION_HISTORY_LENGTH {
             recent.pop_front();
         }
     }
 
-    /// The number of elections that began within `time`.
+    /// Returns the number of elections that began during the last `time`.
     pub fn count_within(&self, time: Duration) -> usize {
         self.recent.lock().iter().filter(|(_, began)| began.elapsed() <= time).count()
     }
@@ -94,13 +99,13 @@ mod tests {
     async fn a_pre_vote_waits_for_the_hold_and_is_dropped_if_the_leader_is_heard_again() {
         let elections = Elections::<TestEnv>::new();
         let began = now::<TestEnv>();
-        elections.hold(SECOND);
+        elections.suppress_pre_votes(SECOND);
         let heartbeat = async {
             sleep::<TestEnv>(SECOND / 2).await;
-            elections.hold(SECOND);
+            elections.suppress_pre_votes(SECOND);
         };
-        assert_eq!(futures::join!(elections.released(), heartbeat).0, Err(HELD));
-        assert_eq!(elections.released().await, Ok(()));
+        assert_eq!(futures::join!(elections.wait_until_pre_votes_allowed(), heartbeat).0, Err(PRE_VOTE_SUPPRESSED));
+        assert_eq!(elections.wait_until_pre_votes_allowed().await, Ok(()));
         assert_eq!(began.elapsed(), SECOND * 3 / 2);
     }
 

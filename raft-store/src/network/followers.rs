@@ -1,6 +1,6 @@
-//! Confirms that the other voters still follow this leader. Each of them gets an empty append, and an answer
-//! counts for that request alone: a voter that accepts it had granted no other vote since the question was
-//! asked (Ongaro, Consensus: Bridging Theory and Practice, section 6.4).
+//! Confirms that the other voters still follow this leader, as a linearizable read requires. Each voter gets an empty
+//! append request, and its answer counts only for that request. A voter that accepts the request has not voted for
+//! another leader since the read began (Ongaro, Consensus: Bridging Theory and Practice, section 6.4).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -20,20 +20,21 @@ use crate::env::{Env, spawn};
 use crate::rounds::Rounds;
 use crate::types::{Member, StoredMembership, Vote};
 
-/// The leader's own requests to the other members of its group, besides those of openraft.
+/// Lets a leader confirm its leadership with requests of its own, in addition to those that openraft sends.
 pub(crate) struct Followers<E: Env> {
     peers: Arc<GroupPeers<E>>,
-    /// The callers that wait for each other voter. Few questions are in flight, however many reads there are.
-    voters: Mutex<BTreeMap<NodeId, Arc<Rounds<Caller>>>>,
-    /// The vote under which this node has begun to hand the leadership over.
-    handed_over: Mutex<Option<Vote>>,
+    /// For each other voter, the callers that wait for its confirmation. They share requests, so few are in flight
+    /// however many reads there are.
+    voters: Mutex<BTreeMap<NodeId, Arc<Rounds<ConfirmationWaiter>>>>,
+    /// This node's vote when it last began a leadership transfer.
+    transferred_vote: Mutex<Option<Vote>>,
 }
 
-/// A caller that asks all voters.
-struct Caller {
-    /// The vote that the voters should follow.
+/// A caller that waits for the voters to confirm this node's leadership.
+struct ConfirmationWaiter {
+    /// The leader's vote, which the voters are asked to confirm.
     vote: Vote,
-    /// Gets the vote of each voter; `None` if it did not answer.
+    /// Receives each voter's current vote, or `None` for a voter that did not answer.
     answers: mpsc::Sender<(NodeId, Option<Vote>)>,
 }
 
@@ -47,18 +48,18 @@ impl<E: Env> Deref for Followers<E> {
 
 impl<E: Env> Followers<E> {
     pub(super) fn new(peers: Arc<GroupPeers<E>>) -> Self {
-        Self { peers, voters: Mutex::default(), handed_over: Mutex::default() }
+        Self { peers, voters: Mutex::default(), transferred_vote: Mutex::default() }
     }
 
-    /// Confirms nothing more under this vote: its leader hands over, proposes nothing and sends no heartbeats, so
-    /// that somebody else is elected even if the request to take over is lost.
+    /// Records that a leadership transfer has begun, and stops confirming the leadership of `vote`. The leader then
+    /// sends nothing, so another node is elected even if the transfer request is lost.
     pub fn hand_over(&self, vote: Vote) {
-        *self.handed_over.lock() = Some(vote);
+        *self.transferred_vote.lock() = Some(vote);
     }
 
-    /// Confirms that a majority of the voters followed this node under `vote` at some time after the call.
-    /// While the membership changes, this takes a majority of both sets of voters. The error names the new
-    /// leader, if a voter knows it. A `follower` that has confirmed it already counts without being asked.
+    /// Confirms that a majority of the voters followed this node under `vote` at some time after the call began. During
+    /// a joint membership, this needs a majority of both sets of voters. `follower` has already confirmed, and counts
+    /// without being asked. The error is the new leader, if a voter knows it.
     pub async fn confirm(
         self: &Arc<Self>,
         vote: Vote,
@@ -72,7 +73,7 @@ impl<E: Env> Followers<E> {
         if is_majority(sets, &following) {
             return Ok(());
         }
-        let is_handed_over = *self.handed_over.lock() == Some(vote);
+        let is_handed_over = *self.transferred_vote.lock() == Some(vote);
         if self.is_silent() || is_handed_over {
             // Even an empty append would keep them from electing another leader.
             return Err(None);
@@ -82,7 +83,7 @@ impl<E: Env> Followers<E> {
         let others: Vec<(NodeId, Member)> = others.map(|(node, member)| (*node, *member)).collect();
         let (to, mut answers) = mpsc::channel(others.len().max(1));
         for (node, member) in others {
-            self.ask(node, member, Caller { vote, answers: to.clone() });
+            self.request_confirmation(node, member, ConfirmationWaiter { vote, answers: to.clone() });
         }
         drop(to);
 
@@ -99,8 +100,8 @@ impl<E: Env> Followers<E> {
         Err(None)
     }
 
-    /// Adds the caller to the next round of questions to a voter.
-    fn ask(self: &Arc<Self>, node: NodeId, member: Member, caller: Caller) {
+    /// Adds `caller` to the next round of confirmation requests to the voter `node`.
+    fn request_confirmation(self: &Arc<Self>, node: NodeId, member: Member, caller: ConfirmationWaiter) {
         let voter = self.voters.lock().entry(node).or_default().clone();
         if !voter.join(caller) {
             return;
@@ -108,24 +109,29 @@ impl<E: Env> Followers<E> {
         let followers = self.clone();
         spawn::<E>(async move {
             let round_trip = || followers.peers.transport.round_trip(node);
-            let round = |callers| followers.clone().round((node, member), callers);
+            let round = |callers| followers.clone().run_confirmation_round((node, member), callers);
             voter.run::<E, _>(round_trip, |caller| !caller.answers.is_closed(), round).await;
         });
     }
 
-    async fn round(self: Arc<Self>, (node, member): (NodeId, Member), callers: Vec<Caller>) {
+    async fn run_confirmation_round(
+        self: Arc<Self>,
+        (node, member): (NodeId, Member),
+        callers: Vec<ConfirmationWaiter>,
+    ) {
         // All callers ask for this node. If it was elected again meanwhile, the older ones have to ask again.
         let Some(vote) = callers.iter().map(|caller| caller.vote).max_by_key(|vote| vote.leader_id) else { return };
-        let holds = self.vote_of((node, member), vote).await;
+        let holds = self.query_vote((node, member), vote).await;
         for caller in callers {
             // The channel has room for one answer of each voter.
             let _ = caller.answers.try_send((node, holds));
         }
     }
 
-    /// Sends an empty append under `vote`, and returns the vote that the voter holds after it.
-    async fn vote_of(&self, (node, member): (NodeId, Member), vote: Vote) -> Option<Vote> {
-        let sent_ms = Some(self.peers.transport.delays.stamp());
+    /// Sends a voter an empty append request under `vote`. Returns the vote that the voter then holds, or `None` if it
+    /// does not answer.
+    async fn query_vote(&self, (node, member): (NodeId, Member), vote: Vote) -> Option<Vote> {
+        let sent_ms = Some(self.peers.transport.delays.timestamp_ms());
         let append = peer::AppendRequest { vote: Some(encode_vote(&vote)), sent_ms, ..peer::AppendRequest::default() };
         let answer = self.peers.call((node, member), Request::Append(append)).await;
         match answer.and_then(|answer| decode_append_response::<E>(answer, None, None)) {

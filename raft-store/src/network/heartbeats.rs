@@ -1,9 +1,9 @@
-//! Sending heartbeats. Those of all groups travel to a peer in one frame, which keeps an idle cluster cheap.
+//! Sends heartbeats. The heartbeats of all groups travel to a peer in one frame, which keeps an idle cluster cheap.
 //!
-//! openraft sends a follower's next heartbeat only after the answer to the last one, and a round trip may be longer
-//! than the interval. So a heartbeat whose answer is still on its way gets the latest answer to an earlier one. This
-//! extends openraft's leader lease, which only decides whether writes are attempted: commits need acknowledged
-//! entries, and reads their own confirmation ([`super::followers`]).
+//! openraft sends a follower's next heartbeat only after the previous one is answered, but a round trip may be longer
+//! than the heartbeat interval. If an answer is still on its way, openraft therefore gets the latest answer to an
+//! earlier heartbeat. This extends openraft's leader lease, which only decides whether writes are attempted. Commits
+//! need acknowledged entries, and reads get their own confirmation ([`super::followers`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,15 +22,15 @@ use super::control::{ControlLink, response};
 use crate::env::{Env, Instant, InstantOf, Lane, now, sleep, spawn, timeout};
 use crate::types::Member;
 
-/// Time in which the groups, which are triggered together, hand in their heartbeats.
-const GATHER: Duration = Duration::from_millis(2);
+/// Time for which the heartbeats of all groups, which are triggered together, are collected into one frame.
+const HEARTBEAT_BATCH_DELAY: Duration = Duration::from_millis(2);
 
 type Answer = Result<Response, String>;
 
-/// The outbox of each peer.
+/// The heartbeat outbox of each peer.
 pub(super) type Outboxes<E> = Mutex<BTreeMap<(NodeId, DirectoryId), Arc<Outbox<E>>>>;
 
-/// The heartbeats that wait for the next frame to a peer.
+/// The heartbeats that are waiting to be sent to one peer in the next frame.
 pub(super) struct Outbox<E: Env> {
     waiting: Mutex<BTreeMap<GroupId, (peer::AppendRequest, oneshot::Sender<Answer>)>>,
     link: ControlLink<E>,
@@ -58,9 +58,9 @@ pub(super) async fn send<E: Env>(
 
 impl<E: Env> Outbox<E> {
     async fn flush(self: Arc<Self>, transport: Arc<Transport<E>>, (peer, member): (NodeId, Member)) {
-        sleep::<E>(GATHER).await;
+        sleep::<E>(HEARTBEAT_BATCH_DELAY).await;
         let waiting = std::mem::take(&mut *self.waiting.lock());
-        let mut request = peer::Heartbeats { heartbeats: Vec::new(), sent_ms: transport.delays.stamp() };
+        let mut request = peer::Heartbeats { heartbeats: Vec::new(), sent_ms: transport.delays.timestamp_ms() };
         let mut callers = Vec::new();
         for (group, (append, caller)) in waiting {
             request.heartbeats.push(peer::GroupHeartbeat { group: group.0, append: Some(append) });
@@ -68,7 +68,7 @@ impl<E: Env> Outbox<E> {
         }
 
         let open = || transport.open((peer, member), Purpose::Heartbeats(peer::HeartbeatStream {}), Lane::Control);
-        let answers = match transport.answered(peer, self.link.call(open, &request)).await {
+        let answers = match transport.with_request_timeout(peer, self.link.call(open, &request)).await {
             Ok(peer::HeartbeatAnswers { answers }) => answers.into_iter().map(response).collect(),
             Err(why) => vec![Err(why); callers.len()],
         };
@@ -78,7 +78,7 @@ impl<E: Env> Outbox<E> {
     }
 }
 
-/// The latest answer of one follower to the heartbeats of one leadership, and the time of its arrival.
+/// A follower's latest answer to a heartbeat of the current leader, and the time at which it arrived.
 pub(super) struct LatestAnswer<E: Env>(Mutex<Option<(Response, InstantOf<E>)>>);
 
 impl<E: Env> Default for LatestAnswer<E> {
@@ -88,8 +88,8 @@ impl<E: Env> Default for LatestAnswer<E> {
 }
 
 impl<E: Env> LatestAnswer<E> {
-    /// Returns the answer to `heartbeat` if it comes within `wait`, and otherwise an answer to an earlier heartbeat
-    /// that arrived within `age_max`. The heartbeat runs to its end either way.
+    /// Returns the answer to `heartbeat` if it arrives within `wait`. Otherwise returns the answer to an earlier
+    /// heartbeat, if that is at most `age_max` old. `heartbeat` runs to completion in either case.
     pub async fn answer(
         self: &Arc<Self>,
         heartbeat: impl Future<Output = Answer> + Send + 'static,

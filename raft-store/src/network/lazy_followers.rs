@@ -1,9 +1,9 @@
-//! Followers that a leader may send to less often, and the leader's silence towards all of them.
+//! Decides which followers get their entries in larger, delayed batches. Also lets a leader stop sending altogether.
 //!
-//! A commit needs a majority. A follower that is not needed for it, and on whose node no reader waits for
-//! commits, gets the entries of 10 ms together. That costs it and the leader a fraction of the datagrams,
-//! wake-ups and syncs. It is just as safe: the same majority has fsynced before anything is acknowledged
-//! ("thrifty" in Moraru et al., There Is More Consensus in Egalitarian Parliaments, SOSP 2013).
+//! A commit needs only a majority. If a follower is not needed for that majority, and no reader on its node waits for
+//! commits, it gets its entries in batches of 10 ms. This saves both sides most of their datagrams, wake-ups and syncs.
+//! It is just as safe, since a majority still fsyncs before anything is acknowledged ("thrifty" in Moraru et al., There
+//! Is More Consensus in Egalitarian Parliaments, SOSP 2013).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,38 +18,38 @@ use crate::env::{Env, WatchReceiver};
 use crate::types::{Entry, Payload, Proposal, TypeConfig};
 use crate::watched::WatchReceiverOf;
 
-/// Time for which entries are collected for a follower that is not needed.
-pub(super) const LINGER: Duration = Duration::from_millis(10);
-/// The reason for sending nothing to a follower that could be reached.
-pub(super) const SILENT: &str = "this leader has stopped sending so that another node gets elected";
-/// Bytes of entries from which on a follower gets the next ones at once: it has enough to do, and must not
-/// fall behind.
+/// Time for which entries are batched for a follower that the majority does not need.
+pub(super) const LAZY_FOLLOWER_DELAY: Duration = Duration::from_millis(10);
+/// The error text when a leader has deliberately stopped sending to its followers.
+pub(super) const LEADER_STOPPED_SENDING: &str = "this leader has stopped sending so that another node gets elected";
+/// After a request with at least this many bytes of entries, the next request is not delayed. The batch is large
+/// already, and the follower must not fall behind.
 const LINGER_BYTES_MAX: usize = 128 << 10;
 
-/// The followers of a group, while this node leads it.
+/// Tracks a leader's followers, and decides which of them the majority does not need and can be sent entries later.
 pub(crate) struct LazyFollowers {
     leader: NodeId,
-    known: Mutex<Known>,
+    table: Mutex<FollowerTable>,
 }
 
-/// Returns the voters; `None` while the membership changes or is not known.
-type Voters = Box<dyn Fn() -> Option<Vec<NodeId>> + Send>;
+/// A function that returns the group's voters, or `None` while the membership is changing or unknown.
+type VotersFn = Box<dyn Fn() -> Option<Vec<NodeId>> + Send>;
 
-struct Known {
-    voters: Voters,
+struct FollowerTable {
+    voters: VotersFn,
     /// Followers with an open append stream.
     followers: BTreeMap<NodeId, Follower>,
-    streams: u64,
-    /// True while nothing is sent to the followers.
+    stream_count: u64,
+    /// True while the leader has deliberately stopped sending to its followers.
     silent: bool,
 }
 
 struct Follower {
-    /// The number of its stream, since an old one may end after the next has begun.
+    /// Serial number of the follower's current append stream. An old stream may end after the next one has begun.
     stream: u64,
-    /// True if a reader on its node waits for commits, or if that is not known yet.
+    /// True if a reader on the follower's node waits for commits, or if that is not known yet.
     awaited: bool,
-    /// True if it takes longer than usual to answer.
+    /// True if the follower's answer is overdue.
     late: bool,
     wake: mpsc::Sender<()>,
 }
@@ -61,7 +61,7 @@ impl Follower {
     }
 }
 
-/// An append stream's registration, until it is dropped.
+/// Registers a follower's append stream with `LazyFollowers` for as long as this value exists.
 pub(crate) struct FollowerSlot {
     lazy_followers: Arc<LazyFollowers>,
     peer: NodeId,
@@ -70,22 +70,22 @@ pub(crate) struct FollowerSlot {
 }
 
 impl LazyFollowers {
-    /// Sends eagerly to every follower until [`follow`](Self::follow) is called.
+    /// Creates the tracker. No follower's entries are delayed until [`follow`](Self::follow) provides the voters.
     pub fn new(leader: NodeId) -> Self {
         Self {
             leader,
-            known: Mutex::new(Known {
+            table: Mutex::new(FollowerTable {
                 voters: Box::new(|| None),
                 followers: BTreeMap::new(),
-                streams: 0,
+                stream_count: 0,
                 silent: false,
             }),
         }
     }
 
-    /// Follows the group's membership from now on.
+    /// Takes the group's voters from `metrics` from now on.
     pub fn follow<E: Env>(&self, metrics: WatchReceiverOf<E, RaftServerMetrics<TypeConfig<E>>>) {
-        self.known().voters = Box::new(move || {
+        self.table().voters = Box::new(move || {
             let membership = metrics.borrow_watched().membership_config.clone();
             match membership.membership().get_joint_config().as_slice() {
                 [voters] if !voters.is_empty() => Some(voters.iter().copied().collect()),
@@ -97,43 +97,49 @@ impl LazyFollowers {
     /// Registers a new append stream to `peer`.
     pub fn enter(self: &Arc<Self>, peer: NodeId) -> FollowerSlot {
         let (wake, woken) = mpsc::channel(1);
-        let mut known = self.known();
-        known.streams += 1;
-        let stream = known.streams;
+        let mut table = self.table();
+        table.stream_count += 1;
+        let stream = table.stream_count;
         let follower = Follower { stream, awaited: true, late: false, wake };
-        if known.silent {
+        if table.silent {
             // It was being opened when the silence began.
             follower.wake();
         }
-        known.followers.insert(peer, follower);
+        table.followers.insert(peer, follower);
         FollowerSlot { lazy_followers: self.clone(), peer, stream, woken }
     }
 
-    /// Stops sending to the followers, or starts again.
+    /// Stops sending to the followers if `silent` is true, and resumes otherwise.
     pub fn keep_silent(&self, silent: bool) {
-        let mut known = self.known();
-        known.silent = silent;
-        known.followers.values().filter(|_| silent).for_each(Follower::wake);
+        let mut table = self.table();
+        table.silent = silent;
+        table.followers.values().filter(|_| silent).for_each(Follower::wake);
     }
 
-    /// Returns an error while nothing is sent to the followers.
-    pub fn check_speaking(&self) -> Result<(), &'static str> {
-        if self.is_silent() { Err(SILENT) } else { Ok(()) }
+    /// Returns an error while the leader has deliberately stopped sending to its followers.
+    pub fn check_may_send(&self) -> Result<(), &'static str> {
+        if self.is_silent() { Err(LEADER_STOPPED_SENDING) } else { Ok(()) }
     }
 
-    /// True while nothing is sent to the followers.
+    /// Returns whether the leader has deliberately stopped sending to its followers.
     pub fn is_silent(&self) -> bool {
-        self.known().silent
+        self.table().silent
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock()
+    fn table(&self) -> MutexGuard<'_, FollowerTable> {
+        self.table.lock()
     }
 }
 
-/// True if enough other voters come before `peer`. Voters on whose nodes a reader waits come first, then the
-/// order goes on from the leader, so that the leaders of several groups spare different nodes.
-fn is_spared(followers: &BTreeMap<NodeId, Follower>, voters: &[NodeId], leader: NodeId, peer: NodeId) -> bool {
+/// Returns whether a majority can commit without `peer`, because enough responsive voters rank before it. Voters with a
+/// waiting reader rank first. The others rank by node id, counting from the leader's, so that different leaders leave
+/// out different nodes.
+fn majority_can_do_without(
+    followers: &BTreeMap<NodeId, Follower>,
+    voters: &[NodeId],
+    leader: NodeId,
+    peer: NodeId,
+) -> bool {
     let rank = |node: NodeId, it: &Follower| (!voters.contains(&node), !it.awaited, node.0.wrapping_sub(leader.0));
     let Some(own) = followers.get(&peer).filter(|own| !own.awaited) else { return false };
     let needed = voters.len() / 2 + usize::from(!voters.contains(&leader));
@@ -143,36 +149,38 @@ fn is_spared(followers: &BTreeMap<NodeId, Follower>, voters: &[NodeId], leader: 
 }
 
 impl FollowerSlot {
-    /// True if the follower can wait for the entries after these.
-    pub fn lingers_after(&self, entries: &[Entry]) -> bool {
+    /// Returns whether the request that follows `entries` may be delayed, because the majority does not need this
+    /// follower.
+    pub fn may_delay_after(&self, entries: &[Entry]) -> bool {
         let bytes = |entry: &Entry| match &entry.payload {
             Payload::Normal(Proposal(bytes)) => bytes.len(),
             _ => 0,
         };
-        let known = self.lazy_followers.known();
+        let table = self.lazy_followers.table();
         !entries.is_empty()
             && entries.iter().map(bytes).sum::<usize>() < LINGER_BYTES_MAX
-            && (known.voters)()
-                .is_some_and(|voters| is_spared(&known.followers, &voters, self.lazy_followers.leader, self.peer))
+            && (table.voters)().is_some_and(|voters| {
+                majority_can_do_without(&table.followers, &voters, self.lazy_followers.leader, self.peer)
+            })
     }
 
-    /// Notes an answer of the follower, and whether a reader waits on its node.
+    /// Records that the follower has answered. `awaited` says whether a reader on its node waits for commits.
     pub fn answered(&self, awaited: bool) {
         self.update(|it| (it.awaited, it.late) = (awaited, false));
     }
 
-    /// Notes that the follower takes longer than usual, and sends to the spared ones instead.
+    /// Records that the follower's answer is overdue, and wakes the other followers' streams so that they send at once.
     pub fn note_late(&self) {
         self.update(|it| it.late = true);
         self.wake_others();
     }
 
-    /// True while nothing is sent to the follower.
+    /// Returns whether the leader has deliberately stopped sending to its followers.
     pub fn is_silent(&self) -> bool {
         self.lazy_followers.is_silent()
     }
 
-    /// Resolves when the follower is needed after all, or when the leader falls silent.
+    /// Waits until the majority needs this follower after all, or until the leader stops sending.
     pub async fn woken(&mut self) {
         // The sender lives as long as this slot, or was replaced by that of a later stream.
         if self.woken.recv().await.is_none() {
@@ -182,24 +190,24 @@ impl FollowerSlot {
 
     fn update(&self, change: impl FnOnce(&mut Follower)) {
         if let Some(own) =
-            self.lazy_followers.known().followers.get_mut(&self.peer).filter(|own| own.stream == self.stream)
+            self.lazy_followers.table().followers.get_mut(&self.peer).filter(|own| own.stream == self.stream)
         {
             change(own);
         }
     }
 
     fn wake_others(&self) {
-        let known = self.lazy_followers.known();
-        known.followers.iter().filter(|(node, _)| **node != self.peer).for_each(|(_, other)| other.wake());
+        let table = self.lazy_followers.table();
+        table.followers.iter().filter(|(node, _)| **node != self.peer).for_each(|(_, other)| other.wake());
     }
 }
 
 impl Drop for FollowerSlot {
     fn drop(&mut self) {
         {
-            let mut known = self.lazy_followers.known();
-            if known.followers.get(&self.peer).is_some_and(|own| own.stream == self.stream) {
-                known.followers.remove(&self.peer);
+            let mut table = self.lazy_followers.table();
+            if table.followers.get(&self.peer).is_some_and(|own| own.stream == self.stream) {
+                table.followers.remove(&self.peer);
             }
         }
         self.wake_others();
@@ -208,10 +216,10 @@ impl Drop for FollowerSlot {
 
 #[cfg(test)]
 impl LazyFollowers {
-    /// Creates it with voters that do not change.
+    /// Creates a tracker with a fixed set of voters, for tests.
     pub fn of(leader: NodeId, voters: Vec<NodeId>) -> Self {
         let lazy_followers = Self::new(leader);
-        lazy_followers.known().voters = Box::new(move || Some(voters.clone()));
+        lazy_followers.table().voters = Box::new(move || Some(voters.clone()));
         lazy_followers
     }
 }
@@ -230,7 +238,8 @@ mod tests {
 
     fn spared(all: &[(u64, bool, bool)], voters: &[u64], leader: u64) -> Vec<u64> {
         let (followers, voters) = (followers(all), voters.iter().copied().map(NodeId).collect::<Vec<_>>());
-        let spared = followers.keys().filter(|&&peer| is_spared(&followers, &voters, NodeId(leader), peer));
+        let spared =
+            followers.keys().filter(|&&peer| majority_can_do_without(&followers, &voters, NodeId(leader), peer));
         spared.map(|node| node.0).collect()
     }
 

@@ -19,17 +19,17 @@ use crate::types::{Entry, LogId, Payload, TypeConfig, Vote};
 
 type C<E> = TypeConfig<E>;
 
-/// Smallest payload that becomes a part of its own, in bytes; copying a shorter one into the frame costs
-/// less.
-const SHARED_BYTES_MIN: usize = 1024;
-/// Field numbers of `peer.proto`, for the one message that prost does not encode.
+/// Minimum size in bytes of a payload that is sent without being copied. For a smaller payload, copying it into the
+/// frame is cheaper.
+const ZERO_COPY_BYTES_MIN: usize = 1024;
+/// Field numbers from `peer.proto`, for the append request, which is encoded by hand instead of by prost.
 const APPEND_IN_REQUEST: u32 = 1;
 const ENTRIES_IN_APPEND: u32 = 3;
 const LOG_ID_IN_ENTRY: u32 = 1;
 const NORMAL_IN_ENTRY: u32 = 3;
 
-/// Encodes the frame of an append, with the same bytes as prost. Large proposals are not copied but become
-/// parts of their own.
+/// Encodes an append request into the parts of one frame, with the same bytes as prost would produce. Large proposals
+/// are not copied but become separate parts.
 pub fn append_frame<E: Env>(rpc: &AppendEntriesRequest<C<E>>, silent: bool, sent_ms: u64) -> Vec<Bytes> {
     let (vote, previous) = (Some(encode_vote(&rpc.vote)), rpc.prev_log_id.as_ref().map(encode_log_id));
     let opening = peer::AppendRequest { vote, previous, ..peer::AppendRequest::default() };
@@ -37,7 +37,7 @@ pub fn append_frame<E: Env>(rpc: &AppendEntriesRequest<C<E>>, silent: bool, sent
     let closing = peer::AppendRequest { committed, silent, sent_ms: Some(sent_ms), ..peer::AppendRequest::default() };
     let lengths: Vec<usize> = rpc.entries.iter().map(entry_bytes).collect();
     let entries: usize = lengths.iter().map(|length| field_bytes(ENTRIES_IN_APPEND, *length)).sum();
-    let mut frame = Parts::default();
+    let mut frame = FrameBuilder::default();
     frame.field(APPEND_IN_REQUEST, opening.encoded_len() + entries + closing.encoded_len());
     opening.encode_raw(&mut frame.open);
     for (entry, length) in rpc.entries.iter().zip(lengths) {
@@ -58,19 +58,19 @@ fn entry_bytes(entry: &Entry) -> usize {
     }
 }
 
-/// Size of a length-delimited field with its key and length.
+/// Returns the encoded size of a length-delimited protobuf field, including its key and length prefix.
 fn field_bytes(number: u32, length: usize) -> usize {
     key_len(number) + encoded_len_varint(length as u64) + length
 }
 
-/// A frame under construction.
+/// Builds a frame as a list of buffers, so that large payloads need not be copied.
 #[derive(Default)]
-struct Parts {
+struct FrameBuilder {
     closed: Vec<Bytes>,
     open: BytesMut,
 }
 
-impl Parts {
+impl FrameBuilder {
     fn field(&mut self, number: u32, length: usize) {
         encode_key(number, WireType::LengthDelimited, &mut self.open);
         encode_varint(length as u64, &mut self.open);
@@ -82,7 +82,7 @@ impl Parts {
         self.field(LOG_ID_IN_ENTRY, log_id.encoded_len());
         log_id.encode_raw(&mut self.open);
         self.field(NORMAL_IN_ENTRY, proposal.0.len());
-        if proposal.0.len() < SHARED_BYTES_MIN {
+        if proposal.0.len() < ZERO_COPY_BYTES_MIN {
             return self.open.put_slice(&proposal.0);
         }
         self.closed.push(self.open.split().freeze());
@@ -121,13 +121,14 @@ pub fn decode_append<E: Env>(rpc: peer::AppendRequest) -> Result<AppendEntriesRe
     })
 }
 
-/// Encodes the answer to a heartbeat. A success names no entry, so it can also stand for a later heartbeat.
+/// Encodes the answer to a heartbeat. A successful answer names no log entry, so it can be reused for a later
+/// heartbeat.
 pub fn encode_append_response<E: Env>(result: &AppendResult<C<E>>) -> Response {
     Response::Append(append_response::<E>(result))
 }
 
-/// Encodes an answer on an append stream, which names the last entry that is on disk. `awaited` says that a
-/// reader on this node waits for commits.
+/// Encodes an answer on an append stream. A successful answer names the last entry that is on disk. `awaited` tells the
+/// leader that a reader on this node waits for commits.
 pub fn encode_stream_result<E: Env>(result: &AppendResult<C<E>>, awaited: bool) -> Response {
     let mut answer = peer::AppendResponse { awaited: Some(awaited), ..append_response::<E>(result) };
     if let Ok(upto) = result {
@@ -149,13 +150,13 @@ fn append_response<E: Env>(result: &AppendResult<C<E>>) -> peer::AppendResponse 
     }
 }
 
-/// Decodes the answer to a request with the entries (`previous`, `last`].
+/// Decodes the answer to an append request that carried the entries after `previous`, up to and including `last`.
 pub fn decode_append_response<E: Env>(
     response: Response,
     previous: Option<LogId>,
     last: Option<LogId>,
 ) -> Result<AppendResult<C<E>>, String> {
-    let Response::Append(answer) = response else { return Err(other("an append")) };
+    let Response::Append(answer) = response else { return Err(unexpected_response("an append")) };
     Ok(match answer.result() {
         Outcome::Success => Ok(last),
         Outcome::Partial => Ok(answer.log_id.as_ref().map(decode_log_id)),
@@ -178,10 +179,10 @@ pub fn encode_vote_request<E: Env>(rpc: &VoteRequest<C<E>>) -> peer::VoteRequest
     }
 }
 
-/// Decodes a vote request for a node that holds the vote `own`.
+/// Decodes a vote request. `own` is the vote that this node currently holds.
 ///
-/// The request of a hand-over does not name the leader that has asked for it, so it overrides the lease of any leader
-/// of an earlier term. That is safe, because no read relies on a lease.
+/// A request that belongs to a leadership transfer does not name the old leader, so it overrides the lease of any
+/// leader of an earlier term. That is safe, because no read relies on a lease.
 pub fn decode_vote_request<E: Env>(
     rpc: &peer::VoteRequest,
     own: Option<Vote>,
@@ -202,7 +203,7 @@ pub fn encode_vote_response<E: Env>(response: &VoteResponse<C<E>>) -> peer::Vote
 }
 
 pub fn decode_vote_response<E: Env>(response: Response) -> Result<VoteResponse<C<E>>, String> {
-    let Response::Vote(answer) = response else { return Err(other("a vote")) };
+    let Response::Vote(answer) = response else { return Err(unexpected_response("a vote")) };
     let vote = decode_vote(answer.vote.as_ref().ok_or("a vote that is not set")?);
     Ok(VoteResponse::new(vote, answer.last.as_ref().map(decode_log_id), answer.granted))
 }
@@ -232,7 +233,7 @@ pub fn decode_transfer_response<E: Env>(
     request: &TransferLeaderRequest<C<E>>,
     response: Response,
 ) -> Result<TransferLeaderResponse<C<E>>, String> {
-    let Response::Transfer(answer) = response else { return Err(other("a hand-over")) };
+    let Response::Transfer(answer) = response else { return Err(unexpected_response("a hand-over")) };
     let expected = *request.from_leader();
     Ok(match answer.vote.as_ref().map(decode_vote) {
         _ if answer.accepted => Ok(()),
@@ -241,7 +242,7 @@ pub fn decode_transfer_response<E: Env>(
     })
 }
 
-fn other(expected: &str) -> String {
+fn unexpected_response(expected: &str) -> String {
     format!("a response of an unexpected type, expected a response to {expected}")
 }
 

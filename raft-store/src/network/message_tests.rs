@@ -13,7 +13,7 @@ fn ids() -> impl Strategy<Value = LogId> {
 fn entries() -> impl Strategy<Value = Entry> {
     let payload = prop_oneof![
         Just(Payload::Blank),
-        (0..3 * SHARED_BYTES_MIN).prop_map(|bytes| Payload::Normal(Proposal(vec![7; bytes].into()))),
+        (0..3 * ZERO_COPY_BYTES_MIN).prop_map(|bytes| Payload::Normal(Proposal(vec![7; bytes].into()))),
         any::<[u8; 16]>().prop_map(|uuid| {
             let nodes = std::collections::BTreeMap::from([(NodeId(3), Member { directory: DirectoryId(uuid) })]);
             Payload::Membership(Membership::new(vec![nodes.keys().copied().collect()], nodes).expect("a voter"))

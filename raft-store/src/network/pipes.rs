@@ -1,4 +1,4 @@
-//! In-memory streams, for tests of the messages on them.
+//! In-memory streams for testing the peer protocol.
 
 use std::future;
 
@@ -9,7 +9,7 @@ use unibus_proto::id::NodeId;
 use crate::env::{Duplex, FrameRx, FrameTx, Lane, Net, NetError};
 use crate::testing::TestEnv;
 
-/// A network whose streams the test holds at the other end.
+/// A fake network for tests, which create its streams themselves and hold their other ends.
 #[derive(Clone, Debug)]
 pub struct PipeNet;
 pub struct PipeTx(pub mpsc::UnboundedSender<Bytes>);

@@ -1,8 +1,8 @@
-//! Finds a follower's position in the leader's log in one round trip.
+//! Finds out in one round trip how far a follower's log matches the leader's.
 //!
-//! openraft searches for it by bisection, and sends entries with each probe: a new leader of a long log would need
-//! some twenty round trips before its first commit. Here the follower compares the two logs, and the leader answers
-//! openraft's probes from the result.
+//! openraft finds this position by bisection, and sends entries with each probe. A new leader with a long log would
+//! need some twenty round trips before its first commit. Instead, the follower compares the two logs, and the leader
+//! answers openraft's probes locally from the result.
 
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 
@@ -10,10 +10,11 @@ use crate::env::Env;
 use crate::types::{LogId, TypeConfig};
 use crate::wal::GroupLog;
 
-/// Number of leaderships that a leader describes. A follower that missed more of them is found by bisection.
-const RUNS_MAX: usize = 64;
+/// Maximum number of recent leaderships whose last entries a leader sends to a follower. If the follower has missed
+/// more leaderships, its position is found by bisection.
+const LEADERSHIPS_SENT_MAX: usize = 64;
 
-/// A follower's position in the leader's log.
+/// How far a follower's log matches the leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Position {
     /// The last entry that the follower has confirmed to this leader as being on its disk.
@@ -22,15 +23,17 @@ pub(super) struct Position {
     pub missing_from: u64,
 }
 
-/// Describes a leader's log: its purged entry and the last entry of each recent leadership, ascending.
+/// Summarises a leader's log for a follower. Returns the log ids of the last purged entry and of the last entry of each
+/// recent leadership, in ascending order.
 pub(super) fn run_ends<E: Env>(log: &GroupLog<E>) -> Vec<LogId> {
     let mut ends = Vec::from_iter(log.state().purged);
     ends.extend(log.key_log_ids(0, u64::MAX));
-    ends.split_off(ends.len().saturating_sub(RUNS_MAX))
+    ends.split_off(ends.len().saturating_sub(LEADERSHIPS_SENT_MAX))
 }
 
 impl Position {
-    /// Compares the leader's [`run_ends`] with a follower's log, which has the ids `id_at` at the `indexes`.
+    /// Finds how far a follower's log matches the leader's [`run_ends`]. The follower's log covers `indexes`, and
+    /// `id_at` returns its log id at an index.
     pub fn find(run_ends: &[LogId], indexes: std::ops::Range<u64>, id_at: impl Fn(u64) -> Option<LogId>) -> Self {
         let common = |index| {
             let run = run_ends.iter().find(|end| end.index >= index)?;
@@ -51,8 +54,8 @@ impl Position {
         Self { matched: Some(matched), missing_from }
     }
 
-    /// Returns the follower's answer to a request if it is known already. Otherwise removes the entries that the
-    /// follower has. No other request may be in flight.
+    /// Returns the follower's answer to `request` if the known position already determines it. Otherwise removes from
+    /// `request` the entries that the follower has. No other request may be in flight.
     pub fn answer<E: Env>(
         &self,
         request: &mut AppendEntriesRequest<TypeConfig<E>>,

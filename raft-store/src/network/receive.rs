@@ -1,5 +1,5 @@
-//! Receiving a snapshot. Files that are there already are not requested, and received ones stay when the
-//! stream breaks.
+//! Receives a snapshot from a leader. Only missing files are requested, and received files are kept if the stream
+//! breaks.
 
 use std::future::Future;
 use std::path::Path;
@@ -12,7 +12,7 @@ use unibus_proto::peer;
 use unibus_proto::peer::raft_response::Response;
 use unibus_proto::peer::snapshot_request::Request;
 
-use super::serve::{answer_of, error_of};
+use super::serve::{error_response, success_response};
 use crate::codec::{decode_vote, encode_vote, required};
 use crate::env::{
     Duplex, Env, FrameRx, FrameTx, Instant, InstantOf, Net, NetError, Received, WatchReceiver, now, sleep, timeout,
@@ -26,29 +26,29 @@ use crate::state::Snapshot;
 use crate::stream::{decode, malformed};
 use crate::types::Vote;
 
-/// Time without data after which a sender counts as gone.
-const PROGRESS: Duration = Duration::from_secs(30);
-/// Interval at which this node tells the sender that it is still busy.
-const BUSY: Duration = Duration::from_secs(5);
+/// Time without data after which the transfer of a snapshot fails.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which this node tells the snapshot's sender that it is still working.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Estimated size of a tree while it is written: a multiple of its rows, and at least a minimum.
-const TREE_FACTOR: u64 = 3;
+/// A tree that is being built is estimated to need this multiple of the size of its rows, plus `TREE_BYTES_MIN`.
+const TREE_BYTES_PER_ROW_BYTE: u64 = 3;
 const TREE_BYTES_MIN: u64 = 16 << 20;
 
-/// The stream to the sender.
-struct Sender<E: Env> {
+/// The stream to the node that sends the snapshot.
+struct SenderStream<E: Env> {
     tx: <E::Net as Net>::Tx,
     rx: <E::Net as Net>::Rx,
-    /// Time of the last frame to the sender.
-    told_at: InstantOf<E>,
+    /// The time at which this node last sent a frame to the snapshot's sender.
+    last_sent_at: InstantOf<E>,
 }
 
-/// Serves one snapshot stream.
+/// Receives and installs one snapshot from a stream.
 pub async fn serve<E: Env>(group: &Inner<E>, (tx, mut rx): Duplex<E::Net>) -> Result<(), NetError> {
     let replica = &group.replica;
     let offer: peer::SnapshotOffer = decode(rx.recv().await?)?;
-    let mut sender = Sender::<E> { tx, rx, told_at: now::<E>() };
-    let (mut offers, turn) = replica.snapshots.offered().await;
+    let mut sender = SenderStream::<E> { tx, rx, last_sent_at: now::<E>() };
+    let (mut offers, turn) = replica.snapshots.begin_receiving().await;
     let vote = decode_vote(required(offer.vote.as_ref(), "vote of a snapshot").map_err(malformed)?);
     let received = {
         let receive = std::pin::pin!(stage_and_receive(group, &mut sender, offer.manifest));
@@ -60,35 +60,35 @@ pub async fn serve<E: Env>(group: &Inner<E>, (tx, mut rx): Duplex<E::Net>) -> Re
     };
     let response = match received {
         Ok(data) => Box::pin(install(group, &mut sender, (vote, data))).await?,
-        Err(why) => error_of(why),
+        Err(why) => error_response(why),
     };
     // Held until here, since staged files must not change while they are installed.
     drop(turn);
-    sender.say(Request::Answer(response)).await?;
+    sender.send_request(Request::Answer(response)).await?;
     sender.tx.finish().await
 }
 
 async fn install<E: Env>(
     Inner { raft, replica, .. }: &Inner<E>,
-    sender: &mut Sender<E>,
+    sender: &mut SenderStream<E>,
     (vote, data): (Vote, SnapshotData),
 ) -> Result<peer::RaftResponse, NetError> {
     let snapshot = Snapshot { meta: data.meta().clone(), snapshot: data.clone() };
     let installed = raft.install_full_snapshot(vote, snapshot);
-    let answer = Box::pin(sender.meanwhile(installed)).await?;
+    let answer = Box::pin(sender.with_keep_alive(installed)).await?;
     replica.snapshots.release(data).await;
-    Ok(answer.map_or_else(error_of, |answer| answer_of(Response::Snapshot(encode_vote(&answer.vote)))))
+    Ok(answer.map_or_else(error_response, |answer| success_response(Response::Snapshot(encode_vote(&answer.vote)))))
 }
 
 async fn stage_and_receive<E: Env>(
     Inner { replica, space, .. }: &Inner<E>,
-    sender: &mut Sender<E>,
+    sender: &mut SenderStream<E>,
     manifest: Bytes,
 ) -> Result<SnapshotData, String> {
     refuse_when_full(space)?;
-    let staging = Box::pin(sender.meanwhile(replica.snapshots.stage(manifest, &replica.segments))).await;
-    let staging = staging.map_err(text)?.map_err(text)?;
-    let (missing, tree) = (staging.missing_bytes().await.map_err(text)?, tree_bytes(staging.data()));
+    let staging = Box::pin(sender.with_keep_alive(replica.snapshots.stage(manifest, &replica.segments))).await;
+    let staging = staging.map_err(error_text)?.map_err(error_text)?;
+    let (missing, tree) = (staging.missing_bytes().await.map_err(error_text)?, estimate_tree_bytes(staging.data()));
     let above = space.marks().reserve_bytes.saturating_add(tree);
     space.check("a snapshot and its tables, in addition to the reserve", missing.saturating_add(above)).await?;
     let data = Box::pin(receive(replica, &staging, sender, space)).await?;
@@ -98,55 +98,55 @@ async fn stage_and_receive<E: Env>(
     Ok(data)
 }
 
-/// Refuses snapshots while the disk is below its reserve, which is not for data from other nodes.
+/// Fails if free disk space is below the reserve, which must not be used for data from other nodes.
 fn refuse_when_full<E: Env>(space: &Space<E>) -> Result<(), String> {
     space.refuses_entries().map_or(Ok(()), |why| Err(format!("no space for a snapshot: {why}")))
 }
 
-/// Estimated size of a snapshot's rows as a tree, in bytes.
-fn tree_bytes(data: &SnapshotData) -> u64 {
+/// Estimates the disk space in bytes that a tree with the snapshot's rows needs.
+fn estimate_tree_bytes(data: &SnapshotData) -> u64 {
     let rows: u64 = data.rows.iter().map(|(file, _)| file.sum.length).sum();
-    rows.saturating_mul(TREE_FACTOR).saturating_add(TREE_BYTES_MIN)
+    rows.saturating_mul(TREE_BYTES_PER_ROW_BYTE).saturating_add(TREE_BYTES_MIN)
 }
 
 /// Receives the missing files, and verifies the whole snapshot.
 async fn receive<E: Env>(
     replica: &Replica<E>,
     staging: &Staging<E>,
-    sender: &mut Sender<E>,
+    sender: &mut SenderStream<E>,
     space: &Space<E>,
 ) -> Result<SnapshotData, String> {
     let data = staging.data().clone();
     for (number, (path, sum)) in data.files().enumerate() {
-        let has = sender.meanwhile(staging.has(path, sum)).await.map_err(text)?;
-        if !has.map_err(text)? {
+        let has = sender.with_keep_alive(staging.has(path, sum)).await.map_err(error_text)?;
+        if !has.map_err(error_text)? {
             let file = (number, path, sum);
             Box::pin(receive_file((replica, space), staging, sender, file)).await?;
         }
     }
     // Segments of this node that belong to the snapshot may never have been synced.
-    sender.meanwhile(replica.segments.sync()).await.map_err(text)?.map_err(text)?;
-    sender.meanwhile(staging.complete()).await.map_err(text)?.map_err(text)
+    sender.with_keep_alive(replica.segments.sync()).await.map_err(error_text)?.map_err(error_text)?;
+    sender.with_keep_alive(staging.complete()).await.map_err(error_text)?.map_err(error_text)
 }
 
 async fn receive_file<E: Env>(
     (replica, space): (&Replica<E>, &Space<E>),
     staging: &Staging<E>,
-    sender: &mut Sender<E>,
+    sender: &mut SenderStream<E>,
     (number, path, sum): (usize, &Path, FileSum),
 ) -> Result<(), String> {
-    let seed = replica.snapshots.segment_in_place(path);
-    let file = sender.meanwhile(staging.file(path, sum, seed.as_deref())).await.map_err(text)?;
-    let mut file: StagedFile<E> = file.map_err(text)?;
+    let seed = replica.snapshots.installed_segment_path(path);
+    let file = sender.with_keep_alive(staging.file(path, sum, seed.as_deref())).await.map_err(error_text)?;
+    let mut file: StagedFile<E> = file.map_err(error_text)?;
     if file.is_whole() {
-        return sender.meanwhile(file.finish()).await.map_err(text)?.map_err(text);
+        return sender.with_keep_alive(file.finish()).await.map_err(error_text)?.map_err(error_text);
     }
     let want = peer::SnapshotWant { file: number as u32, blocks: file.blocks().concat().into() };
-    sender.say(Request::Want(want)).await.map_err(text)?;
+    sender.send_request(Request::Want(want)).await.map_err(error_text)?;
     let mut begun = false;
     while !(begun && file.is_full()) {
         refuse_when_full(space)?;
-        let chunk = sender.chunk().await.map_err(text)?;
+        let chunk = sender.receive_chunk().await.map_err(error_text)?;
         if !begun && chunk.offset <= file.length() {
             file.cut(chunk.offset)?;
             begun = true;
@@ -154,29 +154,30 @@ async fn receive_file<E: Env>(
         if chunk.offset != file.length() || chunk.data.is_empty() {
             return Err(format!("a chunk for byte {}, expected {} of {}", chunk.offset, file.length(), path.display()));
         }
-        file.write(chunk.data).await.map_err(text)?;
+        file.write(chunk.data).await.map_err(error_text)?;
     }
-    sender.meanwhile(file.finish()).await.map_err(text)?.map_err(text)
+    sender.with_keep_alive(file.finish()).await.map_err(error_text)?.map_err(error_text)
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+fn error_text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-impl<E: Env> Sender<E> {
-    async fn say(&mut self, request: Request) -> Result<(), NetError> {
+impl<E: Env> SenderStream<E> {
+    async fn send_request(&mut self, request: Request) -> Result<(), NetError> {
         let frame = peer::SnapshotRequest { request: Some(request) };
-        self.told_at = now::<E>();
+        self.last_sent_at = now::<E>();
         self.tx.send(vec![frame.encode_to_vec().into()]).await
     }
 
-    /// Waits for the next chunk, and tells the sender while bytes arrive: its own writes end long before that.
-    async fn chunk(&mut self) -> Result<peer::SnapshotChunk, NetError> {
+    /// Waits for the next chunk of a file. While bytes arrive, sends keep-alives to the sender, whose own writes finish
+    /// long before they are received.
+    async fn receive_chunk(&mut self) -> Result<peer::SnapshotChunk, NetError> {
         loop {
-            let received = timeout::<E, _>(PROGRESS, self.rx.recv_or_progress()).await;
+            let received = timeout::<E, _>(IDLE_TIMEOUT, self.rx.recv_or_progress()).await;
             let received = received.ok_or_else(|| NetError::Closed("no data from the sender".into()))??;
-            if self.told_at.elapsed() >= BUSY {
-                self.say(Request::Busy(peer::SnapshotBusy {})).await?;
+            if self.last_sent_at.elapsed() >= KEEP_ALIVE_INTERVAL {
+                self.send_request(Request::Busy(peer::SnapshotBusy {})).await?;
             }
             if let Received::Frame(frame) = received {
                 return decode(frame);
@@ -184,14 +185,14 @@ impl<E: Env> Sender<E> {
         }
     }
 
-    /// Waits for long work, and tells the sender meanwhile that this node is busy.
-    async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> Result<T, NetError> {
+    /// Runs `work`, and meanwhile sends keep-alives so that the sender does not time out.
+    async fn with_keep_alive<T>(&mut self, work: impl Future<Output = T>) -> Result<T, NetError> {
         let mut work = std::pin::pin!(work);
         loop {
-            let pause = std::pin::pin!(sleep::<E>(BUSY));
+            let pause = std::pin::pin!(sleep::<E>(KEEP_ALIVE_INTERVAL));
             match futures::future::select(work.as_mut(), pause).await {
                 Either::Left((done, _)) => return Ok(done),
-                Either::Right(_) => self.say(Request::Busy(peer::SnapshotBusy {})).await?,
+                Either::Right(_) => self.send_request(Request::Busy(peer::SnapshotBusy {})).await?,
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The receiving side: feeds the requests of peers into this node's Raft of the group. While the disk has no
-//! space for entries, they are refused before Raft sees them, since an error of the log would end the group.
+//! Passes incoming requests from peers to the group's local Raft instance. If the disk has no space for entries, they
+//! are refused before Raft sees them, since a failed write to the log would stop the group.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use unibus_proto::peer;
 use unibus_proto::peer::raft_request::Request;
 use unibus_proto::peer::raft_response::Response;
 
-use super::elections::HELD;
+use super::elections::PRE_VOTE_SUPPRESSED;
 use super::message::{
     decode_append, decode_transfer, decode_vote_request, encode_append_response, encode_stream_result,
     encode_transfer_response, encode_vote_response,
@@ -29,10 +29,10 @@ use crate::space::Space;
 use crate::stream::{decode, malformed};
 use crate::types::{Entry, Payload, TypeConfig};
 
-/// Interval at which the leader is told of the progress of an incomplete request.
+/// Interval at which a follower reports to the leader how much of an incomplete request it has received.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Serves a stream until it ends.
+/// Serves a peer's Raft stream of the given kind, until the stream ends.
 pub(crate) async fn serve<E: Env>(
     group: &Inner<E>,
     kind: StreamKind,
@@ -40,20 +40,24 @@ pub(crate) async fn serve<E: Env>(
     duplex: Duplex<E::Net>,
 ) -> Result<(), NetError> {
     match kind {
-        StreamKind::Replication => serve_append(group, Gate::of(group, peer), duplex).await,
-        StreamKind::Heartbeat => serve_control(group, &Gate::of(group, peer), duplex).await,
+        StreamKind::Replication => serve_append(group, AppendAdmission::of(group, peer), duplex).await,
+        StreamKind::Heartbeat => serve_control(group, &AppendAdmission::of(group, peer), duplex).await,
         StreamKind::Snapshot => Box::pin(receive::serve(group, duplex)).await,
     }
 }
 
-/// The reason why the reader of a stream ended it.
-type Refused = Arc<Mutex<Option<String>>>;
+/// Shared slot for the reason why the reader of an append stream refused a request and stopped.
+type RefusalSlot = Arc<Mutex<Option<String>>>;
 /// For each request that Raft has not answered yet, in order: true if the leader wants no answer.
-type Silent = Arc<Mutex<VecDeque<bool>>>;
+type SilentRequestFlags = Arc<Mutex<VecDeque<bool>>>;
 
-async fn serve_append<E: Env>(group: &Inner<E>, gate: Gate<E>, (mut tx, rx): Duplex<E::Net>) -> Result<(), NetError> {
+async fn serve_append<E: Env>(
+    group: &Inner<E>,
+    gate: AppendAdmission<E>,
+    (mut tx, rx): Duplex<E::Net>,
+) -> Result<(), NetError> {
     let raft = &group.raft;
-    let (refused, silent) = (Refused::default(), Silent::default());
+    let (refused, silent) = (RefusalSlot::default(), SilentRequestFlags::default());
     let (report, mut reports) = mpsc::channel(1);
     let reader = AppendReader::<E> { rx, report, gate, refused: refused.clone(), silent: silent.clone() };
     // A task of openraft reads the requests one by one, as it has room for them, until `answers` is dropped.
@@ -65,7 +69,7 @@ async fn serve_append<E: Env>(group: &Inner<E>, gate: Gate<E>, (mut tx, rx): Dup
             biased;
             answer = answers.next() => answer,
             Some(bytes) = reports.recv() => {
-                tx.send(vec![answer_of(Response::ReceivedBytes(bytes)).encode_to_vec().into()]).await?;
+                tx.send(vec![success_response(Response::ReceivedBytes(bytes)).encode_to_vec().into()]).await?;
                 continue;
             }
         };
@@ -74,45 +78,46 @@ async fn serve_append<E: Env>(group: &Inner<E>, gate: Gate<E>, (mut tx, rx): Dup
         let response = match &answer {
             Ok(Ok(_)) if is_silent => continue,
             // The leader expects no answer to this request, and would take one for the answer to another.
-            Ok(Err(why)) if is_silent => error_of(format!("a commit index is refused: {why:?}")),
-            Ok(result) => answer_of(encode_stream_result::<E>(result, group.waits.any_since(&mut waited))),
-            Err(fatal) => error_of(fatal),
+            Ok(Err(why)) if is_silent => error_response(format!("a commit index is refused: {why:?}")),
+            Ok(result) => success_response(encode_stream_result::<E>(result, group.waits.any_since(&mut waited))),
+            Err(fatal) => error_response(fatal),
         };
         tx.send(vec![response.encode_to_vec().into()]).await?;
     }
     let refused = refused.lock().take();
     if let Some(why) = refused {
-        tx.send(vec![error_of(why).encode_to_vec().into()]).await?;
+        tx.send(vec![error_response(why).encode_to_vec().into()]).await?;
     }
     tx.finish().await
 }
 
 /// Decides whether the appends of a peer are accepted.
-struct Gate<E: Env> {
+struct AppendAdmission<E: Env> {
     peer: NodeId,
     peers: Arc<GroupPeers<E>>,
     space: Arc<Space<E>>,
 }
 
-impl<E: Env> Gate<E> {
+impl<E: Env> AppendAdmission<E> {
     fn of(group: &Inner<E>, peer: NodeId) -> Self {
         Self { peer, peers: group.peers.clone(), space: group.space.clone() }
     }
 
-    /// Refuses a request that arrives too late or whose entries have no space, with the reason. A request that
-    /// passes is a sign of its leader's life.
+    /// Fails with a reason if an append request has arrived too late, or if the disk has no space for its entries. A
+    /// request that is admitted counts as a sign that its leader is alive.
     fn admit(&self, kind: StreamKind, sent_ms: Option<u64>, bytes: usize, append: &Append<E>) -> Result<(), String> {
         let transport = &self.peers.transport;
         let allowance = transport.allowance(self.peer);
-        let was_queued = || kind == StreamKind::Replication && transport.delays.is_punctual(self.peer, allowance);
-        let late = transport.delays.refuses(self.peer, sent_ms, bytes, allowance).filter(|_| !was_queued());
-        if let Some(why) = late.or_else(|| self.lacks_space(append)) {
+        let was_queued =
+            || kind == StreamKind::Replication && transport.delays.was_recently_on_time(self.peer, allowance);
+        let late = transport.delays.refusal_if_late(self.peer, sent_ms, bytes, allowance).filter(|_| !was_queued());
+        if let Some(why) = late.or_else(|| self.refusal_if_no_space(append)) {
             return Err(why);
         }
 
         if !self.peers.is_superseded(&append.vote) {
-            self.peers.elections.hold(transport.timing.election_max + allowance);
-            self.peers.elections.note_announced(append.leader_commit);
+            self.peers.elections.suppress_pre_votes(transport.timing.election_max + allowance);
+            self.peers.elections.record_announced_commit(append.leader_commit);
         }
         if !append.entries.is_empty() {
             self.peers.progress.note_received();
@@ -120,10 +125,11 @@ impl<E: Env> Gate<E> {
         Ok(())
     }
 
-    /// The reason why there is no space for the entries of a request. While the log itself does not wait for
-    /// space, the reserve still takes what a new leader needs: its first entry, which is blank and must be
-    /// committed before it can serve even reads, and the search for its place among existing entries.
-    fn lacks_space(&self, append: &Append<E>) -> Option<String> {
+    /// Returns a reason to refuse `append` if the disk has no space for its entries.
+    ///
+    /// Unless an allocation has just failed, the disk's reserve still admits what a new leader needs: its blank first
+    /// entry, which must commit before it can serve even reads, and probes that resend existing entries.
+    fn refusal_if_no_space(&self, append: &Append<E>) -> Option<String> {
         let why = self.space.refuses_entries()?;
         let last = self.peers.log.state().last.map(|id| id.index);
         let is_news = |entry: &Entry| Some(entry.log_id.index) > last && matches!(entry.payload, Payload::Normal(_));
@@ -134,7 +140,8 @@ impl<E: Env> Gate<E> {
 
 type Append<E> = openraft::raft::AppendEntriesRequest<TypeConfig<E>>;
 
-/// Reads the next frame, and reports its bytes to `report` while it takes long.
+/// Reads the next frame. While a frame arrives slowly, periodically sends the number of newly received bytes to
+/// `report`.
 async fn read_frame<E: Env>(
     rx: &mut <E::Net as Net>::Rx,
     report: &mpsc::Sender<u64>,
@@ -160,9 +167,9 @@ async fn read_frame<E: Env>(
 struct AppendReader<E: Env> {
     rx: <E::Net as Net>::Rx,
     report: mpsc::Sender<u64>,
-    gate: Gate<E>,
-    refused: Refused,
-    silent: Silent,
+    gate: AppendAdmission<E>,
+    refused: RefusalSlot,
+    silent: SilentRequestFlags,
 }
 
 impl<E: Env> AppendReader<E> {
@@ -190,21 +197,21 @@ impl<E: Env> AppendReader<E> {
 
 async fn serve_control<E: Env>(
     group: &Inner<E>,
-    gate: &Gate<E>,
+    gate: &AppendAdmission<E>,
     (mut tx, mut rx): Duplex<E::Net>,
 ) -> Result<(), NetError> {
     while let Some(frame) = rx.recv().await? {
         let bytes = frame.len();
         let request = decode::<peer::RaftRequest>(Some(frame))?.request;
         let request = request.ok_or_else(|| malformed("an empty request"))?;
-        let response = handle(group, gate, request, bytes).await?;
+        let response = handle_request(group, gate, request, bytes).await?;
         tx.send(vec![response.encode_to_vec().into()]).await?;
     }
     tx.finish().await
 }
 
-/// Serves a stream with the heartbeats of several groups, until it ends. `admitted` returns a group if `peer` may
-/// lead it.
+/// Serves a stream that carries the heartbeats of several groups, until it ends. `admitted` returns the group with an
+/// id, or an error if `peer` may not lead it.
 pub(crate) async fn serve_heartbeats<E: Env, F: Future<Output = Result<Group<E>, String>>>(
     peer: NodeId,
     (mut tx, mut rx): Duplex<E::Net>,
@@ -218,7 +225,7 @@ pub(crate) async fn serve_heartbeats<E: Env, F: Future<Output = Result<Group<E>,
             async move {
                 match group.await {
                     Ok(group) => answer_heartbeat(&group.0, peer, append).await,
-                    Err(why) => error_of(why),
+                    Err(why) => error_response(why),
                 }
             }
         });
@@ -229,17 +236,21 @@ pub(crate) async fn serve_heartbeats<E: Env, F: Future<Output = Result<Group<E>,
 }
 
 async fn answer_heartbeat<E: Env>(group: &Inner<E>, peer: NodeId, append: peer::AppendRequest) -> peer::RaftResponse {
-    let gate = Gate::of(group, peer);
+    let gate = AppendAdmission::of(group, peer);
     // openraft answers a new leader only after its vote is synced, and the other groups must not wait long.
     let wait = group.peers.transport.timing.heartbeat;
-    match timeout::<E, _>(wait, handle(group, &gate, Request::Append(append), 0)).await {
-        Some(answer) => answer.unwrap_or_else(error_of),
-        None => error_of("the group is waiting for its disk"),
+    match timeout::<E, _>(wait, handle_request(group, &gate, Request::Append(append), 0)).await {
+        Some(answer) => answer.unwrap_or_else(error_response),
+        None => error_response("the group is waiting for its disk"),
     }
 }
 
-/// Finds the last entry that this node has in common with the leader, and confirms it as an empty append would.
-async fn locate<E: Env>(group: &Inner<E>, gate: &Gate<E>, request: peer::LocateRequest) -> Result<Response, String> {
+/// Finds the last entry that this node's log shares with the leader's, and acknowledges it as an empty append would.
+async fn locate<E: Env>(
+    group: &Inner<E>,
+    gate: &AppendAdmission<E>,
+    request: peer::LocateRequest,
+) -> Result<Response, String> {
     let vote = decode_vote(required(request.vote.as_ref(), "vote of a leader").map_err(|error| error.to_string())?);
     let run_ends: Vec<_> = request.run_ends.iter().map(decode_log_id).collect();
     let position = group.raft.with_raft_state(move |state| {
@@ -259,9 +270,9 @@ async fn locate<E: Env>(group: &Inner<E>, gate: &Gate<E>, request: peer::LocateR
     })
 }
 
-async fn handle<E: Env>(
+async fn handle_request<E: Env>(
     group: &Inner<E>,
-    gate: &Gate<E>,
+    gate: &AppendAdmission<E>,
     request: Request,
     bytes: usize,
 ) -> Result<peer::RaftResponse, NetError> {
@@ -271,25 +282,29 @@ async fn handle<E: Env>(
             let sent_ms = append.sent_ms;
             let append = decode_append::<E>(append).map_err(malformed)?;
             if let Err(why) = gate.admit(StreamKind::Heartbeat, sent_ms, bytes, &append) {
-                return Ok(error_of(why));
+                return Ok(error_response(why));
             }
             let answer = raft.append_entries(append).await;
-            answer.map_or_else(error_of, |answer| answer_of(encode_append_response::<E>(&answer)))
+            answer.map_or_else(error_response, |answer| success_response(encode_append_response::<E>(&answer)))
         }
-        Request::Locate(request) => locate(group, gate, request).await.map_or_else(error_of, answer_of),
+        Request::Locate(request) => locate(group, gate, request).await.map_or_else(error_response, success_response),
         Request::Vote(vote) => {
             let own = raft.with_raft_state(|state| *state.vote_ref()).await.ok();
             let request = decode_vote_request::<E>(&vote, own).map_err(malformed)?;
             if let Err(why) = group.peers.elections.check_candidate(request.last_log_id) {
-                return Ok(error_of(why));
+                return Ok(error_response(why));
             }
             let answer = raft.vote(request.clone()).await;
             if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
                 group.peers.note_vote(gate.peer, &request);
             }
-            answer.map_or_else(error_of, |answer| answer_of(Response::Vote(encode_vote_response::<E>(&answer))))
+            answer.map_or_else(error_response, |answer| {
+                success_response(Response::Vote(encode_vote_response::<E>(&answer)))
+            })
         }
-        Request::PreVote(_) if !group.peers.elections.held_for().is_zero() => error_of(HELD),
+        Request::PreVote(_) if !group.peers.elections.pre_vote_suppression_left().is_zero() => {
+            error_response(PRE_VOTE_SUPPRESSED)
+        }
         Request::PreVote(vote) => {
             let request = decode_vote_request::<E>(&vote, None).map_err(malformed)?;
             let last = request.last_log_id;
@@ -300,19 +315,23 @@ async fn handle<E: Env>(
             if answer.as_ref().is_ok_and(|answer| !answer.vote_granted && answer.last_log_id > last) {
                 raft.trigger().elect(true).await.ok();
             }
-            answer.map_or_else(error_of, |answer| answer_of(Response::Vote(encode_vote_response::<E>(&answer))))
+            answer.map_or_else(error_response, |answer| {
+                success_response(Response::Vote(encode_vote_response::<E>(&answer)))
+            })
         }
         Request::Transfer(transfer) => {
             let answer = raft.handle_transfer_leader(decode_transfer::<E>(&transfer).map_err(malformed)?).await;
-            answer.map_or_else(error_of, |answer| answer_of(Response::Transfer(encode_transfer_response::<E>(&answer))))
+            answer.map_or_else(error_response, |answer| {
+                success_response(Response::Transfer(encode_transfer_response::<E>(&answer)))
+            })
         }
     })
 }
 
-pub(super) fn answer_of(response: Response) -> peer::RaftResponse {
+pub(super) fn success_response(response: Response) -> peer::RaftResponse {
     peer::RaftResponse { error: String::new(), response: Some(response) }
 }
 
-pub(super) fn error_of(why: impl std::fmt::Display) -> peer::RaftResponse {
+pub(super) fn error_response(why: impl std::fmt::Display) -> peer::RaftResponse {
     peer::RaftResponse { error: why.to_string(), response: None }
 }

@@ -1,6 +1,5 @@
-//! Sending a snapshot. The receiver gets the manifest and requests the files that it lacks, each from the
-//! first missing block on, and finally answers with its vote. Only progress has a deadline, not the whole
-//! transfer.
+//! Sends a snapshot to a follower. The receiver gets the manifest, requests each file that it lacks from the first
+//! missing block on, and finally answers with its vote. The transfer times out only if it makes no progress.
 
 use std::time::Duration;
 
@@ -13,32 +12,32 @@ use super::control::response;
 use crate::codec::{decode_vote, encode_vote};
 use crate::env::{Disk, DiskFile, Duplex, Env, FrameRx, FrameTx, Net, OpenMode, timeout};
 use crate::file_hash::{BLOCK_BYTES, FileHasher};
-use crate::pace::Pace;
+use crate::pace::RateLimiter;
 use crate::replica::Replica;
 use crate::snapshot::SnapshotData;
 use crate::stream::decode;
 use crate::types::Vote;
 
-/// Bytes per chunk: small enough to share a connection, large enough to be few.
+/// Bytes per chunk of a file: small enough not to block a shared connection, large enough to need few chunks.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// Time without progress after which a receiver counts as gone.
-const PROGRESS: Duration = Duration::from_secs(30);
+/// Time without a frame from the receiver after which the transfer of a snapshot fails.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Sends a snapshot and returns the receiver's vote. A damaged file is detected on the way, and repaired
-/// before the next attempt.
+/// Sends a snapshot and returns the receiver's vote. If a file turns out to be damaged, the transfer fails and the file
+/// is reported for repair.
 pub async fn send<E: Env>(
     env: &E,
     replica: &Replica<E>,
-    pace: &Pace<E>,
+    rate_limiter: &RateLimiter<E>,
     mut duplex: Duplex<E::Net>,
     vote: &Vote,
     data: &SnapshotData,
 ) -> Result<Vote, String> {
     let offer = peer::SnapshotOffer { vote: Some(encode_vote(vote)), manifest: data.encoded.clone() };
-    put::<E>(&mut duplex, offer.encode_to_vec()).await?;
+    send_frame::<E>(&mut duplex, offer.encode_to_vec()).await?;
     loop {
         match next_request::<E>(&mut duplex.1).await? {
-            Some(Request::Want(want)) => send_file::<E>(env, replica, pace, &mut duplex, data, want).await?,
+            Some(Request::Want(want)) => send_file::<E>(env, replica, rate_limiter, &mut duplex, data, want).await?,
             Some(Request::Busy(_)) => {}
             Some(Request::Answer(answer)) => match response(answer)? {
                 Response::Snapshot(vote) => return Ok(decode_vote(&vote)),
@@ -52,7 +51,7 @@ pub async fn send<E: Env>(
 async fn send_file<E: Env>(
     env: &E,
     replica: &Replica<E>,
-    pace: &Pace<E>,
+    rate_limiter: &RateLimiter<E>,
     duplex: &mut Duplex<E::Net>,
     data: &SnapshotData,
     want: peer::SnapshotWant,
@@ -78,8 +77,8 @@ async fn send_file<E: Env>(
         let piece = CHUNK_BYTES.min(sum.length - at);
         let data = source.read_at(at, piece as usize).await.map_err(failed)?;
         hasher.update(&data);
-        pace.wait(piece).await;
-        put::<E>(duplex, peer::SnapshotChunk { offset: at, data }.encode_to_vec()).await?;
+        rate_limiter.wait(piece).await;
+        send_frame::<E>(duplex, peer::SnapshotChunk { offset: at, data }.encode_to_vec()).await?;
         at += piece;
         if at == sum.length {
             break;
@@ -93,12 +92,12 @@ async fn send_file<E: Env>(
 }
 
 async fn next_request<E: Env>(rx: &mut <E::Net as Net>::Rx) -> Result<Option<Request>, String> {
-    let frame = timeout::<E, _>(PROGRESS, rx.recv()).await.ok_or("the receiver does not respond")?;
+    let frame = timeout::<E, _>(IDLE_TIMEOUT, rx.recv()).await.ok_or("the receiver does not respond")?;
     frame.and_then(decode::<peer::SnapshotRequest>).map(|frame| frame.request).map_err(|e| e.to_string())
 }
 
-/// Sends a frame, for as long as the receiver reports that it is busy.
-async fn put<E: Env>((tx, rx): &mut Duplex<E::Net>, frame: Vec<u8>) -> Result<(), String> {
+/// Sends a frame. Keeps waiting for flow control as long as the receiver reports that it is still working.
+async fn send_frame<E: Env>((tx, rx): &mut Duplex<E::Net>, frame: Vec<u8>) -> Result<(), String> {
     let mut sending = std::pin::pin!(tx.send(vec![frame.into()]));
     loop {
         tokio::select! {

@@ -1,4 +1,4 @@
-//! Repair of a group that has neither tables nor snapshots left: it gets the newest snapshot of another node.
+//! Repairs a group that has neither usable tables nor a usable snapshot, by fetching a peer's newest snapshot.
 
 use std::path::Path;
 
@@ -14,13 +14,13 @@ use crate::file_hash::{BLOCK_BYTES, FileSum};
 use crate::segment::FileOwner;
 use crate::snapshot::{SnapshotData, Staging};
 
-/// Number of rounds over the other nodes. Running nodes build a snapshot when they are asked for one, so it
-/// pays to ask again; nodes that are also starting can offer only what they have.
-const ROUNDS_MAX: u32 = 30;
+/// Maximum number of times that all peers are asked for a snapshot. A running peer builds a new snapshot when it is
+/// asked, so asking again helps. A peer that is also starting can offer only what it has.
+const FETCH_ROUNDS_MAX: u32 = 30;
 
 impl<E: Env> Repair<E> {
-    /// Puts a snapshot of another node, at or above the index `purged`, into the directories of a group.
-    /// Returns false if no node has one. Its segments are repaired like damaged ones, when they are opened.
+    /// Fetches a peer's snapshot that reaches at least the index `purged` into a group's directories. Returns false if
+    /// no peer has one. Segment files are not fetched here: they are repaired like damaged ones when they are opened.
     pub async fn base(
         &self,
         owner: FileOwner,
@@ -31,24 +31,24 @@ impl<E: Env> Repair<E> {
         let what = format!("the state of group {}", owner.group);
         let mut round = 0;
         loop {
-            let (peers, all) = self.reach().await;
+            let (peers, all) = self.connect_to_peers().await;
             for mut peer in peers {
                 let want = Want::Manifest(GroupStream { group: owner.group.0 });
                 let Ok(Some(manifest)) = peer.ask(want).await else { continue };
-                if self.take_base(owner, (snapshots, segments), purged, manifest, &mut peer).await? {
+                if self.fetch_snapshot(owner, (snapshots, segments), purged, manifest, &mut peer).await? {
                     tracing::info!(group = %owner.group, peer = %peer.node, "the state was fetched");
                     return Ok(true);
                 }
             }
-            if all && (self.peers().is_empty() || round == ROUNDS_MAX) {
+            if all && (self.peers().is_empty() || round == FETCH_ROUNDS_MAX) {
                 return Ok(false);
             }
             self.wait(round, &what).await;
-            round = ROUNDS_MAX.min(round + 1);
+            round = FETCH_ROUNDS_MAX.min(round + 1);
         }
     }
 
-    async fn take_base(
+    async fn fetch_snapshot(
         &self,
         owner: FileOwner,
         (snapshots, segments): (&Path, &Path),
@@ -68,7 +68,7 @@ impl<E: Env> Repair<E> {
             return Ok(false);
         }
         for (path, sum) in data.files() {
-            if !staging.has(path, sum).await? && !self.take_rows(owner, &staging, (path, sum), peer).await? {
+            if !staging.has(path, sum).await? && !self.fetch_row_file(owner, &staging, (path, sum), peer).await? {
                 return Ok(false);
             }
         }
@@ -79,7 +79,7 @@ impl<E: Env> Repair<E> {
         }
     }
 
-    async fn take_rows(
+    async fn fetch_row_file(
         &self,
         owner: FileOwner,
         staging: &Staging<E>,

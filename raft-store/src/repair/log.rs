@@ -1,5 +1,5 @@
-//! Repair of payloads of log entries. An entry that is no longer in any node's log is part of every node's
-//! state; the log then begins after it.
+//! Repairs damaged payloads of log entries with copies from peers. If no peer's log has an entry any more, the entry is
+//! part of every peer's state, and the local log is purged up to it.
 
 use std::io;
 
@@ -14,29 +14,29 @@ use crate::error::{StoreError, io_at};
 use crate::wal::Lost;
 
 impl<E: Env> Repair<E> {
-    /// Restores the payloads that the log has lost.
+    /// Fetches the damaged payloads of the write-ahead log from peers, and writes them back.
     pub async fn log(&self) -> Result<(), StoreError> {
         let entries = self.local.wal.lost().len();
         if entries == 0 {
             return Ok(());
         }
         tracing::warn!(entries, "the log is damaged: the payloads are fetched from the other nodes");
-        self.early(self.mend_log()).await?;
+        self.early(self.repair_log_payloads()).await?;
         tracing::info!(entries, "the log has been repaired");
         Ok(())
     }
 
-    async fn mend_log(&self) -> Result<(), StoreError> {
+    async fn repair_log_payloads(&self) -> Result<(), StoreError> {
         let mut round = 0;
         loop {
-            let (peers, mut all) = self.reach().await;
+            let (peers, mut all) = self.connect_to_peers().await;
             for mut peer in peers {
-                all &= self.take_from(&mut peer).await?;
+                all &= self.fetch_payloads_from(&mut peer).await?;
             }
             match self.local.wal.lost().first() {
                 None => return Ok(()),
                 Some(lost) if all => {
-                    self.go_on_after(lost).await.map_err(io_at("purge the log in", &self.local.dir))?
+                    self.purge_through(lost).await.map_err(io_at("purge the log in", &self.local.dir))?
                 }
                 Some(lost) => self.wait(round, &format!("entry {} of group {}", lost.log_id, lost.group)).await,
             }
@@ -44,8 +44,9 @@ impl<E: Env> Repair<E> {
         }
     }
 
-    /// Asks a peer for the lost payloads. Returns true if it answered for each entry.
-    async fn take_from(&self, peer: &mut Peer<E>) -> Result<bool, StoreError> {
+    /// Fetches the damaged payloads that `peer` has, and writes them back. Returns true if the peer answered every
+    /// request.
+    async fn fetch_payloads_from(&self, peer: &mut Peer<E>) -> Result<bool, StoreError> {
         let wal = &self.local.wal;
         for lost in wal.lost() {
             let log_id = Some(encode_log_id(&lost.log_id));
@@ -64,9 +65,9 @@ impl<E: Env> Repair<E> {
         Ok(true)
     }
 
-    /// Lets the log begin after a lost entry. If the group's state does not reach that far, the group is
-    /// refused when it is opened, or gets its state from another node.
-    async fn go_on_after(&self, lost: &Lost) -> io::Result<()> {
+    /// Purges the log up to a damaged entry that no peer has. If the group's state does not reach that entry, the group
+    /// later fetches a peer's state or fails to open.
+    async fn purge_through(&self, lost: &Lost) -> io::Result<()> {
         let Lost { group, log_id, .. } = lost;
         tracing::warn!(%group, entry = %log_id, "no other node has this damaged entry; the log now begins after it");
         let log = self.local.wal.group(*group);

@@ -1,11 +1,10 @@
-//! Repair of damaged data on this node's disk with copies from the other nodes (promise P9): payloads of log
-//! entries, blocks of segments, and a snapshot if neither tables nor snapshots are left. Entries and blocks
-//! are identified by a checksum that is intact here, so any node can supply them, even if every node has
-//! damage of its own.
+//! Repairs damaged data on this node's disk with copies from peers (promise P9): payloads of log entries, blocks of
+//! segments, and a whole snapshot if neither tables nor snapshots are left. The checksums of entries and blocks are
+//! still intact on this node, so any peer can supply the data, even if every node has damage of its own.
 //!
-//! A starting node waits here until nothing is missing: before that, it could neither apply entries nor lead,
-//! and it votes for nobody. Meanwhile it supplies the others with what they miss, or nodes that are damaged
-//! at the same time would wait for each other.
+//! A starting node waits until all of its data is repaired. Until then it could neither apply entries nor lead, and it
+//! does not vote. It already serves repair requests, since nodes that are damaged at the same time would otherwise wait
+//! for each other.
 
 mod base;
 mod combine;
@@ -29,34 +28,34 @@ use crate::stream::accept_stream;
 use crate::wal::Wal;
 use crate::watched::{WatchReceiverOf, Watched};
 use peer::Peer;
-use serve::LocalData;
+use serve::RepairSource;
 
-/// Longest wait for a connection. A node that is down must not hold up a reader while the others have the
-/// data.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
-/// Pause between rounds over the other nodes.
-const RETRY: Duration = Duration::from_secs(1);
-/// Number of rounds between warnings that something is still missing.
-const SAY_EVERY: u32 = 30;
+/// Timeout for connecting to a peer. It is short, so that a node that is down does not delay a reader while other nodes
+/// have the data.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before the peers are asked again for missing data.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Number of repair attempts between two warnings that data is still missing.
+const ROUNDS_PER_WARNING: u32 = 30;
 
-/// Fetches damaged data from the other nodes.
+/// Fetches intact copies of damaged data from peers, and serves the same requests from them.
 pub struct Repair<E: Env> {
     env: E,
     identity: Identity,
     peers: Mutex<Vec<NodeId>>,
-    local: LocalData<E>,
+    local: RepairSource<E>,
 }
 
 impl<E: Env> Repair<E> {
-    /// Creates it for the node `identity`, whose data is in `dir`.
+    /// Creates the repair service for the node `identity`, whose data directory is `dir`.
     pub fn new(env: E, identity: Identity, peers: &[NodeId], dir: &Path, wal: Wal<E>) -> Self {
         let peers = peers.iter().copied().filter(|peer| *peer != identity.node).collect();
         let asked = Arc::new(Watched::<E, Option<GroupId>>::new(None));
-        let local = LocalData { env: env.clone(), dir: dir.into(), wal, asked };
+        let local = RepairSource { env: env.clone(), dir: dir.into(), wal, asked };
         Self { env, identity, peers: Mutex::new(peers), local }
     }
 
-    /// Replaces the other nodes, from which intact data is fetched.
+    /// Sets the peers from which intact data is fetched.
     pub(crate) fn set_peers(&self, peers: Vec<NodeId>) {
         *self.peers.lock() = peers;
     }
@@ -65,22 +64,22 @@ impl<E: Env> Repair<E> {
         self.peers.lock().clone()
     }
 
-    /// Serves a peer's requests for its damaged data, until it is done.
+    /// Answers a peer's repair requests until the peer ends the stream.
     pub async fn serve(&self, duplex: Duplex<E::Net>) -> Result<(), NetError> {
         self.local.serve(duplex).await
     }
 
-    /// Follows requests of other nodes for a group's state. The snapshots on this node may be too old for
-    /// them, or damaged.
+    /// Returns a watcher for the group whose state a peer has last requested. That group should build a new snapshot,
+    /// since its existing ones may be damaged or too old for the peer.
     pub fn asked(&self) -> WatchReceiverOf<E, Option<GroupId>> {
         self.local.asked.subscribe()
     }
 
-    /// Connects to the other nodes. Returns those that answer, and whether all did.
-    async fn reach(&self) -> (Vec<Peer<E>>, bool) {
+    /// Connects to all peers. Returns the connections that succeeded, and whether all of them did.
+    async fn connect_to_peers(&self) -> (Vec<Peer<E>>, bool) {
         let connect = |peer: &NodeId| {
             let connected = Peer::connect(&self.env, &self.identity, *peer);
-            async move { timeout::<E, _>(CONNECT_PATIENCE, connected).await?.ok() }
+            async move { timeout::<E, _>(CONNECT_TIMEOUT, connected).await?.ok() }
         };
         let peers = self.peers();
         let reached = futures::future::join_all(peers.iter().map(connect)).await;
@@ -89,29 +88,29 @@ impl<E: Env> Repair<E> {
         (reached, all)
     }
 
-    /// Waits before the next round, when no node that answered has the data.
+    /// Sleeps before the next repair attempt, and periodically logs that no reachable peer has the `missing` data.
     pub(crate) async fn wait(&self, round: u32, missing: &str) {
-        if round.is_multiple_of(SAY_EVERY) {
+        if round.is_multiple_of(ROUNDS_PER_WARNING) {
             tracing::warn!(
                 missing,
                 "data on this node is damaged, and no reachable node has an intact copy; this node keeps asking. If \
                  the nodes that have a copy are permanently lost, replace this node with `unibusctl node replace`"
             );
         }
-        sleep::<E>(RETRY).await;
+        sleep::<E>(RETRY_DELAY).await;
     }
 
-    /// Runs `work` before the node serves requests, and meanwhile supplies other nodes.
+    /// Runs `work` during startup, and meanwhile answers the repair requests of peers.
     pub async fn early<T>(&self, work: impl Future<Output = T>) -> T {
         tokio::select! {
             biased;
             done = work => done,
-            never = self.serve_early() => match never {},
+            never = self.serve_during_startup() => match never {},
         }
     }
 
-    /// Supplies other nodes with what they miss while this one does not serve yet. Anything else is refused.
-    async fn serve_early(&self) -> Infallible {
+    /// Accepts and serves repair streams from peers during startup. Refuses all other streams.
+    async fn serve_during_startup(&self) -> Infallible {
         loop {
             let Ok((peer, duplex)) = self.env.net().accept().await else { return std::future::pending().await };
             let identity = self.identity;

@@ -1,4 +1,4 @@
-//! A node that is asked for data that is damaged here.
+//! The client side of a repair stream, on which this node asks a peer for intact data.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::env::{Env, FrameRx, FrameTx, Lane, Net, NetError, timeout};
 use crate::identity::Identity;
 use crate::stream::{StreamError, decode, open_stream};
 
-/// Longest wait for an answer; the node may have to read a whole segment first.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for a peer's answer. It is long, because the peer may have to read a whole segment first.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An open stream to a node.
+/// An open repair stream to a peer.
 pub(super) struct Peer<E: Env> {
-    /// The node.
+    /// The peer's node id.
     pub node: NodeId,
     tx: <E::Net as Net>::Tx,
     rx: <E::Net as Net>::Rx,
@@ -32,7 +32,7 @@ impl<E: Env> Peer<E> {
         Ok(Self { node, tx, rx })
     }
 
-    /// Asks the node for data. Returns `None` if it does not have it, or no longer.
+    /// Asks the peer for one piece of data. Returns `None` if the peer does not have it.
     pub async fn ask(&mut self, want: Want) -> Result<Option<Bytes>, NetError> {
         Ok(self.ask_all(vec![want]).await?.pop().flatten())
     }
@@ -44,11 +44,11 @@ impl<E: Env> Peer<E> {
         let count = wants.len();
         for want in wants {
             let request = RepairRequest { want: Some(want) }.encode_to_vec().into();
-            timeout::<E, _>(PATIENCE, self.tx.send(vec![request])).await.ok_or_else(silent)??;
+            timeout::<E, _>(REQUEST_TIMEOUT, self.tx.send(vec![request])).await.ok_or_else(silent)??;
         }
         let mut answers = Vec::with_capacity(count);
         while answers.len() < count {
-            let frame = timeout::<E, _>(PATIENCE, self.rx.recv()).await.ok_or_else(silent)??;
+            let frame = timeout::<E, _>(REQUEST_TIMEOUT, self.rx.recv()).await.ok_or_else(silent)??;
             let response: RepairResponse = decode(frame)?;
             answers.push(response.found.then_some(response.data));
         }

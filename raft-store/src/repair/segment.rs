@@ -1,5 +1,5 @@
-//! Repair of segments, block by block. A segment has the same bytes on every node, and the hash over all its
-//! blocks is known: from the log for a sealed segment, from the checkpoint for the beginning of the open one.
+//! Repairs segment files block by block. A segment has the same bytes on every node, and its hash is known: the log
+//! records it for a sealed segment, and the checkpoint for the saved part of the open one.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use unibus_proto::peer::SegmentWant;
 use unibus_proto::peer::repair_request::Want;
 
 use super::Repair;
-use super::combine::{Ways, choose};
+use super::combine::{BlockCandidates, choose_candidates};
 use super::peer::Peer;
 use crate::env::{Disk, DiskFile, Env, OpenMode};
 use crate::error::{StoreError, io_at};
@@ -18,27 +18,28 @@ use crate::file_hash::{self, BLOCK_BYTES, FileHasher, FileSum};
 use crate::segment::{SegmentEntry, segment_path, segments_dir};
 use crate::store::group_dir;
 
-/// Largest number of blocks that are reconstructed together; each one multiplies the combinations.
-const UNKNOWN_MAX: usize = 4;
-/// Segments that are repaired at a time.
-const SEGMENTS_AT_ONCE: usize = 8;
-/// Blocks that are asked for without waiting for an answer, so that a distant node's round trip does not set the pace.
-const BLOCKS_AT_ONCE: usize = 16;
+/// Maximum number of blocks per segment that are reconstructed from damaged copies. Each multiplies the number of
+/// combinations.
+const RECONSTRUCTED_BLOCKS_MAX: usize = 4;
+/// Number of segments that are repaired concurrently.
+const CONCURRENT_SEGMENT_REPAIRS: usize = 8;
+/// Number of blocks requested in one batch, so that a distant peer's round-trip time does not limit the rate.
+const BLOCKS_PER_REQUEST_BATCH: usize = 16;
 
 /// The hash of a block.
 pub(super) type Hash = [u8; 32];
 
 impl<E: Env> Repair<E> {
-    /// Repairs several segments at a time: the other nodes keep dropping old ones, so a slow repair never catches up.
-    /// Returns false if no node has the missing data of one of them. The others are repaired all the same, because a
-    /// newer state mostly needs them too.
+    /// Repairs segments concurrently, because peers keep deleting old segments and a slow repair would never catch up.
+    /// Returns false if no peer has the missing data of one segment. The other segments are still repaired, since a
+    /// newer state usually needs them too.
     pub(crate) async fn segments(&self, group: GroupId, entries: &[SegmentEntry]) -> Result<bool, StoreError> {
         // A loop, since the compiler could not prove that a closure's future is `Send`.
         let mut repairs = Vec::with_capacity(entries.len());
         for entry in entries {
             repairs.push(self.segment(group, entry));
         }
-        let mut repairs = futures::stream::iter(repairs).buffer_unordered(SEGMENTS_AT_ONCE);
+        let mut repairs = futures::stream::iter(repairs).buffer_unordered(CONCURRENT_SEGMENT_REPAIRS);
         let mut are_whole = true;
         while let Some(is_whole) = repairs.next().await {
             are_whole &= is_whole?;
@@ -51,8 +52,8 @@ impl<E: Env> Repair<E> {
         let what = format!("segment {} of group {group}", entry.id);
         let mut round = 0;
         loop {
-            let (mut peers, all) = self.reach().await;
-            if let Some(blocks) = self.mend_segment(group, entry, &mut peers).await? {
+            let (mut peers, all) = self.connect_to_peers().await;
+            if let Some(blocks) = self.repair_segment_blocks(group, entry, &mut peers).await? {
                 tracing::info!(%group, segment = entry.id, blocks, "a damaged segment has been repaired");
                 return Ok(true);
             }
@@ -65,8 +66,9 @@ impl<E: Env> Repair<E> {
         }
     }
 
-    /// Replaces the wrong blocks. Returns their number, or `None` if some are still wrong.
-    async fn mend_segment(
+    /// Replaces the damaged blocks of a segment. Returns how many were replaced, or `None` if some could not be
+    /// repaired.
+    async fn repair_segment_blocks(
         &self,
         group: GroupId,
         entry: &SegmentEntry,
@@ -79,17 +81,17 @@ impl<E: Env> Repair<E> {
         let mut own = FileHasher::default();
         file_hash::read(&mut own, &file, there).await.map_err(io_at("read", &path))?;
         let own = own.blocks();
-        let (right, mut combined) = match self.hashes(group, entry, &own, peers).await {
+        let (right, mut combined) = match self.find_block_hashes(group, entry, &own, peers).await {
             Ok(right) => (right, BTreeMap::new()),
-            Err(said) => match combine(group, entry, &file, &said, peers).await {
+            Err(said) => match reconstruct_blocks(group, entry, &file, &said, peers).await {
                 Some(combined) => combined,
                 None => return Ok(None),
             },
         };
         let wrong: Vec<usize> = (0..right.len()).filter(|at| own.get(*at) != Some(&right[*at])).collect();
-        for some in wrong.chunks(BLOCKS_AT_ONCE) {
+        for some in wrong.chunks(BLOCKS_PER_REQUEST_BATCH) {
             let unknown = some.iter().copied().filter(|at| !combined.contains_key(at)).collect();
-            let mut fetched = blocks(group, entry, unknown, &right, peers).await;
+            let mut fetched = fetch_blocks(group, entry, unknown, &right, peers).await;
             for at in some {
                 let Some(block) = combined.remove(at).or_else(|| fetched.remove(at)) else { return Ok(None) };
                 file.write_at(*at as u64 * BLOCK_BYTES, vec![block]).await.map_err(io_at("write", &path))?;
@@ -103,10 +105,10 @@ impl<E: Env> Repair<E> {
         Ok(Some(wrong.len()))
     }
 
-    /// Finds the hashes of the blocks, verified by the hash over all of them. If no single node has them
-    /// right, because each has damage of its own, takes the most frequent hash of each block. The error holds
-    /// the hashes of each node.
-    async fn hashes(
+    /// Determines the correct hash of each block of a segment, and verifies the list against the segment's hash. If
+    /// every node's list is wrong because of its own damage, tries the most frequent hash of each block. The error
+    /// contains every node's list.
+    async fn find_block_hashes(
         &self,
         group: GroupId,
         entry: &SegmentEntry,
@@ -131,16 +133,16 @@ impl<E: Env> Repair<E> {
     }
 }
 
-/// The most frequent hash of a block, and how many nodes have it.
+/// Returns the hash that most nodes reported for the block `at`, and the number of those nodes.
 fn most_frequent(said: &[Vec<Hash>], at: usize) -> Option<(Hash, usize)> {
     let mut counts = BTreeMap::new();
     said.iter().filter_map(|hashes| hashes.get(at)).for_each(|hash| *counts.entry(*hash).or_insert(0) += 1);
     counts.into_iter().max_by_key(|(_, count)| *count)
 }
 
-/// Reconstructs the blocks of which no two nodes have the same bytes. Returns the hashes of all blocks, and
-/// these blocks.
-async fn combine<E: Env>(
+/// Reconstructs the blocks on which no two nodes agree, by combining their copies. Returns the hashes of all blocks,
+/// and the reconstructed blocks by block number.
+async fn reconstruct_blocks<E: Env>(
     group: GroupId,
     entry: &SegmentEntry,
     own: &impl DiskFile,
@@ -154,10 +156,10 @@ async fn combine<E: Env>(
         if count > 1 {
             continue;
         }
-        if unknown.len() == UNKNOWN_MAX {
+        if unknown.len() == RECONSTRUCTED_BLOCKS_MAX {
             return None;
         }
-        let want = block_of(group, entry, at);
+        let want = block_request(group, entry, at);
         let mut copies: Vec<Bytes> = own.read_at(want.offset, want.length as usize).await.into_iter().collect();
         for peer in &mut *peers {
             copies.extend(peer.ask(Want::Part(want)).await.ok().flatten());
@@ -166,15 +168,16 @@ async fn combine<E: Env>(
         if copies.is_empty() {
             return None;
         }
-        unknown.push(Ways::of(at, &copies));
+        unknown.push(BlockCandidates::of(at, &copies));
     }
     let expected = FileSum { length: entry.length, hash: entry.hash };
-    let (hashes, blocks) = choose(expected, hashes, &unknown)?;
+    let (hashes, blocks) = choose_candidates(expected, hashes, &unknown)?;
     Some((hashes, unknown.iter().map(|block| block.at).zip(blocks).collect()))
 }
 
-/// Fetches the blocks `missing`, each from any node whose copy has the `right` hash. Leaves out those that none has.
-async fn blocks<E: Env>(
+/// Fetches each of the `missing` blocks from any peer whose copy has the hash in `right`. Omits blocks that no peer has
+/// intact.
+async fn fetch_blocks<E: Env>(
     group: GroupId,
     entry: &SegmentEntry,
     mut missing: Vec<usize>,
@@ -183,7 +186,7 @@ async fn blocks<E: Env>(
 ) -> BTreeMap<usize, Bytes> {
     let mut found = BTreeMap::new();
     for peer in peers {
-        let wants = missing.iter().map(|at| Want::Part(block_of(group, entry, *at))).collect();
+        let wants = missing.iter().map(|at| Want::Part(block_request(group, entry, *at))).collect();
         let answers = peer.ask_all(wants).await.unwrap_or_default();
         let blocks = missing.iter().zip(answers).filter_map(|(at, block)| Some((*at, block?)));
         found.extend(blocks.filter(|(at, block)| blake3::hash(block).as_bytes() == &right[*at]));
@@ -192,7 +195,7 @@ async fn blocks<E: Env>(
     found
 }
 
-fn block_of(group: GroupId, entry: &SegmentEntry, at: usize) -> SegmentWant {
+fn block_request(group: GroupId, entry: &SegmentEntry, at: usize) -> SegmentWant {
     let offset = at as u64 * BLOCK_BYTES;
     SegmentWant { group: group.0, segment: entry.id, offset, length: BLOCK_BYTES.min(entry.length - offset) }
 }

@@ -1,4 +1,4 @@
-//! The serving side of repairs: supplies other nodes from the files of this one.
+//! Answers the repair requests of peers from this node's files.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,32 +20,32 @@ use crate::stream::decode;
 use crate::wal::Wal;
 use crate::watched::Watched;
 
-/// The data that this node can supply.
+/// This node's files, from which the repair requests of peers are answered.
 #[derive(Clone)]
-pub(super) struct LocalData<E: Env> {
+pub(super) struct RepairSource<E: Env> {
     pub env: E,
     /// The node's data directory.
     pub dir: PathBuf,
     pub wal: Wal<E>,
-    /// The group whose state was last asked for.
+    /// The group whose snapshot a peer has last requested.
     pub asked: Arc<Watched<E, Option<GroupId>>>,
 }
 
-/// The files of rows that a peer may ask for.
-type Offered<E> = BTreeMap<PathBuf, <<E as Env>::Disk as Disk>::File>;
+/// The open row files, by path, that a peer may request after it has received a snapshot's manifest.
+type OfferedRowFiles<E> = BTreeMap<PathBuf, <<E as Env>::Disk as Disk>::File>;
 
-impl<E: Env> LocalData<E> {
+impl<E: Env> RepairSource<E> {
     /// Answers requests until the peer is done.
     pub async fn serve(&self, (mut tx, mut rx): Duplex<E::Net>) -> Result<(), NetError> {
-        let mut offered = Offered::<E>::new();
+        let mut offered = OfferedRowFiles::<E>::new();
         while let Some(frame) = rx.recv().await? {
             let request: RepairRequest = decode(Some(frame))?;
             let data = match request.want {
-                Some(Want::Entry(want)) => self.payload(&want).await,
-                Some(Want::Hashes(want)) => self.hashes(&want).await,
-                Some(Want::Part(want)) => self.part(&want).await,
-                Some(Want::Manifest(of)) => self.manifest(GroupId(of.group), &mut offered).await,
-                Some(Want::Rows(want)) => self.rows(&want, &offered).await,
+                Some(Want::Entry(want)) => self.read_payload(&want).await,
+                Some(Want::Hashes(want)) => self.read_block_hashes(&want).await,
+                Some(Want::Part(want)) => self.read_segment_part(&want).await,
+                Some(Want::Manifest(of)) => self.offer_newest_snapshot(GroupId(of.group), &mut offered).await,
+                Some(Want::Rows(want)) => self.read_row_file_part(&want, &offered).await,
                 None => None,
             };
             let response = RepairResponse { found: data.is_some(), data: data.unwrap_or_default() };
@@ -54,7 +54,7 @@ impl<E: Env> LocalData<E> {
         tx.finish().await
     }
 
-    async fn payload(&self, want: &EntryWant) -> Option<Bytes> {
+    async fn read_payload(&self, want: &EntryWant) -> Option<Bytes> {
         let (group, id) = (GroupId(want.group), decode_log_id(want.log_id.as_ref()?));
         if !self.wal.groups().contains(&group) {
             return None;
@@ -65,19 +65,20 @@ impl<E: Env> LocalData<E> {
         Some(entry.payload)
     }
 
-    async fn hashes(&self, want: &SegmentWant) -> Option<Bytes> {
+    async fn read_block_hashes(&self, want: &SegmentWant) -> Option<Bytes> {
         let mut hasher = FileHasher::default();
-        file_hash::read(&mut hasher, &self.segment(want).await?, want.length).await.ok()?;
+        file_hash::read(&mut hasher, &self.open_segment(want).await?, want.length).await.ok()?;
         Some(hasher.blocks().concat().into())
     }
 
-    async fn part(&self, want: &SegmentWant) -> Option<Bytes> {
+    async fn read_segment_part(&self, want: &SegmentWant) -> Option<Bytes> {
         let length = usize::try_from(want.length.min(BLOCK_BYTES)).ok()?;
-        self.segment(want).await?.read_at(want.offset, length).await.ok()
+        self.open_segment(want).await?.read_at(want.offset, length).await.ok()
     }
 
-    /// The newest manifest. The files of rows stay open, because newer snapshots may delete them during a slow transfer.
-    async fn manifest(&self, group: GroupId, offered: &mut Offered<E>) -> Option<Bytes> {
+    /// Returns the group's newest snapshot manifest, and opens the row files into `offered`. Open files stay readable
+    /// if a newer snapshot deletes them during a slow transfer.
+    async fn offer_newest_snapshot(&self, group: GroupId, offered: &mut OfferedRowFiles<E>) -> Option<Bytes> {
         self.asked.update(|asked| *asked = Some(group));
         let dir = snapshots_dir(&group_dir(&self.dir, group));
         let file = self.env.disk().open(&newest_manifest(&self.env, &dir).await?, OpenMode::Read).await.ok()?;
@@ -91,14 +92,14 @@ impl<E: Env> LocalData<E> {
         file.read_at(0, usize::try_from(file.len().await.ok()?).ok()?).await.ok()
     }
 
-    async fn rows(&self, want: &RowsWant, offered: &Offered<E>) -> Option<Bytes> {
+    async fn read_row_file_part(&self, want: &RowsWant, offered: &OfferedRowFiles<E>) -> Option<Bytes> {
         let name = rows_name(&want.hash[..].try_into().ok()?);
         let path = snapshots_dir(&group_dir(&self.dir, GroupId(want.group))).join(name);
         let length = usize::try_from(want.length.min(BLOCK_BYTES)).ok()?;
         offered.get(&path)?.read_at(want.offset, length).await.ok()
     }
 
-    async fn segment(&self, want: &SegmentWant) -> Option<<E::Disk as Disk>::File> {
+    async fn open_segment(&self, want: &SegmentWant) -> Option<<E::Disk as Disk>::File> {
         let path = segment_path(&segments_dir(&group_dir(&self.dir, GroupId(want.group))), want.segment);
         // Opening a missing file for reading is an expected error.
         self.env.disk().open(&path, OpenMode::Read).await.ok()

@@ -1,9 +1,9 @@
-//! Checkpoints: bringing the tables of a replica to disk, and the waits that depend on it.
+//! Decides when a replica writes a checkpoint of its tables to disk, and makes `apply` and snapshots wait for it.
 //!
-//! The overlay is sealed in one step with everything that belongs to its index. The log and then the segments
-//! must be durable up to that index before the tree gets it. Meanwhile `apply` continues into a second
-//! overlay, and waits only when that one reaches twice the size at which a checkpoint is due: there are never
-//! more than two overlays.
+//! A checkpoint begins by sealing the overlay of changed rows, together with the membership and the list of segments at
+//! that index. The log and then the segments must be durable up to that index before the rows go to the tree. Meanwhile
+//! `apply` continues in a second overlay. It waits when that one reaches twice the size that triggers a checkpoint, so
+//! there are never more than two overlays.
 
 use std::io;
 use std::sync::Arc;
@@ -25,23 +25,24 @@ use crate::tables::{CheckedRows, Overlay, RowSum, Tables};
 use crate::watched::WatchReceiverOf;
 
 /// Delay before another attempt at a failed checkpoint.
-const RETRY: std::time::Duration = std::time::Duration::from_secs(5);
-/// Interval at which `apply` checks that the checkpoint which it waits for can come.
-const STUCK_CHECK: std::time::Duration = std::time::Duration::from_secs(1);
-/// A snapshot has about this many files of rows before their size reaches its maximum.
-const SMALL_FILES_MAX: u64 = 8;
+const CHECKPOINT_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
+/// Interval at which `apply`, while it waits for a checkpoint, checks whether a stuck segment rewrite blocks that
+/// checkpoint.
+const STUCK_REWRITE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
+/// A snapshot divides its rows into about this many files, until the files reach their maximum size.
+const TARGET_ROW_FILE_COUNT: u64 = 8;
 
-/// An overlay that is sealed but not yet in the tree.
+/// The changed rows and the marker of a checkpoint that has begun but is not in the tree yet.
 #[derive(Clone)]
-pub(super) struct Sealed {
+pub(super) struct PendingCheckpoint {
     marker: Marker,
     overlay: Arc<Overlay>,
 }
 
-/// The applied state has a segment file that is not written yet.
+/// The error when a checkpoint cannot begin because an applied segment rewrite has not been written yet.
 struct RewritePending;
 
-/// Creates the tables over the tree, which the caller holds.
+/// Creates the tables on top of the current tree, which the caller has locked.
 pub(super) fn tables<E: Env>(
     checkpoints: &Checkpoints<E>,
     current: &Current<E>,
@@ -52,22 +53,22 @@ pub(super) fn tables<E: Env>(
 }
 
 impl<E: Env> Replica<E> {
-    /// Writes everything applied to the tree, and keeps it locked there.
+    /// Writes all applied changes to the tree. Returns the tree's lock, so that the tree stays at this checkpoint.
     pub(crate) async fn checkpoint(&self, synced: &LogSynced) -> Result<MutexGuard<'_, Current<E>>, StoreError> {
         let (mut current, sealed) = loop {
             // The tree is not held meanwhile, since a snapshot from another node may be what ends the wait.
-            self.rewritten().await?;
+            self.wait_for_rewrites().await?;
             let current = self.checkpoints.hold().await;
             if let Ok(sealed) = self.seal(&current) {
                 break (current, sealed);
             }
         };
-        let Some(Sealed { marker, overlay }) = sealed else { return Ok(current) };
+        let Some(PendingCheckpoint { marker, overlay }) = sealed else { return Ok(current) };
         if let Some(index) = marker.index() {
             synced(index).await.map_err(io_at("wait for the log of", self.segments.dir()))?;
         }
         // The holder of this turn waits only for the disk, never for a tree that another task holds.
-        let _turn = self.turn.lock().await;
+        let _turn = self.checkpoint_lock.lock().await;
         self.segments.sync().await.map_err(io_at("sync segments in", self.segments.dir()))?;
         let saved = Box::pin(self.checkpoints.save(&mut current, marker, &overlay)).await;
         saved.inspect_err(|error| self.note_damage(error))?;
@@ -86,8 +87,9 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// Seals the overlay, unless one is sealed already or nothing was applied since.
-    fn seal(&self, current: &Current<E>) -> Result<Option<Sealed>, RewritePending> {
+    /// Begins a checkpoint by sealing the overlay, or returns the one that is still unfinished. Returns `None` if
+    /// nothing was applied since the last checkpoint.
+    fn seal(&self, current: &Current<E>) -> Result<Option<PendingCheckpoint>, RewritePending> {
         let mut sealed = self.sealed();
         if sealed.is_none() {
             let mut state = self.write();
@@ -96,36 +98,40 @@ impl<E: Env> Replica<E> {
             }
             // This answers the request, even if an install left nothing to write.
             self.unwritten_log_bytes.store(0, Ordering::Relaxed);
-            self.checkpoint_asked.store(false, Ordering::Relaxed);
-            let meta = state.coverage();
+            self.is_checkpoint_requested.store(false, Ordering::Relaxed);
+            let meta = state.applied_meta();
             if meta == current.marker().meta {
                 return Ok(None);
             }
             let sum = state.machine.rows_mut().sum();
             let overlay = state.machine.rows_mut().seal();
             let marker = Marker { meta, sum, segments: self.segments.manifest() };
-            *sealed = Some(Sealed { marker, overlay });
+            *sealed = Some(PendingCheckpoint { marker, overlay });
         }
         Ok(sealed.clone())
     }
 
-    /// Counts bytes of log, and requests a checkpoint when one is due.
-    pub(super) fn count_unwritten(&self, state: &State, log_bytes: u64) {
+    /// Adds `log_bytes` to the log applied since the last checkpoint, and requests a checkpoint if one is due.
+    pub(super) fn count_toward_checkpoint(&self, state: &State, log_bytes: u64) {
         let bytes = self.unwritten_log_bytes.fetch_add(log_bytes, Ordering::Relaxed) + log_bytes;
         let is_due =
             bytes >= self.config.checkpoint_log_bytes || state.machine.rows().open_bytes() >= self.config.overlay_bytes;
-        if is_due && !self.checkpoint_asked.swap(true, Ordering::Relaxed) {
+        if is_due && !self.is_checkpoint_requested.swap(true, Ordering::Relaxed) {
             self.checkpoint_due.update(|asked| *asked += 1);
         }
     }
 
-    /// Waits until the overlay may grow.
-    pub(crate) async fn room(&self) {
+    /// Waits for a checkpoint while the overlay of changed rows is at its size limit.
+    pub(crate) async fn wait_for_overlay_room(&self) {
         let is_full = || self.view(|machine| machine.rows().open_bytes()) >= 2 * self.config.overlay_bytes;
         // No checkpoint comes while a rewrite is stuck, and a later entry may replace it with one that can be fetched.
         while is_full() && !self.is_rewrite_stuck.load(Ordering::Relaxed) {
             let mut checkpointed = self.checkpointed.subscribe();
-            if is_full() && timeout::<E, _>(STUCK_CHECK, checkpointed.changed()).await.is_some_and(|it| it.is_err()) {
+            if is_full()
+                && timeout::<E, _>(STUCK_REWRITE_POLL_INTERVAL, checkpointed.changed())
+                    .await
+                    .is_some_and(|it| it.is_err())
+            {
                 return;
             }
         }
@@ -136,18 +142,18 @@ impl<E: Env> Replica<E> {
         *self.checkpointed.subscribe().borrow_watched()
     }
 
-    /// Writes a checkpoint and builds a snapshot from the tree, while `apply` continues. If nothing was
-    /// applied since the newest snapshot, returns that one and deletes files that only older ones keep.
+    /// Writes a checkpoint and builds a snapshot from the tree, while `apply` continues. If nothing was applied since
+    /// the newest snapshot, returns that snapshot instead, and deletes the files that only older snapshots need.
     pub(crate) async fn build_snapshot(&self, synced: &LogSynced) -> Result<SnapshotData, StoreError> {
         let mut current = self.checkpoint(synced).await?;
         let Marker { meta, sum, segments } = current.marker().clone();
         if let Some(newest) = self.snapshots.current().filter(|newest| *newest.meta() == meta)
-            && Box::pin(self.snapshots.shed(&newest)).await?
+            && Box::pin(self.snapshots.delete_older_files(&newest)).await?
         {
             return Ok(newest);
         }
         let rows = self.checkpoints.rows(&current);
-        let mut source = FrozenTree {
+        let mut source = TreeRowSource {
             rows,
             expected: sum,
             log_bytes: self.config.snapshot_log_bytes,
@@ -155,32 +161,32 @@ impl<E: Env> Replica<E> {
             group: self.owner.group,
         };
         if mutants::is("snapshot-without-producers") {
-            source.expected = source.sum_of_kept()?;
+            source.expected = source.sum_of_rows_kept_by_mutant()?;
         }
         let manifest = Manifest { meta, state_hash: source.expected.hash, segments };
         self.snapshots.save_changes(manifest, &source, &mut current.unchanged).await
     }
 
-    /// Waits for damage in the tree, then marks the tree so that the next start discards it, and reports the
-    /// damage.
+    /// Waits until damage is found in the tree. Then marks the tree to be discarded at the next start, and reports the
+    /// damage to `faults`.
     pub(crate) async fn watch_damage(&self, faults: Faults) {
         let why = self.damage.wait().await;
         self.condemn().await;
         faults.report(format!("group {}: {why}", self.owner.group));
     }
 
-    /// Returns the reason for which `apply` failed. If that was damage in the tree, marks the tree first,
-    /// since the process may end at any moment after the report.
-    pub(crate) async fn explain(&self, error: io::Error) -> io::Error {
+    /// Returns the root cause of an `error` from `apply`. If the cause is damage in the tree, first marks the tree to
+    /// be discarded, since the process may exit at any moment after the error is returned.
+    pub(crate) async fn root_cause(&self, error: io::Error) -> io::Error {
         let Some(why) = self.damage.first() else { return error };
         self.condemn().await;
         io::Error::other(why)
     }
 
-    /// Stops the node because its state is wrong. The next start takes the state from the other nodes if
-    /// `others_agree`, or else rebuilds it from local data.
+    /// Stops the node because its state is wrong. At the next start, the node takes the state from its peers if
+    /// `others_agree`, and otherwise rebuilds it from local data.
     pub(crate) async fn distrust(&self, why: String, others_agree: bool) {
-        if others_agree && let Err(error) = self.checkpoints.disown().await {
+        if others_agree && let Err(error) = self.checkpoints.mark_diverged().await {
             tracing::error!(group = %self.owner.group, %error, "could not mark the diverged state for rebuilding");
         }
         self.damage.report(why);
@@ -192,11 +198,11 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// Verifies a tree that was too large for that at the start, then writes checkpoints when they are due. A
-    /// failure is not fatal: another attempt follows.
-    pub(crate) async fn tend(&self, synced: LogSynced, mut stop: WatchReceiverOf<E, bool>) {
+    /// Writes checkpoints whenever they are due, until the store stops, and retries those that fail. First verifies the
+    /// tree if it was too large to be verified at startup.
+    pub(crate) async fn run_checkpoints(&self, synced: LogSynced, mut stop: WatchReceiverOf<E, bool>) {
         let work = async {
-            self.scrub().await;
+            self.verify_large_tree().await;
             let mut due = self.checkpoint_due.subscribe();
             let mut done = 0;
             // `wait_until` and not `changed`, since a checkpoint may have been requested already.
@@ -204,7 +210,7 @@ impl<E: Env> Replica<E> {
                 done = asked;
                 while let Err(error) = self.checkpoint(&synced).await.map(drop) {
                     tracing::warn!(group = %self.owner.group, %error, "checkpoint failed, it will be tried again");
-                    sleep::<E>(RETRY).await;
+                    sleep::<E>(CHECKPOINT_RETRY_DELAY).await;
                 }
             }
         };
@@ -215,7 +221,7 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    async fn scrub(&self) {
+    async fn verify_large_tree(&self) {
         let current = self.checkpoints.hold().await;
         if !self.checkpoints.is_unverified(&current) {
             return;
@@ -227,65 +233,66 @@ impl<E: Env> Replica<E> {
     }
 }
 
-/// The rows of a tree that is held at a checkpoint. A snapshot whose rows do not match the checkpoint's sum is
-/// never finished.
-struct FrozenTree {
+/// Supplies a snapshot's rows from a tree that is locked at a checkpoint. If the rows do not match the checkpoint's
+/// hash, the snapshot fails.
+struct TreeRowSource {
     rows: CheckedRows,
     expected: RowSum,
-    /// The least log between two snapshots.
+    /// Minimum bytes of log between two snapshots.
     log_bytes: u64,
     damage: Faults,
     group: unibus_proto::id::GroupId,
 }
 
-impl FrozenTree {
+impl TreeRowSource {
     fn page(&self, after: Option<&[u8]>, limit: usize) -> Result<RowPage, StoreError> {
-        self.rows.page(after, limit).map_err(|error| self.failed(error.to_string()))
+        self.rows.page(after, limit).map_err(|error| self.report_damage(error.to_string()))
     }
 
-    fn failed(&self, why: String) -> StoreError {
+    fn report_damage(&self, why: String) -> StoreError {
         let error = StoreError::Tables { group: self.group, why };
         self.damage.report(error.to_string());
         error
     }
 
-    /// The sum of the rows that the planted bug keeps.
-    fn sum_of_kept(&self) -> Result<RowSum, StoreError> {
+    /// Sums the rows that remain when the planted bug omits the producers' rows from a snapshot.
+    fn sum_of_rows_kept_by_mutant(&self) -> Result<RowSum, StoreError> {
         let mut sum = RowSum::default();
         let all = self.page(None, usize::MAX)?;
-        all.iter().filter(is_kept).for_each(|(key, value)| sum.add(key, value));
+        all.iter().filter(is_kept_by_mutant).for_each(|(key, value)| sum.add(key, value));
         Ok(sum)
     }
 }
 
-fn is_kept((key, _): &&(bytes::Bytes, bytes::Bytes)) -> bool {
+fn is_kept_by_mutant((key, _): &&(bytes::Bytes, bytes::Bytes)) -> bool {
     let producers = ordinal::PRODUCER..=ordinal::PRODUCER_EXPIRY;
     !key.first().is_some_and(|kind| producers.contains(kind))
 }
 
-impl RowSource for FrozenTree {
+impl RowSource for TreeRowSource {
     fn scan<'a>(&'a self, after: Option<&'a [u8]>, limit: usize) -> BoxFuture<'a, Result<RowPage, StoreError>> {
         let page = if mutants::is("snapshot-without-producers") {
             // Only for small trees, as in the simulator.
             let all = self.page(None, usize::MAX);
             let wanted = |row: &(bytes::Bytes, bytes::Bytes)| after.is_none_or(|after| row.0[..] > *after);
-            all.map(|all| all.into_iter().filter(|row| is_kept(&row) && wanted(row)).take(limit).collect())
+            all.map(|all| all.into_iter().filter(|row| is_kept_by_mutant(&row) && wanted(row)).take(limit).collect())
         } else {
             self.page(after, limit)
         };
         Box::pin(std::future::ready(page))
     }
 
-    /// Frequent snapshots have smaller files, so that they too rewrite little, but never many small ones.
+    /// Chooses smaller row files if snapshots are frequent, so that each snapshot rewrites little, but limits the
+    /// number of small files.
     fn end_distance(&self) -> u64 {
         let bytes = self.log_bytes.max(self.expected.bytes.next_power_of_two());
-        (bytes / SMALL_FILES_MAX).clamp(1, END_DISTANCE_BYTES)
+        (bytes / TARGET_ROW_FILE_COUNT).clamp(1, END_DISTANCE_BYTES)
     }
 
     fn check(&self, sum: RowSum) -> Result<(), StoreError> {
         if sum == self.expected {
             return Ok(());
         }
-        Err(self.failed(format!("its rows add up to {sum:?}, but its marker records {:?}", self.expected)))
+        Err(self.report_damage(format!("its rows add up to {sum:?}, but its marker records {:?}", self.expected)))
     }
 }

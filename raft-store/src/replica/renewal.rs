@@ -1,4 +1,4 @@
-//! Renewing the tree of a running replica, for a wipe or to free space.
+//! Renews the tree of a running replica by copying its rows into a new tree, for a wipe or to free disk space.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,26 +10,28 @@ use crate::error::StoreError;
 use crate::space::{Space, SpaceLevel};
 use crate::watched::WatchReceiverOf;
 
-/// Maximum bytes of rows per step. This is half of a large checkpoint, which may have to wait for the step.
+/// Maximum bytes of rows that one step of a renewal copies. This is half of a large checkpoint, which may have to wait
+/// for the step.
 const STEP_BYTES_MAX: u64 = 4 << 20;
-/// Delay before another attempt to renew a worn tree. The usual obstacle is a full disk.
-const RETRY: Duration = Duration::from_secs(30);
+/// Delay before a failed renewal is retried. The usual cause is a full disk.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Renews the trees of a node, one at a time, so that only one copy takes space.
-pub(crate) struct Renewer<E: Env> {
+/// Renews the trees of a node by copying their rows. It renews one tree at a time, so that only one copy takes disk
+/// space.
+pub(crate) struct TreeRenewer<E: Env> {
     space: Arc<Space<E>>,
-    turn: tokio::sync::Mutex<()>,
+    renewal_lock: tokio::sync::Mutex<()>,
 }
 
-impl<E: Env> Renewer<E> {
+impl<E: Env> TreeRenewer<E> {
     pub fn new(space: Arc<Space<E>>) -> Self {
-        Self { space, turn: tokio::sync::Mutex::default() }
+        Self { space, renewal_lock: tokio::sync::Mutex::default() }
     }
 
-    /// Removes the values that were deleted or replaced before the newest checkpoint from the files of a replica's tree.
-    /// Fails instead of waiting if the copy does not fit above the disk's reserve.
+    /// Removes from the files of a replica's tree all values that were deleted or overwritten before the newest
+    /// checkpoint. Fails instead of waiting if the new tree does not fit above the disk's reserve.
     pub async fn wipe(&self, replica: &Replica<E>) -> Result<(), StoreError> {
-        let _turn = self.turn.lock().await;
+        let _turn = self.renewal_lock.lock().await;
         let mut current = replica.checkpoints.hold().await;
         if !current.has_old_values() {
             // An earlier renewal may have failed to remove the old tree.
@@ -39,14 +41,14 @@ impl<E: Env> Renewer<E> {
         replica.renew_tree(self.space.marks().reserve_bytes).await
     }
 
-    /// Renews a replica's tree whenever it is worn, until the store stops.
-    pub async fn tend(self: Arc<Self>, replica: Arc<Replica<E>>, mut stop: WatchReceiverOf<E, bool>) {
+    /// Renews a replica's tree whenever that would free enough disk space, until the store stops.
+    pub async fn run_renewals(self: Arc<Self>, replica: Arc<Replica<E>>, mut stop: WatchReceiverOf<E, bool>) {
         let work = async {
             let mut checkpointed = replica.checkpointed.subscribe();
             loop {
-                if let Err(error) = Box::pin(self.renew_if_worn(&replica)).await {
+                if let Err(error) = Box::pin(self.renew_if_needed(&replica)).await {
                     tracing::warn!(group = %replica.owner.group, %error, "cannot shrink the tables; it will be tried again");
-                    sleep::<E>(RETRY).await;
+                    sleep::<E>(RENEWAL_RETRY_DELAY).await;
                 } else if checkpointed.changed().await.is_err() {
                     return;
                 }
@@ -59,13 +61,13 @@ impl<E: Env> Renewer<E> {
         }
     }
 
-    async fn renew_if_worn(&self, replica: &Replica<E>) -> Result<(), StoreError> {
-        if !replica.checkpoints.is_worn().await {
+    async fn renew_if_needed(&self, replica: &Replica<E>) -> Result<(), StoreError> {
+        if !replica.checkpoints.needs_renewal().await {
             return Ok(());
         }
-        let _turn = self.turn.lock().await;
+        let _turn = self.renewal_lock.lock().await;
         // A wipe may have renewed the tree meanwhile.
-        if !replica.checkpoints.is_worn().await {
+        if !replica.checkpoints.needs_renewal().await {
             return Ok(());
         }
         // The copy must not be the reason why the node begins to refuse messages.
@@ -76,7 +78,8 @@ impl<E: Env> Renewer<E> {
 }
 
 impl<E: Env> Replica<E> {
-    /// Replaces the tree with a copy that leaves `free_bytes` of the disk free. `apply` continues meanwhile.
+    /// Replaces the tree with a fresh copy, while `apply` continues. Fails if less than `free_bytes` of the disk would
+    /// remain free.
     async fn renew_tree(&self, free_bytes: u64) -> Result<(), StoreError> {
         let step = RenewalStep { bytes: self.config.checkpoint_log_bytes.clamp(1, STEP_BYTES_MAX), free_bytes };
         loop {

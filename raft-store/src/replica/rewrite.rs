@@ -1,4 +1,4 @@
-//! The task of a replica that writes the segment files which the log has decided on.
+//! The background task with which a replica carries out the segment rewrites that it has applied from the log.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,69 +11,75 @@ use unibus_proto::log::SegmentRewrite;
 use super::Replica;
 use crate::env::{Env, Instant, WatchReceiver, now, sleep, timeout};
 use crate::error::{StoreError, io_at};
-use crate::pace::Pace;
+use crate::pace::RateLimiter;
 use crate::repair::Repair;
 use crate::segment::{CopyError, SegmentEntry};
 use crate::types::{Entry, Payload};
 use crate::watched::WatchReceiverOf;
 
-/// Delay before another attempt. A damaged file is usually repaired by then.
-const RETRY: Duration = Duration::from_secs(1);
-/// Longest time for one attempt to fetch a file. The next attempt keeps the blocks that have arrived.
-const FETCH_PATIENCE: Duration = Duration::from_secs(10);
-/// Longest time for which `apply` waits until snapshots have freed the space for a rewrite.
-const SPACE_PATIENCE: Duration = Duration::from_secs(20);
-/// Interval at which it checks the disk meanwhile.
-const SPACE_POLL: Duration = Duration::from_millis(200);
+/// Delay before a failed rewrite is retried. A damaged source file is usually repaired by then.
+const REWRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Timeout for one attempt to fetch a rewritten file from peers. The next attempt keeps the blocks that have arrived.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which `apply` waits for snapshots to free the disk space that a rewrite needs.
+const SPACE_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval at which `apply` checks the free disk space while it waits for space for a rewrite.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The limits on rewrites, which all groups of a node share.
-pub(crate) struct Copier<E: Env> {
-    /// The rate at which old files are read.
-    pub pace: Pace<E>,
+/// Limits the rate and concurrency of segment rewrites across all groups of a node.
+pub(crate) struct RewriteLimiter<E: Env> {
+    /// Limits the rate at which the old segment files are read.
+    pub rate_limiter: RateLimiter<E>,
     /// Held while a file is written, so that only one unfinished file takes space.
-    turn: tokio::sync::Mutex<()>,
+    write_lock: tokio::sync::Mutex<()>,
 }
 
-impl<E: Env> Copier<E> {
+impl<E: Env> RewriteLimiter<E> {
     pub fn new(bytes_per_second: u64) -> Self {
-        Self { pace: Pace::new(bytes_per_second), turn: tokio::sync::Mutex::default() }
+        Self { rate_limiter: RateLimiter::new(bytes_per_second), write_lock: tokio::sync::Mutex::default() }
     }
 }
 
-/// The only field of a proposal that matters before it is applied. Decoding skips the others.
+/// A view of a proposal that decodes only its `SegmentRewrite` command, which must be known before the entry is
+/// applied.
 #[derive(Message)]
-struct RewriteOnly {
+struct ProposalRewriteField {
     #[prost(message, optional, tag = "45")]
     rewrite: Option<SegmentRewrite>,
 }
 
 impl<E: Env> Replica<E> {
-    /// Waits until every segment file of the applied state is written.
-    pub(crate) async fn rewritten(&self) -> Result<(), StoreError> {
-        self.segments.rewritten().await.map_err(io_at("rewrite segments in", self.segments.dir()))
+    /// Waits until the files of all applied segment rewrites are written.
+    pub(crate) async fn wait_for_rewrites(&self) -> Result<(), StoreError> {
+        self.segments.wait_for_rewrites().await.map_err(io_at("rewrite segments in", self.segments.dir()))
     }
 
-    /// Delays an entry whose file would not fit on the disk, while a snapshot can still free the files that earlier
-    /// entries have replaced. Once the entry is applied, no snapshot can be built until its file is written.
+    /// If `entry` is a segment rewrite whose file would not fit on the disk, waits for a snapshot to free the files
+    /// that earlier rewrites have replaced. This must come before the entry is applied, because no snapshot can be
+    /// built from then until its file is written.
     pub(crate) async fn make_space_for(&self, entry: &Entry) {
         let Payload::Normal(proposal) = &entry.payload else { return };
-        let Ok(RewriteOnly { rewrite: Some(rewrite) }) = RewriteOnly::decode(proposal.0.clone()) else { return };
+        let Ok(ProposalRewriteField { rewrite: Some(rewrite) }) = ProposalRewriteField::decode(proposal.0.clone())
+        else {
+            return;
+        };
         let began = now::<E>();
-        while began.elapsed() < SPACE_PATIENCE && !self.segments.has_space_for(rewrite.length).await {
+        while began.elapsed() < SPACE_WAIT_TIMEOUT && !self.segments.has_space_for(rewrite.length).await {
             if self.segments.pending().is_empty() {
-                if self.spare_bytes() == 0 {
+                if self.reclaimable_bytes() == 0 {
                     return;
                 }
-                self.ask_snapshot();
+                self.request_snapshot();
             }
-            sleep::<E>(SPACE_POLL).await;
+            sleep::<E>(SPACE_POLL_INTERVAL).await;
         }
     }
 
-    /// Writes pending files until the store stops. A file whose sources stay damaged is fetched from the other nodes.
+    /// Writes the files of applied segment rewrites, until the store stops. If the source files stay damaged, fetches
+    /// the rewritten file from peers.
     pub(crate) async fn write_rewrites(
         &self,
-        copier: Arc<Copier<E>>,
+        rewrite_limiter: Arc<RewriteLimiter<E>>,
         repair: Arc<Repair<E>>,
         mut stop: WatchReceiverOf<E, bool>,
     ) {
@@ -83,8 +89,8 @@ impl<E: Env> Replica<E> {
             // `wait_until` and not `changed`, since the replay of the log may have begun already.
             while let Ok(count) = planned.wait_until(|count| *count > seen).await {
                 seen = count;
-                while !Box::pin(self.write_pending(&copier, &repair)).await {
-                    sleep::<E>(RETRY).await;
+                while !Box::pin(self.write_pending(&rewrite_limiter, &repair)).await {
+                    sleep::<E>(REWRITE_RETRY_DELAY).await;
                 }
             }
         };
@@ -95,17 +101,17 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// Tries each pending file once. Returns true if all were written.
-    async fn write_pending(&self, copier: &Copier<E>, repair: &Repair<E>) -> bool {
+    /// Tries once to write the file of each pending rewrite. Returns true if all were written.
+    async fn write_pending(&self, rewrite_limiter: &RewriteLimiter<E>, repair: &Repair<E>) -> bool {
         let was_stuck = self.is_rewrite_stuck.load(Ordering::Relaxed);
         let mut is_stuck = false;
         for rewrite in self.segments.pending() {
             let written = {
-                let _turn = copier.turn.lock().await;
-                self.segments.write_rewrite(&rewrite, &copier.pace).await
+                let _turn = rewrite_limiter.write_lock.lock().await;
+                self.segments.write_rewrite(&rewrite, &rewrite_limiter.rate_limiter).await
             };
             let Err(error) = written else { continue };
-            if was_stuck && !matches!(error, CopyError::Write(_)) && self.fetch(&rewrite, repair).await {
+            if was_stuck && !matches!(error, CopyError::Write(_)) && self.fetch_rewritten_file(&rewrite, repair).await {
                 continue;
             }
             tracing::warn!(
@@ -118,10 +124,10 @@ impl<E: Env> Replica<E> {
         !is_stuck
     }
 
-    /// Fetches a pending file from the other nodes. Returns true if it is in use now.
-    async fn fetch(&self, rewrite: &Rewrite, repair: &Repair<E>) -> bool {
+    /// Fetches the file of a pending rewrite from peers. Returns true if the file is now in use.
+    async fn fetch_rewritten_file(&self, rewrite: &Rewrite, repair: &Repair<E>) -> bool {
         let entry = SegmentEntry::of(rewrite);
-        let fetched = timeout::<E, _>(FETCH_PATIENCE, Box::pin(repair.segment(self.owner.group, &entry))).await;
+        let fetched = timeout::<E, _>(FETCH_TIMEOUT, Box::pin(repair.segment(self.owner.group, &entry))).await;
         matches!(fetched, Some(Ok(true))) && self.segments.adopt_rewrite(rewrite).await.is_ok()
     }
 }
@@ -136,6 +142,6 @@ mod tests {
     fn a_rewrite_is_found_in_its_proposal() {
         let rewrite = SegmentRewrite { length: 7, ..SegmentRewrite::default() };
         let proposal = Proposal { at_ms: 1, command: Some(Command::SegmentRewrite(rewrite.clone())) };
-        assert_eq!(RewriteOnly::decode(&proposal.encode_to_vec()[..]).unwrap().rewrite, Some(rewrite));
+        assert_eq!(ProposalRewriteField::decode(&proposal.encode_to_vec()[..]).unwrap().rewrite, Some(rewrite));
     }
 }

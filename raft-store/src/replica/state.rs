@@ -1,5 +1,4 @@
-//! The applied state of a replica: the machine, the position in the log, the membership, the newest state
-//! hashes.
+//! The applied state of a replica: the state machine, the last applied entry, the membership and recent state hashes.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,16 +12,17 @@ use crate::segment::FileOwner;
 use crate::tables::{StateHash, Tables};
 use crate::types::{LogId, ProposalReply, SnapshotMeta, StoredMembership};
 
-/// Number of state hashes that are kept. A busy group passes this many intervals within one or two seconds.
+/// Number of recent state hashes that are remembered. A busy group records this many within one or two seconds.
 const HASHES_KEPT: usize = 32;
 
-/// The state that `apply` changes as a whole.
+/// The part of a replica that `apply` changes atomically, under one lock.
 pub(super) struct State {
     pub(super) machine: GroupMachine,
     pub(super) last_applied: Option<LogId>,
     pub(super) membership: StoredMembership,
     pub(super) hash: (u64, StateHash),
-    /// Hashes from each interval and each tick. A caller that wants to compare replicas proposes a tick.
+    /// Recent state hashes with their indexes, recorded at regular intervals and at each tick. To compare replicas, a
+    /// caller proposes a tick.
     pub(super) hashes: VecDeque<(u64, StateHash)>,
 }
 
@@ -42,8 +42,9 @@ impl State {
         Self { machine, last_applied: meta.last_log_id, membership: meta.last_membership, hash, hashes: [hash].into() }
     }
 
-    /// Takes the state hash at the indexes where the other replicas take it too.
-    pub(super) fn take_hash(&mut self, index: u64, is_tick: bool) {
+    /// Records the state hash if `index` is a multiple of the hash interval or the entry is a tick, as every replica
+    /// does.
+    pub(super) fn record_hash_if_due(&mut self, index: u64, is_tick: bool) {
         let is_interval = index.is_multiple_of(HASH_INTERVAL);
         if !is_interval && !is_tick {
             return;
@@ -58,13 +59,13 @@ impl State {
         self.hashes.push_back(hash);
     }
 
-    /// The last applied entry, and the membership at that point.
-    pub(super) fn coverage(&self) -> SnapshotMeta {
+    /// Returns the log id of the last applied entry, and the membership at that entry.
+    pub(super) fn applied_meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() }
     }
 
     /// Applies a proposal to the machine.
-    pub(super) fn run(
+    pub(super) fn apply_proposal(
         &mut self,
         group: GroupId,
         log_id: LogId,

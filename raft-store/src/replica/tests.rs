@@ -92,7 +92,7 @@ async fn a_snapshot_waits_for_space_before_it_is_installed() {
 async fn a_segment_that_is_not_what_the_log_sealed_is_told_with_what_to_do() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let sealed = Event::SegmentSealed { segment: 3, length: 4, hash: [5; 32] };
-    let told = replica(dir.path()).await.store(&sealed).expect_err("it has no such segment");
+    let told = replica(dir.path()).await.update_segments(&sealed).expect_err("it has no such segment");
     assert!(told.contains("segment 3") && told.contains("`unibusctl verify`"), "{told}");
 }
 
@@ -106,13 +106,13 @@ async fn reaches_checkpoint(replica: &Replica<TestEnv>, index: u64) {
 #[tokio::test]
 async fn a_group_whose_tree_is_held_does_not_keep_the_others_from_their_checkpoints() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let turn = CheckpointTurn::default();
+    let turn = CheckpointLock::default();
     let stop = Watched::<TestEnv, bool>::new(false);
     let mut replicas = vec![];
     for name in ["1", "2"] {
-        let replica = Arc::new(replica(&dir.path().join(name)).await.with_turn(turn.clone()));
+        let replica = Arc::new(replica(&dir.path().join(name)).await.with_checkpoint_lock(turn.clone()));
         let (tended, stop) = (replica.clone(), stop.subscribe());
-        spawn::<TestEnv>(async move { tended.tend(synced(), stop).await });
+        spawn::<TestEnv>(async move { tended.run_checkpoints(synced(), stop).await });
         apply_blanks(&replica, 1..=DUE_ENTRIES);
         reaches_checkpoint(&replica, DUE_ENTRIES).await;
         replicas.push(replica);
@@ -132,8 +132,8 @@ async fn a_group_whose_tree_is_held_does_not_keep_the_others_from_their_checkpoi
 #[tokio::test]
 async fn the_checkpoint_under_a_snapshot_waits_for_its_turn() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let turn = CheckpointTurn::default();
-    let replica = replica(&dir.path().join("1")).await.with_turn(turn.clone());
+    let turn = CheckpointLock::default();
+    let replica = replica(&dir.path().join("1")).await.with_checkpoint_lock(turn.clone());
     apply_blanks(&replica, 1..=1);
     let synced = synced();
     let mut building = Box::pin(replica.build_snapshot(&synced));

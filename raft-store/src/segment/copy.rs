@@ -1,7 +1,8 @@
-//! Makes the bytes of a rewritten file from the files that it replaces.
+//! Builds a rewritten segment file by copying the surviving records from the files that it replaces.
 //!
-//! The result is a function of the records and the omissions alone, so every replica gets the same bytes. Only the runs
-//! with records that stay are read: a sparse file costs little, and damage in its deleted part does not matter.
+//! The result depends only on the records and the omissions, so every replica gets the same bytes. Only runs
+//! (consecutive records of one room) with surviving records are read. A mostly deleted file therefore costs little, and
+//! damage in its deleted part does not matter.
 
 use std::io;
 
@@ -17,14 +18,15 @@ use super::ledger::{OpenSegment, Sealed};
 use super::{SegmentEntry, Segments, TimelineError};
 use crate::env::{Disk, DiskFile, Env};
 use crate::mutants;
-use crate::pace::Pace;
+use crate::pace::RateLimiter;
 
-/// Bytes that are read, hashed and written at a time. The thread serves nothing else while it hashes them.
-const PIECE_BYTES: u64 = 256 << 10;
-/// Largest gap between two runs that are read together, since a read costs about as much as this many bytes.
-const GAP_BYTES: u64 = 16 << 10;
+/// Bytes that are read, hashed and written at a time. The thread runs no other task while it hashes them.
+const COPY_CHUNK_BYTES: u64 = 256 << 10;
+/// Maximum gap between two runs of records that are fetched in one read. A separate read costs about as much as reading
+/// this many bytes.
+const READ_GAP_BYTES_MAX: u64 = 16 << 10;
 
-/// The reason why a file was not made.
+/// The reason why a rewritten segment file could not be built.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CopyError {
     /// An old file cannot be read.
@@ -38,47 +40,48 @@ pub(crate) enum CopyError {
     Write(#[from] io::Error),
 }
 
-/// The properties of a new file.
-pub(crate) struct Copied {
-    /// Length and hash.
+/// Describes a rewritten segment file that has been built.
+pub(crate) struct RewrittenFile {
+    /// The new file's id, length and hash.
     pub entry: SegmentEntry,
-    /// Log time at which the first time to live of a message with content is over; 0 = none.
+    /// Log time at which the first message in the file that still has content expires, or 0 if none does.
     pub expires_ms: u64,
     pub(super) summary: Summary,
 }
 
-/// A run with records that stay.
-struct Kept {
+/// A run (consecutive records of one room) of which at least one record is copied to the new file.
+struct KeptRun {
     room: RoomId,
-    /// The first sequence that stays.
+    /// The room's lowest sequence that is copied.
     from: Sequence,
     /// The first sequence of the run.
     first: Sequence,
     run: Run,
 }
 
-impl Kept {
+impl KeptRun {
     fn end(&self) -> u64 {
         self.run.offset + u64::from(self.run.bytes)
     }
 }
 
 impl<E: Env> Segments<E> {
-    /// Makes the file `id` of `sources`, and writes it to `file` if one is given.
+    /// Builds the segment file `id` from the records of `sources`, without `omissions`. Writes it to `file` if one is
+    /// given, and otherwise only computes its length and hash.
     pub(super) async fn copy(
         &self,
         sources: &[Sealed],
         (id, omissions): (u64, &Omissions),
         file: Option<&<E::Disk as Disk>::File>,
-        pace: &Pace<E>,
-    ) -> Result<Copied, CopyError> {
+        rate_limiter: &RateLimiter<E>,
+    ) -> Result<RewrittenFile, CopyError> {
         let mut new = NewFile::new(self.owner, id, file);
         let mut unpaid = 0;
         for source in sources {
             let kept = self.kept_runs(source, omissions).await?;
             let mut rest = &kept[..];
             while !rest.is_empty() {
-                let (piece, later) = rest.split_at(together(rest));
+                let (piece, later) = rest.split_at(count_runs_in_one_read(rest));
                 rest = later;
                 let begin = piece[0].run.offset;
                 let bytes = self.bytes(source.entry.id, begin..piece[piece.len() - 1].end()).await?;
@@ -88,38 +91,39 @@ impl<E: Env> Segments<E> {
                         new.push(kept.room, delivery, omissions)?;
                     }
                 }
-                unpaid += (bytes.len() as u64).max(GAP_BYTES);
-                if unpaid >= PIECE_BYTES {
+                unpaid += (bytes.len() as u64).max(READ_GAP_BYTES_MAX);
+                if unpaid >= COPY_CHUNK_BYTES {
                     new.flush().await?;
-                    pace.wait(std::mem::take(&mut unpaid)).await;
+                    rate_limiter.wait(std::mem::take(&mut unpaid)).await;
                 }
             }
         }
         new.finish().await
     }
 
-    /// The runs of a file that have records at or above the floors, in the order of the file.
-    async fn kept_runs(&self, source: &Sealed, omissions: &Omissions) -> Result<Vec<Kept>, TimelineError> {
+    /// Returns the runs of `source` that have records at or above their room's floor, in file order.
+    async fn kept_runs(&self, source: &Sealed, omissions: &Omissions) -> Result<Vec<KeptRun>, TimelineError> {
         let mut kept = Vec::new();
-        for (room, runs) in self.contents(source).await? {
+        for (room, runs) in self.read_file_index(source).await? {
             let floor = omissions.floors.get(&room).copied().unwrap_or(0);
             let from = Sequence(floor.saturating_add(u64::from(mutants::is("rewrite-drops-one-more"))));
-            kept.extend(runs.from(source.entry.id, from).map(|(first, run)| Kept { room, from, first, run }));
+            kept.extend(runs.from(source.entry.id, from).map(|(first, run)| KeptRun { room, from, first, run }));
         }
         kept.sort_unstable_by_key(|kept| kept.run.offset);
         Ok(kept)
     }
 }
 
-/// The number of runs at the beginning of a list that are read in one piece; at least one.
-fn together(runs: &[Kept]) -> usize {
+/// Returns how many runs at the start of `runs` lie close enough together for one read. The result is at least 1.
+fn count_runs_in_one_read(runs: &[KeptRun]) -> usize {
     let begin = runs[0].run.offset;
-    let is_near =
-        |pair: &&[Kept]| pair[1].run.offset <= pair[0].end() + GAP_BYTES && pair[1].end() - begin <= PIECE_BYTES;
+    let is_near = |pair: &&[KeptRun]| {
+        pair[1].run.offset <= pair[0].end() + READ_GAP_BYTES_MAX && pair[1].end() - begin <= COPY_CHUNK_BYTES
+    };
     1 + runs.windows(2).take_while(is_near).count()
 }
 
-/// A file while it is made.
+/// A rewritten segment file that is being built.
 struct NewFile<'a, F> {
     owner: FileOwner,
     id: u64,
@@ -138,9 +142,11 @@ impl<'a, F: DiskFile> NewFile<'a, F> {
 
     fn push(&mut self, room: RoomId, mut delivery: StoredDelivery, omissions: &Omissions) -> Result<(), CopyError> {
         match expires_ms(&delivery.bytes) {
-            _ if omissions.erased.contains(&(room, delivery.sequence.0)) => delivery.bytes = emptied(&delivery, 0)?,
+            _ if omissions.erased.contains(&(room, delivery.sequence.0)) => {
+                delivery.bytes = without_content(&delivery, 0)?
+            }
             0 => {}
-            at_ms if at_ms <= omissions.expired_ms => delivery.bytes = emptied(&delivery, at_ms)?,
+            at_ms if at_ms <= omissions.expired_ms => delivery.bytes = without_content(&delivery, at_ms)?,
             at_ms => self.expires_ms = Some(self.expires_ms.map_or(at_ms, |first_ms| first_ms.min(at_ms))),
         }
         let at = self.open.length() + self.buffer.len() as u64;
@@ -161,17 +167,17 @@ impl<'a, F: DiskFile> NewFile<'a, F> {
         Ok(())
     }
 
-    async fn finish(mut self) -> Result<Copied, CopyError> {
+    async fn finish(mut self) -> Result<RewrittenFile, CopyError> {
         self.flush().await?;
         let (summary, footer) = self.open.footer(self.owner);
         self.buffer.extend_from_slice(&footer);
         self.flush().await?;
-        Ok(Copied { entry: self.open.entry(true), expires_ms: self.expires_ms.unwrap_or(0), summary })
+        Ok(RewrittenFile { entry: self.open.entry(true), expires_ms: self.expires_ms.unwrap_or(0), summary })
     }
 }
 
-/// A message without its content. It keeps the time at which it expired, unless that is 0.
-fn emptied(delivery: &StoredDelivery, expires_ms: u64) -> Result<Bytes, CopyError> {
+/// Encodes `delivery` without its content. The result records `expires_ms` as its expiry time, unless that is 0.
+fn without_content(delivery: &StoredDelivery, expires_ms: u64) -> Result<Bytes, CopyError> {
     let undecodable = |error| CopyError::Differs(format!("sequence {} does not decode: {error}", delivery.sequence));
     let mut bytes = BytesMut::from(expired(&delivery.bytes).map_err(undecodable)?);
     put_expires_ms(expires_ms, &mut bytes);

@@ -1,6 +1,6 @@
-//! The in-memory index of a shard's segments: the files, the runs of the rooms in the open one, and the
-//! newest bytes. The index of a sealed file is in its footer ([`super::lookup`]). This type does no I/O;
-//! [`super::Segments`] reads and writes the files.
+//! The in-memory state of a shard's segments: the list of files, the index of the open file, and the newest bytes. The
+//! index of a sealed file is in its footer ([`super::lookup`]). This module does no I/O; [`super::Segments`] reads and
+//! writes the files.
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeBounds};
@@ -17,24 +17,25 @@ use super::format::{FileOwner, last_segment, record_bytes, rewrite_number};
 use super::horizon::Horizon;
 use crate::file_hash::FileHasher;
 
-/// Size from which on a run is split, so that a read never scans more than this to find its first record.
+/// Size at which a run (consecutive records of one room) is ended, so that a read scans no more than this to find its
+/// first record.
 const RUN_BYTES_MAX: u32 = 64 << 10;
 
-/// Size of the allocations that appended bytes share; larger appends than a quarter of it get their own.
-const BLOCK_BYTES: usize = 16 << 10;
+/// Size of the buffers that small appends share. An append larger than a quarter of this size gets its own buffer.
+const SHARED_BUFFER_BYTES: usize = 16 << 10;
 
-/// Memory overhead of a chunk of the tail: its place in the map, at two thirds full.
-const CHUNK_OVERHEAD: u64 = 72;
+/// Memory overhead in bytes of each appended chunk that is kept in memory: its slot in a map that is two thirds full.
+const CHUNK_OVERHEAD_BYTES: u64 = 72;
 
-/// The files of a shard.
-pub struct Ledger {
+/// The in-memory list of a shard's segment files, with the index of the open file and the most recently appended bytes.
+pub struct SegmentCatalog {
     owner: FileOwner,
-    /// The sealed files on disk, by their last segment.
+    /// The sealed files on disk, keyed by the number of the last segment that each contains.
     sealed: BTreeMap<u64, Sealed>,
-    /// The files that the log has decided on and that are not written yet, by their last segment. The files that they
-    /// replace stay in `sealed` until then.
+    /// The applied rewrites whose files are not written yet, keyed by the number of their last segment. The files that
+    /// they replace stay in `sealed` until then.
     pending: BTreeMap<u64, Arc<Rewrite>>,
-    /// Number of rewritten files that have replaced others.
+    /// Number of rewrites whose files have been put into use.
     replacements: u64,
     /// Lengths of the files that were dropped, by id, until [`dropped_bytes`](Self::dropped_bytes) forgets them.
     dropped: BTreeMap<u64, u64>,
@@ -43,30 +44,30 @@ pub struct Ledger {
     tail: BTreeMap<(u64, u64), Bytes>,
     /// Approximate memory use of the tail, in bytes.
     tail_bytes: u64,
-    /// The current allocation for appended bytes.
-    block: BytesMut,
-    /// The place up to which everything is written.
+    /// The unused rest of the buffer that small appends share.
+    shared_buffer: BytesMut,
+    /// The segment and offset up to which all appended bytes are written to their files.
     written: (u64, u64),
     unwritten_bytes: u64,
 }
 
-/// A sealed file.
+/// A sealed segment file, which is complete and never changes.
 #[derive(Clone)]
 pub struct Sealed {
-    /// Length and hash.
+    /// The file's id, length and hash.
     pub entry: SegmentEntry,
-    /// The summary of its footer.
+    /// The in-memory summary of the index in the file's footer.
     pub summary: Arc<Summary>,
 }
 
 impl Sealed {
-    /// The number of its last segment.
+    /// Returns the number of the last segment that the file contains. A rewritten file can contain several.
     pub fn last_segment(&self) -> u64 {
         last_segment(self.entry.id)
     }
 }
 
-/// The open file, to which records are appended.
+/// The index and running hash of a segment file to which records are still appended.
 pub struct OpenSegment {
     id: u64,
     hasher: FileHasher,
@@ -75,23 +76,23 @@ pub struct OpenSegment {
     last: Option<RoomId>,
 }
 
-/// Bytes that are not written to their file yet.
-pub struct Unwritten {
-    /// The file.
+/// Appended bytes that are not written to their segment file yet.
+pub struct UnwrittenBytes {
+    /// Id of the segment file to which the bytes belong.
     pub segment: u64,
-    /// Their offset in the file.
+    /// Offset in the file at which the bytes begin.
     pub offset: u64,
     /// The bytes, in order.
     pub parts: Vec<Bytes>,
 }
 
 impl OpenSegment {
-    /// Creates an empty file.
+    /// Creates the index of an empty segment file.
     pub fn new(id: u64) -> Self {
         Self { id, hasher: FileHasher::default(), rooms: BTreeMap::new(), last: None }
     }
 
-    /// Size so far, in bytes.
+    /// Returns the file's current length in bytes.
     pub fn length(&self) -> u64 {
         self.hasher.length()
     }
@@ -107,12 +108,12 @@ impl OpenSegment {
         footer::encode(owner, self.id, self.length(), &self.rooms, &self.hasher.blocks())
     }
 
-    /// Counts and hashes the next bytes.
+    /// Adds `bytes` to the file's length and running hash.
     pub fn extend(&mut self, bytes: &[u8]) {
         self.hasher.update(bytes);
     }
 
-    /// Adds a record to the runs of its room.
+    /// Adds a record to the file's index. Fails if `sequence` does not follow the room's previous record.
     pub fn index(&mut self, room: RoomId, sequence: Sequence, offset: u64, bytes: u32) -> Result<(), String> {
         let offset = u32::try_from(offset).map_err(|_| format!("a record at byte {offset}, expected below 4 GiB"))?;
         let index = self.rooms.entry(room).or_insert_with(|| RoomRuns {
@@ -137,8 +138,8 @@ impl OpenSegment {
     }
 }
 
-impl Ledger {
-    /// Creates it without any file.
+impl SegmentCatalog {
+    /// Creates an empty list of segment files.
     pub fn new(owner: FileOwner) -> Self {
         Self {
             owner,
@@ -149,7 +150,7 @@ impl Ledger {
             open: None,
             tail: BTreeMap::new(),
             tail_bytes: 0,
-            block: BytesMut::new(),
+            shared_buffer: BytesMut::new(),
             written: (0, 0),
             unwritten_bytes: 0,
         }
@@ -168,10 +169,10 @@ impl Ledger {
         self.open = Some(open);
     }
 
-    /// Appends records. `segment` must be the open file, or the next one.
+    /// Appends records in memory. `segment` must be the open segment or, if none is open, a new one.
     pub fn append(&mut self, segment: u64, room: RoomId, deliveries: &[StoredDelivery]) -> Result<(), String> {
         self.open_segment(segment)?;
-        let mut out = self.space(deliveries.iter().map(record_bytes).sum::<u64>() as usize);
+        let mut out = self.allocate_buffer(deliveries.iter().map(record_bytes).sum::<u64>() as usize);
         let mut open = self.open.take().expect("opened above");
         let begin = open.length();
         for delivery in deliveries {
@@ -202,7 +203,8 @@ impl Ledger {
         Ok(entry)
     }
 
-    /// Removes the sealed file that ends with a segment, and returns the ids of the files on disk that it stood for.
+    /// Drops the sealed or pending file whose last segment is `last`. Returns the ids of the files on disk that held
+    /// its records.
     pub fn drop_sealed(&mut self, last: u64) -> Vec<u64> {
         let first = self.pending.remove(&last).map_or(last, |rewrite| rewrite.first);
         self.drop_range(first, last)
@@ -214,13 +216,14 @@ impl Ledger {
         dropped.iter().map(|entry| entry.id).collect()
     }
 
-    /// Bytes of dropped files beyond the horizon; the others are forgotten.
+    /// Returns the total size of the dropped files that `horizon` does not cover, and forgets those that it covers.
     pub fn dropped_bytes(&mut self, horizon: Horizon) -> u64 {
         self.dropped.retain(|id, _| !horizon.covers(*id));
         self.dropped.values().sum()
     }
 
-    /// Notes a file that is to be written. Pending files that it replaces are never written.
+    /// Records a rewrite whose file must be written. Pending rewrites that it supersedes are merged into it, and their
+    /// files are never written.
     pub fn plan(&mut self, mut rewrite: Rewrite) {
         let last = last_segment(rewrite.id);
         for (_, earlier) in self.pending.extract_if(rewrite.first..=last, |_, _| true) {
@@ -229,18 +232,18 @@ impl Ledger {
         self.pending.insert(last, Arc::new(rewrite));
     }
 
-    /// The files that are to be written, ascending.
+    /// Returns the rewrites whose files are not written yet, in segment order.
     pub fn pending(&self) -> impl Iterator<Item = &Arc<Rewrite>> {
         self.pending.values()
     }
 
-    /// True if the file with this id is still to be written.
+    /// Returns whether `id` is the file of a rewrite that is not written yet.
     pub fn is_pending(&self, id: u64) -> bool {
         self.pending.get(&last_segment(id)).is_some_and(|rewrite| rewrite.id == id)
     }
 
-    /// Puts a file that was written in place of those that it replaces, and returns their ids. Does nothing if the file
-    /// is no longer wanted.
+    /// Replaces the source files of a rewrite with its newly written file, and returns their ids. Does nothing if the
+    /// rewrite is no longer pending.
     pub fn replace(&mut self, entry: SegmentEntry, summary: Summary) -> Vec<u64> {
         if !self.is_pending(entry.id) {
             return Vec::new();
@@ -252,7 +255,7 @@ impl Ledger {
         replaced
     }
 
-    /// A number that changes whenever records move to another file.
+    /// Returns a counter that increases whenever a rewrite moves records to another file.
     pub fn replacements(&self) -> u64 {
         self.replacements
     }
@@ -273,20 +276,20 @@ impl Ledger {
         }
     }
 
-    /// Allocates room for `bytes` bytes.
-    fn space(&mut self, bytes: usize) -> BytesMut {
-        if bytes > BLOCK_BYTES / 4 {
+    /// Returns an empty buffer with capacity for `bytes` bytes.
+    fn allocate_buffer(&mut self, bytes: usize) -> BytesMut {
+        if bytes > SHARED_BUFFER_BYTES / 4 {
             return BytesMut::with_capacity(bytes);
         }
-        if self.block.capacity() < bytes {
-            self.block = BytesMut::with_capacity(BLOCK_BYTES);
+        if self.shared_buffer.capacity() < bytes {
+            self.shared_buffer = BytesMut::with_capacity(SHARED_BUFFER_BYTES);
         }
-        let rest = self.block.split_off(bytes);
-        std::mem::replace(&mut self.block, rest)
+        let rest = self.shared_buffer.split_off(bytes);
+        std::mem::replace(&mut self.shared_buffer, rest)
     }
 
     fn push(&mut self, open: &mut OpenSegment, bytes: Bytes) {
-        self.tail_bytes += bytes.len() as u64 + CHUNK_OVERHEAD;
+        self.tail_bytes += bytes.len() as u64 + CHUNK_OVERHEAD_BYTES;
         self.unwritten_bytes += bytes.len() as u64;
         let at = (open.id, open.length());
         open.extend(&bytes);
@@ -308,12 +311,12 @@ impl Ledger {
         self.sealed.range(segments).map(|(_, sealed)| sealed)
     }
 
-    /// True if there is such a file, sealed or open.
+    /// Returns whether the shard has a sealed or open segment file with this id.
     pub fn lists(&self, id: u64) -> bool {
         self.sealed(id).is_some() || self.open.as_ref().is_some_and(|open| open.id == id)
     }
 
-    /// The runs of a room in the open file, with the file's id.
+    /// Returns the id of the open segment and the index of `room`'s records in it, or `None` if it has no such records.
     pub fn open_runs(&self, room: RoomId) -> Option<(u64, &RoomRuns)> {
         self.open.as_ref().and_then(|open| Some((open.id, open.rooms.get(&room)?)))
     }
@@ -325,7 +328,7 @@ impl Ledger {
         self.sealed.values().map(|sealed| sealed.entry).chain(open).collect()
     }
 
-    /// True if a sealed file is completely written.
+    /// Returns whether the sealed file `id` is completely written to disk, though not necessarily synced.
     pub fn is_written(&self, id: u64) -> bool {
         self.sealed(id).is_some_and(|sealed| rewrite_number(id) > 0 || self.written >= (id, sealed.entry.length))
     }
@@ -335,30 +338,30 @@ impl Ledger {
         self.unwritten_bytes
     }
 
-    /// The bytes that are not written yet, by file.
-    pub fn unwritten(&self) -> Vec<Unwritten> {
-        let mut out: Vec<Unwritten> = vec![];
+    /// Returns the appended bytes that are not written yet, grouped by segment file.
+    pub fn unwritten(&self) -> Vec<UnwrittenBytes> {
+        let mut out: Vec<UnwrittenBytes> = vec![];
         for ((segment, offset), bytes) in self.tail.range(self.written..) {
             match out.last_mut().filter(|last| last.segment == *segment) {
                 Some(last) => last.parts.push(bytes.clone()),
-                None => out.push(Unwritten { segment: *segment, offset: *offset, parts: vec![bytes.clone()] }),
+                None => out.push(UnwrittenBytes { segment: *segment, offset: *offset, parts: vec![bytes.clone()] }),
             }
         }
         out
     }
 
-    /// Notes that everything before (segment, offset) is written. Drops the oldest written bytes from memory
-    /// while the tail takes more than `tail_bytes_max`.
+    /// Records that all bytes before `upto`, a segment and an offset, are written. Then evicts the oldest written bytes
+    /// from memory until at most `tail_bytes_max` remain.
     pub fn written(&mut self, upto: (u64, u64), tail_bytes_max: u64) {
         self.unwritten_bytes -= self.tail.range(self.written..upto).map(|(_, bytes)| bytes.len() as u64).sum::<u64>();
         self.written = upto;
         while self.tail_bytes > tail_bytes_max {
             let Some(first) = self.tail.first_entry().filter(|first| *first.key() < upto) else { break };
-            self.tail_bytes -= first.remove().len() as u64 + CHUNK_OVERHEAD;
+            self.tail_bytes -= first.remove().len() as u64 + CHUNK_OVERHEAD_BYTES;
         }
     }
 
-    /// The part of `range` that is in memory, up to the end of the range, with the offset where it begins.
+    /// Returns the suffix of a segment's byte `range` that is in memory, and the offset at which that suffix begins.
     pub fn in_memory(&self, segment: u64, range: Range<u64>) -> (u64, Bytes) {
         let end = range.end;
         let mut begin = end;
@@ -372,12 +375,12 @@ impl Ledger {
             parts.push(bytes.slice((from - offset) as usize..(begin.min(chunk_end) - offset) as usize));
             begin = from;
         }
-        (begin, join(parts))
+        (begin, concat_reversed(parts))
     }
 }
 
-/// Joins parts that were collected from last to first.
-fn join(mut parts: Vec<Bytes>) -> Bytes {
+/// Concatenates `parts`, which are in reverse order.
+fn concat_reversed(mut parts: Vec<Bytes>) -> Bytes {
     match parts.len() {
         0 => Bytes::new(),
         1 => parts.remove(0),

@@ -1,4 +1,4 @@
-//! Opening the files of a manifest.
+//! Opens and verifies the segment files that a manifest lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -9,43 +9,43 @@ use futures::future::try_join_all;
 
 use super::footer::{Summary, TRAILER_BYTES};
 use super::format::{FileOwner, HEADER_BYTES, rewrite_number};
-use super::ledger::{Ledger, OpenSegment};
+use super::ledger::{OpenSegment, SegmentCatalog};
 use super::{Horizon, SegmentEntry, segment_path};
 use crate::env::{Disk, DiskFile, Env, OpenMode, create_dir_durable};
 use crate::error::{Damage, StoreError, io_at};
 use crate::file_hash::open_whole;
 
-/// Bytes per read while scanning.
-const PIECE_BYTES: u64 = 1 << 20;
-/// Sealed files that are opened at the same time; each takes a few short reads in sequence.
-const LOADED_AT_ONCE: usize = 16;
+/// Bytes per read while the open segment is scanned.
+const READ_CHUNK_BYTES: u64 = 1 << 20;
+/// Number of sealed files that are opened concurrently. Each needs a few short reads, one after another.
+const CONCURRENT_FILE_LOADS: usize = 16;
 
-/// Checks every file of the manifest, then cuts the open one to its length and removes files that are not
-/// listed.
+/// Checks every segment file in `manifest`. Then truncates the open segment to its listed length, and removes unlisted
+/// files except those in `keep`.
 pub async fn load<E: Env>(
     env: &E,
     dir: &Path,
     owner: FileOwner,
     manifest: &[SegmentEntry],
     keep: &BTreeSet<u64>,
-) -> Result<Ledger, StoreError> {
+) -> Result<SegmentCatalog, StoreError> {
     create_dir_durable(env.disk(), dir).await.map_err(io_at("create", dir))?;
-    let mut ledger = Ledger::new(owner);
+    let mut catalog = SegmentCatalog::new(owner);
     let (sealed, open): (Vec<SegmentEntry>, Vec<SegmentEntry>) = manifest.iter().partition(|entry| entry.sealed);
-    for some in sealed.chunks(LOADED_AT_ONCE) {
+    for some in sealed.chunks(CONCURRENT_FILE_LOADS) {
         // Not a closure, since the compiler could not prove that its future is `Send`.
         let mut loads = Vec::with_capacity(some.len());
         for entry in some {
             loads.push(load_sealed(env, dir, owner, entry));
         }
         let summaries = try_join_all(loads).await?;
-        some.iter().zip(summaries).for_each(|(entry, summary)| ledger.adopt_sealed(*entry, summary));
+        some.iter().zip(summaries).for_each(|(entry, summary)| catalog.adopt_sealed(*entry, summary));
     }
     for entry in &open {
-        load_open(env, dir, owner, entry, &mut ledger).await?;
+        load_open(env, dir, owner, entry, &mut catalog).await?;
     }
-    trim(env, dir, manifest, keep).await?;
-    Ok(ledger)
+    remove_unlisted_data(env, dir, manifest, keep).await?;
+    Ok(catalog)
 }
 
 /// Loads the footer of a sealed file, after checking its header and length. The records are verified when
@@ -78,7 +78,7 @@ async fn load_open<E: Env>(
     dir: &Path,
     owner: FileOwner,
     entry: &SegmentEntry,
-    ledger: &mut Ledger,
+    catalog: &mut SegmentCatalog,
 ) -> Result<(), StoreError> {
     let path = &segment_path(dir, entry.id);
     let file = open_whole(env, path, entry.length.max(HEADER_BYTES)).await?;
@@ -95,23 +95,29 @@ async fn load_open<E: Env>(
                     .map_err(|found| Damage::new(path, at, found, "consecutive records of each room"))?;
                 open.extend(&rest.split_to(record.size as usize));
             }
-            None => rest = more(&file, path, at, rest, entry.length).await?,
+            None => rest = read_next_chunk(&file, path, at, rest, entry.length).await?,
         }
     }
     if open.entry(false) != *entry {
         return Err(Damage::new(path, 0, "content with a different hash", "the hash in the snapshot's manifest").into());
     }
-    ledger.adopt_open(open);
+    catalog.adopt_open(open);
     Ok(())
 }
 
-/// Reads the next piece of the file and appends it to `rest`, which begins at `at`.
-async fn more<F: DiskFile>(file: &F, path: &Path, at: u64, rest: Bytes, end: u64) -> Result<Bytes, StoreError> {
+/// Reads the next chunk of the file, up to the offset `end`, and appends it to `rest`, which begins at the offset `at`.
+async fn read_next_chunk<F: DiskFile>(
+    file: &F,
+    path: &Path,
+    at: u64,
+    rest: Bytes,
+    end: u64,
+) -> Result<Bytes, StoreError> {
     let from = at + rest.len() as u64;
     if from >= end {
         return Err(Damage::new(path, at, "a record that is cut off", "a whole record").into());
     }
-    let piece = file.read_at(from, PIECE_BYTES.min(end - from) as usize).await.map_err(io_at("read", path))?;
+    let piece = file.read_at(from, READ_CHUNK_BYTES.min(end - from) as usize).await.map_err(io_at("read", path))?;
     if rest.is_empty() {
         return Ok(piece);
     }
@@ -127,8 +133,14 @@ async fn check_header<F: DiskFile>(file: &F, path: &Path, owner: FileOwner, segm
     owner.check_header(segment, &header).map_err(|found| damaged(found).into())
 }
 
-/// Removes files that the manifest does not list; replay writes them again.
-async fn trim<E: Env>(env: &E, dir: &Path, manifest: &[SegmentEntry], keep: &BTreeSet<u64>) -> Result<(), StoreError> {
+/// Truncates the open segment to its length in `manifest`, and removes unlisted files except those in `keep`. Replaying
+/// the log writes the removed data again.
+async fn remove_unlisted_data<E: Env>(
+    env: &E,
+    dir: &Path,
+    manifest: &[SegmentEntry],
+    keep: &BTreeSet<u64>,
+) -> Result<(), StoreError> {
     // Files newer than the base are appended to again from the beginning. A rewritten one is replaced as a whole.
     let base = Horizon::of(manifest.iter().map(|entry| entry.id));
     let keep = keep.iter().filter(|id| base.covers(**id) || rewrite_number(**id) > 0);

@@ -1,4 +1,4 @@
-//! The lookup of a room's records: in memory for the open file, in the footers for sealed files.
+//! Finds a room's records. The index of the open file is in memory, and that of a sealed file is in its footer.
 //!
 //! A room's sequences only grow from file to file, so the search goes back from the newest file, or starts
 //! where the room was last found. Recently used footer pages and runs stay in memory.
@@ -16,14 +16,14 @@ use super::lru::Lru;
 use super::{SegmentEntry, Segments, TimelineError};
 use crate::env::Env;
 
-/// Rooms in cached footer pages: about 3 MiB.
-const ENTRIES_MAX: usize = 64 << 10;
-/// Cached runs: about 1 MiB.
-const RUNS_MAX: usize = 64 << 10;
-/// Rooms for which the file of the last lookup is remembered.
-const HINTS_MAX: usize = 4 << 10;
-/// Runs of the open file that one lookup returns.
-const OPEN_RUNS: usize = 64;
+/// Maximum number of room entries in the cached footer pages, which then take about 3 MiB.
+const CACHED_ROOM_ENTRIES_MAX: usize = 64 << 10;
+/// Maximum number of runs (consecutive records of one room) in the cache, which then take about 1 MiB.
+const CACHED_RUNS_MAX: usize = 64 << 10;
+/// Maximum number of rooms for which the cache remembers the file in which they were last found.
+const CACHED_FILE_HINTS_MAX: usize = 4 << 10;
+/// Maximum number of runs that one lookup in the open file returns.
+const OPEN_FILE_RUNS_PER_LOOKUP: usize = 64;
 
 /// A cache of recently used parts of footers.
 pub(super) struct IndexCache {
@@ -34,7 +34,11 @@ pub(super) struct IndexCache {
 
 impl IndexCache {
     pub(super) fn new() -> Self {
-        Self { pages: Lru::new(ENTRIES_MAX), runs: Lru::new(RUNS_MAX), hints: Lru::new(HINTS_MAX) }
+        Self {
+            pages: Lru::new(CACHED_ROOM_ENTRIES_MAX),
+            runs: Lru::new(CACHED_RUNS_MAX),
+            hints: Lru::new(CACHED_FILE_HINTS_MAX),
+        }
     }
 
     pub(super) fn clear(&mut self) {
@@ -44,48 +48,48 @@ impl IndexCache {
     }
 }
 
-/// Consecutive runs of a room in one file, the first of which contains the requested sequence.
-pub(super) enum Found {
-    /// In the open file.
+/// Where a room's records are, starting at a requested sequence. A run is a series of consecutive records of one room.
+pub(super) enum RecordLocation {
+    /// The records are in the open file, in these runs. Each comes with its first sequence.
     Open(Vec<(Sequence, Run)>),
-    /// In a sealed file.
+    /// The records are in the sealed file with this id, which has these runs of the room.
     Sealed(u64, Arc<RoomRuns>),
-    /// The requested sequence is just beyond the newest one.
-    Beyond,
+    /// The requested sequence is the room's next one, which has not been written yet.
+    EndOfTimeline,
 }
 
 impl<E: Env> Segments<E> {
     /// Finds the runs that contain `from` and the following sequences in the same file.
-    pub(super) async fn locate(&self, room: RoomId, from: Sequence) -> Result<Found, TimelineError> {
+    pub(super) async fn locate(&self, room: RoomId, from: Sequence) -> Result<RecordLocation, TimelineError> {
         loop {
-            let before = self.ledger().replacements();
+            let before = self.catalog().replacements();
             let found = self.locate_once(room, from).await;
             // A search misses records that move to a file which it has already passed.
-            if self.ledger().replacements() == before {
+            if self.catalog().replacements() == before {
                 return found;
             }
         }
     }
 
-    async fn locate_once(&self, room: RoomId, from: Sequence) -> Result<Found, TimelineError> {
+    async fn locate_once(&self, room: RoomId, from: Sequence) -> Result<RecordLocation, TimelineError> {
         let open = {
-            let ledger = self.ledger();
-            let open = ledger.open_runs(room);
+            let catalog = self.catalog();
+            let open = catalog.open_runs(room);
             if let Some((segment, runs)) = open.filter(|(_, runs)| from >= runs.first && from < runs.end()) {
-                return Ok(Found::Open(runs.from(segment, from).take(OPEN_RUNS).collect()));
+                return Ok(RecordLocation::Open(runs.from(segment, from).take(OPEN_FILE_RUNS_PER_LOOKUP).collect()));
             }
             open.map(|(_, runs)| (runs.first, runs.end()))
         };
         if open.is_some_and(|(_, end)| from == end) {
-            return Ok(Found::Beyond);
+            return Ok(RecordLocation::EndOfTimeline);
         }
         let outside = open.is_some_and(|(_, end)| from > end);
         if let Some((sealed, entry)) = if outside { None } else { self.search(room, from).await? } {
-            return Ok(Found::Sealed(sealed.entry.id, self.runs(&sealed, &entry).await?));
+            return Ok(RecordLocation::Sealed(sealed.entry.id, self.runs(&sealed, &entry).await?));
         }
-        let (floor, end) = self.extent(room, open).await?.ok_or(TimelineError::NotFound)?;
+        let (floor, end) = self.sequence_range(room, open).await?.ok_or(TimelineError::NotFound)?;
         if from == end {
-            return Ok(Found::Beyond);
+            return Ok(RecordLocation::EndOfTimeline);
         }
         Err(TimelineError::OutOfRange { floor, head: Sequence(end.0 - 1) })
     }
@@ -93,7 +97,7 @@ impl<E: Env> Segments<E> {
     /// Finds the sealed file that contains `from` of the room.
     async fn search(&self, room: RoomId, from: Sequence) -> Result<Option<(Sealed, RoomEntry)>, TimelineError> {
         let hint = self.index().hints.get(&room);
-        let hinted = hint.and_then(|id| self.ledger().sealed(id).cloned());
+        let hinted = hint.and_then(|id| self.catalog().sealed(id).cloned());
         let mut below = u64::MAX;
         if let Some(sealed) = hinted
             && let Some(entry) = self.entry(&sealed, room).await?
@@ -106,12 +110,12 @@ impl<E: Env> Segments<E> {
             }
             below = sealed.last_segment();
         }
-        while let Some(sealed) = self.before(below) {
+        while let Some(sealed) = self.sealed_file_before(below) {
             below = sealed.last_segment();
             if let Some(entry) = self.entry(&sealed, room).await?
                 && from >= entry.first
             {
-                return Ok((from < entry.end()).then(|| self.remember(room, sealed, entry)));
+                return Ok((from < entry.end()).then(|| self.cache_file_hint(room, sealed, entry)));
             }
         }
         Ok(None)
@@ -123,24 +127,25 @@ impl<E: Env> Segments<E> {
         from: Sequence,
         after: u64,
     ) -> Result<Option<(Sealed, RoomEntry)>, TimelineError> {
-        let later: Vec<_> = self.ledger().sealed_in(after + 1..).cloned().collect();
+        let later: Vec<_> = self.catalog().sealed_in(after + 1..).cloned().collect();
         for sealed in later {
             if let Some(entry) = self.entry(&sealed, room).await?
                 && from < entry.end()
             {
-                return Ok((from >= entry.first).then(|| self.remember(room, sealed, entry)));
+                return Ok((from >= entry.first).then(|| self.cache_file_hint(room, sealed, entry)));
             }
         }
         Ok(None)
     }
 
-    /// The room's first sequence and the one after its last. `open` is its range in the open file.
-    async fn extent(
+    /// Returns the room's first stored sequence and the sequence after its last. `open` is the same range for the open
+    /// file alone.
+    async fn sequence_range(
         &self,
         room: RoomId,
         open: Option<(Sequence, Sequence)>,
     ) -> Result<Option<(Sequence, Sequence)>, TimelineError> {
-        let all: Vec<_> = self.ledger().all_sealed().cloned().collect();
+        let all: Vec<_> = self.catalog().all_sealed().cloned().collect();
         let mut end = open.map(|(_, end)| end);
         for sealed in all.iter().rev() {
             if end.is_some() {
@@ -157,11 +162,11 @@ impl<E: Env> Segments<E> {
         Ok(open)
     }
 
-    fn before(&self, segment: u64) -> Option<Sealed> {
-        self.ledger().sealed_in(..segment).next_back().cloned()
+    fn sealed_file_before(&self, segment: u64) -> Option<Sealed> {
+        self.catalog().sealed_in(..segment).next_back().cloned()
     }
 
-    fn remember(&self, room: RoomId, sealed: Sealed, entry: RoomEntry) -> (Sealed, RoomEntry) {
+    fn cache_file_hint(&self, room: RoomId, sealed: Sealed, entry: RoomEntry) -> (Sealed, RoomEntry) {
         self.index().hints.put(room, 1, sealed.entry.id);
         (sealed, entry)
     }
@@ -183,8 +188,9 @@ impl<E: Env> Segments<E> {
         Ok(found.ok().map(|at| entries[at]))
     }
 
-    /// All rooms of a sealed file with their runs. It bypasses the cache, which is for readers.
-    pub(super) async fn contents(&self, sealed: &Sealed) -> Result<Vec<(RoomId, RoomRuns)>, TimelineError> {
+    /// Reads the whole index of a sealed file: each room with its runs of records. This bypasses the cache, which is
+    /// meant for readers.
+    pub(super) async fn read_file_index(&self, sealed: &Sealed) -> Result<Vec<(RoomId, RoomRuns)>, TimelineError> {
         let Sealed { entry: SegmentEntry { id, .. }, summary } = sealed;
         let mut rooms = Vec::new();
         for page in 0..summary.pages() {
@@ -196,7 +202,7 @@ impl<E: Env> Segments<E> {
                 let Range { start, end } = summary.runs_of(entry);
                 let own = &bytes[(start - begin) as usize..(end - begin) as usize];
                 let runs = entry.decode_runs(self.owner, *id, start, own);
-                rooms.push((entry.room, runs.map_err(|found| self.corrupt(*id, start, &found))?));
+                rooms.push((entry.room, runs.map_err(|found| self.report_corruption(*id, start, &found))?));
             }
         }
         Ok(rooms)
@@ -208,7 +214,7 @@ impl<E: Env> Segments<E> {
         let range = sealed.summary.page(page);
         let at = range.start;
         let bytes = self.bytes(id, range).await?;
-        Summary::decode_page(self.owner, id, at, &bytes).map_err(|found| self.corrupt(id, at, &found))
+        Summary::decode_page(self.owner, id, at, &bytes).map_err(|found| self.report_corruption(id, at, &found))
     }
 
     async fn runs(&self, sealed: &Sealed, entry: &RoomEntry) -> Result<Arc<RoomRuns>, TimelineError> {
@@ -221,7 +227,7 @@ impl<E: Env> Segments<E> {
         let at = range.start;
         let bytes = self.bytes(segment, range).await?;
         let runs = entry.decode_runs(self.owner, segment, at, &bytes);
-        let runs = Arc::new(runs.map_err(|found| self.corrupt(segment, at, &found))?);
+        let runs = Arc::new(runs.map_err(|found| self.report_corruption(segment, at, &found))?);
         self.index().runs.put((segment, entry.room), runs.runs.len(), runs.clone());
         Ok(runs)
     }

@@ -1,12 +1,12 @@
-//! A cache of the most recently used values, with a bound.
+//! A least-recently-used cache with a limit on the total weight of its values.
 
 use std::collections::BTreeMap;
 
 /// Keeps values up to a total weight. The least recently used one is dropped first.
 pub struct Lru<K, V> {
     values: BTreeMap<K, (u64, usize, V)>,
-    by_use: BTreeMap<u64, K>,
-    clock: u64,
+    keys_by_last_use: BTreeMap<u64, K>,
+    use_counter: u64,
     weight: usize,
     weight_max: usize,
 }
@@ -14,30 +14,30 @@ pub struct Lru<K, V> {
 impl<K: Ord + Clone, V: Clone> Lru<K, V> {
     /// Creates a cache for a total weight of at most `weight_max`.
     pub fn new(weight_max: usize) -> Self {
-        Self { values: BTreeMap::new(), by_use: BTreeMap::new(), clock: 0, weight: 0, weight_max }
+        Self { values: BTreeMap::new(), keys_by_last_use: BTreeMap::new(), use_counter: 0, weight: 0, weight_max }
     }
 
     /// Returns a value and counts it as used now.
     pub fn get(&mut self, key: &K) -> Option<V> {
-        self.clock += 1;
+        self.use_counter += 1;
         let (used, _, value) = self.values.get_mut(key)?;
-        self.by_use.remove(used);
-        *used = self.clock;
-        self.by_use.insert(self.clock, key.clone());
+        self.keys_by_last_use.remove(used);
+        *used = self.use_counter;
+        self.keys_by_last_use.insert(self.use_counter, key.clone());
         Some(value.clone())
     }
 
     /// Adds a value, in place of an earlier one.
     pub fn put(&mut self, key: K, weight: usize, value: V) {
-        self.clock += 1;
-        if let Some((used, before, _)) = self.values.insert(key.clone(), (self.clock, weight, value)) {
-            self.by_use.remove(&used);
+        self.use_counter += 1;
+        if let Some((used, before, _)) = self.values.insert(key.clone(), (self.use_counter, weight, value)) {
+            self.keys_by_last_use.remove(&used);
             self.weight -= before;
         }
-        self.by_use.insert(self.clock, key);
+        self.keys_by_last_use.insert(self.use_counter, key);
         self.weight += weight;
         while self.weight > self.weight_max {
-            let Some((_, oldest)) = self.by_use.pop_first() else { break };
+            let Some((_, oldest)) = self.keys_by_last_use.pop_first() else { break };
             let (_, weight, _) = self.values.remove(&oldest).expect("both maps hold the same keys");
             self.weight -= weight;
         }
@@ -46,7 +46,7 @@ impl<K: Ord + Clone, V: Clone> Lru<K, V> {
     /// Removes all values.
     pub fn clear(&mut self) {
         self.values.clear();
-        self.by_use.clear();
+        self.keys_by_last_use.clear();
         self.weight = 0;
     }
 }

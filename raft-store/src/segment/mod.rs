@@ -1,9 +1,10 @@
-//! The message bodies of a shard, appended in apply order to files that are sealed where the machine says.
+//! The segment files, which store a shard's messages in the order in which they were applied. The state machine decides
+//! where each file ends.
 //!
-//! Between snapshots the files need no fsync, since the write-ahead log holds the same data. At the start
-//! they are cut to the lengths in the snapshot, and replay writes the rest again, with the same bytes. Every
-//! read verifies checksum, room and sequence; data that does not match is never returned but reported as
-//! [`TimelineError::Corrupt`].
+//! Between snapshots the files need no fsync, since the write-ahead log holds the same data. At startup they are
+//! truncated to the lengths in the snapshot, and replaying the log writes the same bytes again. Every read verifies the
+//! checksum, room and sequence of each record. A mismatch is reported as [`TimelineError::Corrupt`], and the data is
+//! never returned.
 //!
 //! Sealed files never change. To get rid of deleted records, the log replaces them with a new file (`rewrite.rs`).
 
@@ -33,23 +34,23 @@ use crate::watched::Watched;
 
 pub(crate) use copy::CopyError;
 pub(crate) use horizon::Horizon;
-use ledger::Ledger;
+use ledger::SegmentCatalog;
 use lookup::IndexCache;
 pub use unibus_proto::stored::FileOwner;
 use unibus_proto::stored::{footer, segment as format};
 use write::Writer;
 
 /// Number of files that are kept open; a shard rarely reads more at the same time.
-const FILES_MAX: usize = 64;
+const OPEN_FILES_MAX: usize = 64;
 
-/// A segment file in a manifest.
+/// Describes one segment file in a manifest: its id, length and hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentEntry {
     /// The file's id in the shard.
     pub id: u64,
-    /// Size in bytes: all of a sealed file, or a prefix of the open one.
+    /// Length in bytes: the whole of a sealed file, or the part of the open file that the manifest covers.
     pub length: u64,
-    /// The hash of these bytes, from [`FileSum`](crate::file_hash::FileSum).
+    /// Hash of the first `length` bytes, as computed for a [`FileSum`](crate::file_hash::FileSum).
     pub hash: [u8; 32],
     /// True if the file is complete.
     pub sealed: bool,
@@ -58,12 +59,12 @@ pub struct SegmentEntry {
 /// The reason why a timeline cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimelineError {
-    /// The sequence is not on the timeline.
+    /// The requested sequence is outside the range that the room has stored.
     #[error("the position is outside the timeline, which reaches from {floor} to {head}")]
     OutOfRange {
-        /// The oldest sequence.
+        /// The room's oldest stored sequence.
         floor: Sequence,
-        /// The newest sequence.
+        /// The room's newest sequence.
         head: Sequence,
     },
     /// The data on disk is damaged, and is not returned.
@@ -74,27 +75,27 @@ pub enum TimelineError {
     NotFound,
 }
 
-/// The segments of one shard.
+/// Writes and reads the segment files that store one shard's messages.
 pub struct Segments<E: Env> {
     env: E,
     owner: FileOwner,
     dir: PathBuf,
     tail_bytes_max: u64,
-    ledger: Mutex<Ledger>,
+    catalog: Mutex<SegmentCatalog>,
     index: Mutex<IndexCache>,
     files: Mutex<OpenFiles<E>>,
     writer: Writer,
-    /// Damaged files, found by reads and scrubbing.
+    /// Ids of the files in which a read or the scrubber has found damage.
     damaged: Watched<E, BTreeSet<u64>>,
-    /// Number of rewrites that were applied since the start.
+    /// Number of rewrites that were applied since the node started.
     planned: Watched<E, u64>,
 }
 
-/// Open files, by segment.
+/// A cache of open file handles, keyed by segment id.
 struct OpenFiles<E: Env> {
     by_segment: BTreeMap<u64, <E::Disk as Disk>::File>,
-    /// Number of installed snapshots and dropped files. A file that was being opened during such a change may
-    /// no longer have a name.
+    /// A counter that increases when a snapshot is installed or files are dropped. A handle that was opened across such
+    /// a change is not cached, since its file may have been deleted.
     epoch: u64,
 }
 
@@ -103,7 +104,7 @@ pub fn segments_dir(group_dir: &Path) -> PathBuf {
     group_dir.join("segments")
 }
 
-/// The file of segment `id` in `dir`.
+/// Returns the path of the segment file `id` in `dir`.
 pub fn segment_path(dir: &Path, id: u64) -> PathBuf {
     let last = format::last_segment(id);
     dir.join(match format::rewrite_number(id) {
@@ -112,7 +113,7 @@ pub fn segment_path(dir: &Path, id: u64) -> PathBuf {
     })
 }
 
-/// The segment id from a file name.
+/// Parses the id from the name of a segment file.
 pub fn segment_id(name: &str) -> Option<u64> {
     let stem = name.strip_suffix(".segment")?;
     let (last, rewrite) = stem.split_once('-').unwrap_or((stem, "0"));
@@ -120,8 +121,8 @@ pub fn segment_id(name: &str) -> Option<u64> {
 }
 
 impl<E: Env> Segments<E> {
-    /// Opens the files in `dir` that `manifest` lists. Everything beyond it is cut off or removed, except the
-    /// files `keep`. If any listed file is damaged, nothing is changed.
+    /// Opens the segment files in `dir` that `manifest` lists. Bytes and files that it does not list are removed,
+    /// except the files in `keep`. If a listed file is damaged, nothing is changed.
     pub async fn load(
         env: E,
         dir: PathBuf,
@@ -130,13 +131,13 @@ impl<E: Env> Segments<E> {
         manifest: &[SegmentEntry],
         keep: &BTreeSet<u64>,
     ) -> Result<Self, StoreError> {
-        let ledger = Box::pin(load::load(&env, &dir, owner, manifest, keep)).await?;
+        let catalog = Box::pin(load::load(&env, &dir, owner, manifest, keep)).await?;
         Ok(Self {
             env,
             owner,
             dir,
             tail_bytes_max,
-            ledger: Mutex::new(ledger),
+            catalog: Mutex::new(catalog),
             index: Mutex::new(IndexCache::new()),
             files: Mutex::new(OpenFiles { by_segment: BTreeMap::new(), epoch: 0 }),
             writer: Writer::default(),
@@ -145,40 +146,40 @@ impl<E: Env> Segments<E> {
         })
     }
 
-    /// The directory of the files.
+    /// Returns the directory of the segment files.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// Appends records in memory; [`flush`](Self::flush) writes them out.
     pub fn append(&self, segment: u64, room: RoomId, deliveries: &[StoredDelivery]) -> Result<(), String> {
-        self.ledger().append(segment, room, deliveries)
+        self.catalog().append(segment, room, deliveries)
     }
 
     /// Seals the open file.
     pub fn cut(&self, segment: u64) -> Result<SegmentEntry, String> {
-        self.ledger().cut(segment)
+        self.catalog().cut(segment)
     }
 
     /// The manifest entry of a sealed file.
     pub fn sealed(&self, id: u64) -> Option<SegmentEntry> {
-        self.ledger().sealed(id).map(|sealed| sealed.entry)
+        self.catalog().sealed(id).map(|sealed| sealed.entry)
     }
 
-    /// True if there is such a file, sealed or open, with records that are still in use.
+    /// Returns whether the segment file `id`, sealed or open, is still in use.
     pub fn lists(&self, id: u64) -> bool {
-        self.ledger().lists(id)
+        self.catalog().lists(id)
     }
 
-    /// Removes the sealed file that ends with a segment from the index, once none of its records is in use. The file
-    /// itself is deleted when no snapshot lists it either.
+    /// Removes the sealed file whose last segment is `last` from the index, and returns whether there was one. Call it
+    /// once none of the file's records is in use. The file itself is deleted when no snapshot lists it either.
     pub fn drop_sealed(&self, last: u64) -> bool {
-        let dropped = self.ledger().drop_sealed(last);
+        let dropped = self.catalog().drop_sealed(last);
         self.close(&dropped);
         !dropped.is_empty()
     }
 
-    /// Forgets what is cached of files, and closes them: an open file keeps its space on disk even without a name.
+    /// Clears the index cache and closes the files `ids`, because a deleted file keeps its disk space while it is open.
     fn close(&self, ids: &[u64]) {
         self.index().clear();
         let mut files = self.files();
@@ -186,20 +187,20 @@ impl<E: Env> Segments<E> {
         files.epoch += 1;
     }
 
-    /// Bytes of the files beyond a horizon that were dropped since the start of the node.
+    /// Returns the total size of the files that were dropped since the node started and that `horizon` does not cover.
     pub(crate) fn dropped_bytes(&self, horizon: Horizon) -> u64 {
-        self.ledger().dropped_bytes(horizon)
+        self.catalog().dropped_bytes(horizon)
     }
 
     /// Number of bytes in memory that are not written yet.
     #[cfg(test)]
     pub(crate) fn unwritten_bytes(&self) -> u64 {
-        self.ledger().unwritten_bytes()
+        self.catalog().unwritten_bytes()
     }
 
     /// The manifest entries of all files as they are now.
     pub fn manifest(&self) -> Vec<SegmentEntry> {
-        self.ledger().manifest()
+        self.catalog().manifest()
     }
 
     async fn file(&self, segment: u64, mode: OpenMode) -> io::Result<<E::Disk as Disk>::File> {
@@ -216,7 +217,7 @@ impl<E: Env> Segments<E> {
         let is_listed = self.lists(segment);
         let mut files = self.files();
         if is_listed && files.epoch == epoch {
-            if files.by_segment.len() >= FILES_MAX {
+            if files.by_segment.len() >= OPEN_FILES_MAX {
                 files.by_segment.pop_first();
             }
             files.by_segment.insert(segment, file.clone());
@@ -224,8 +225,8 @@ impl<E: Env> Segments<E> {
         Ok(file)
     }
 
-    fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock()
+    fn catalog(&self) -> MutexGuard<'_, SegmentCatalog> {
+        self.catalog.lock()
     }
 
     fn index(&self) -> MutexGuard<'_, IndexCache> {

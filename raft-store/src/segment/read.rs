@@ -1,4 +1,4 @@
-//! Reading a room's timeline: find the run, take it from memory or disk, verify each record.
+//! Reads a room's messages from memory or from the segment files, and verifies each record.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,16 +9,16 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
 use super::format::Run;
-use super::lookup::Found;
+use super::lookup::RecordLocation;
 use super::{Segments, TimelineError, segment_path};
 use crate::env::{DiskFile, Env, Instant, OpenMode, now, sleep};
 
-/// Longest wait for the repair of damage that a reader meets; after it, the reader gets an error.
-const MEND_PATIENCE: Duration = Duration::from_secs(5);
-const MEND_POLL: Duration = Duration::from_millis(20);
+/// Maximum time for which a read waits for a damaged file to be repaired. After it, the read fails.
+const REPAIR_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl<E: Env> Segments<E> {
-    /// Like [`read`](Self::read), but waits for the repair of damage.
+    /// Like [`read`](Self::read), but if the data is damaged, waits a few seconds for its repair.
     pub async fn read_mended(
         &self,
         room: RoomId,
@@ -33,15 +33,16 @@ impl<E: Env> Segments<E> {
             // A read may meet several damaged files, which are repaired one after another.
             let found = damage.to_string();
             waits.take_if(|(known, _)| *known != found);
-            if waits.get_or_insert_with(|| (found, now::<E>())).1.elapsed() >= MEND_PATIENCE {
+            if waits.get_or_insert_with(|| (found, now::<E>())).1.elapsed() >= REPAIR_WAIT_TIMEOUT {
                 return read;
             }
-            sleep::<E>(MEND_POLL).await;
+            sleep::<E>(REPAIR_POLL_INTERVAL).await;
         }
     }
 
-    /// Reads the deliveries of `room` from `from` on: at most `count_max` of them and `bytes_max` bytes, but
-    /// at least one if there is any. Empty just beyond the head.
+    /// Reads the deliveries of `room`, starting at the sequence `from`. Returns at most `count_max` deliveries and
+    /// `bytes_max` bytes, but at least one delivery if there is any. The result is empty if `from` is the room's next
+    /// sequence.
     pub async fn read(
         &self,
         room: RoomId,
@@ -53,14 +54,14 @@ impl<E: Env> Segments<E> {
         let mut next = from;
         while !batch.is_full() {
             next = match self.locate(room, next).await? {
-                Found::Open(runs) => self.read_runs(room, runs.into_iter(), next, &mut batch).await?,
-                Found::Sealed(segment, runs) => {
+                RecordLocation::Open(runs) => self.read_runs(room, runs.into_iter(), next, &mut batch).await?,
+                RecordLocation::Sealed(segment, runs) => {
                     self.read_runs(room, runs.from(segment, next), next, &mut batch).await?
                 }
-                Found::Beyond => break,
+                RecordLocation::EndOfTimeline => break,
             };
         }
-        Ok(batch.out)
+        Ok(batch.deliveries)
     }
 
     async fn read_runs(
@@ -96,10 +97,10 @@ impl<E: Env> Segments<E> {
         batch: &mut Batch,
     ) -> Result<Sequence, TimelineError> {
         let bytes = self.bytes(run.segment, run.offset..run.offset + u64::from(run.bytes)).await?;
-        self.take_run(room, first, from, &run, bytes, batch)
+        self.decode_run_into(room, first, from, &run, bytes, batch)
     }
 
-    /// Verifies the records of a run, and returns those from `from` on.
+    /// Decodes and verifies a run of records, and returns those whose sequence is at least `from`.
     pub(super) fn decode_run(
         &self,
         room: RoomId,
@@ -108,12 +109,13 @@ impl<E: Env> Segments<E> {
         bytes: Bytes,
     ) -> Result<Vec<StoredDelivery>, TimelineError> {
         let mut all = Batch::new(usize::MAX, usize::MAX);
-        self.take_run(room, first, from, &run, bytes, &mut all)?;
-        Ok(all.out)
+        self.decode_run_into(room, first, from, &run, bytes, &mut all)?;
+        Ok(all.deliveries)
     }
 
-    /// Verifies the records of a run and takes those from `from` on. Returns the sequence after the run.
-    fn take_run(
+    /// Decodes and verifies a run of records, and adds those whose sequence is at least `from` to `batch`, until it is
+    /// full. Returns the next sequence to read.
+    fn decode_run_into(
         &self,
         room: RoomId,
         first: Sequence,
@@ -127,12 +129,12 @@ impl<E: Env> Segments<E> {
         for _ in 0..run.count {
             let record = match self.owner.decode_record(run.segment, offset, &bytes) {
                 Ok(Some(record)) => record,
-                Ok(None) => return Err(self.corrupt(run.segment, offset, "a record that is cut off")),
-                Err(found) => return Err(self.corrupt(run.segment, offset, &found)),
+                Ok(None) => return Err(self.report_corruption(run.segment, offset, "a record that is cut off")),
+                Err(found) => return Err(self.report_corruption(run.segment, offset, &found)),
             };
             if record.room != room || record.delivery.sequence != expected {
                 let found = format!("room {} sequence {}", record.room, record.delivery.sequence);
-                return Err(self.corrupt(
+                return Err(self.report_corruption(
                     run.segment,
                     offset,
                     &format!("{found}, not room {room} sequence {expected}"),
@@ -148,9 +150,9 @@ impl<E: Env> Segments<E> {
         Ok(expected)
     }
 
-    /// Reads bytes of a file, as far as possible from memory.
+    /// Reads a byte range of a segment file. The part that is still in memory is not read from disk.
     pub(super) async fn bytes(&self, segment: u64, range: Range<u64>) -> Result<Bytes, TimelineError> {
-        let (begin, newest) = self.ledger().in_memory(segment, range.clone());
+        let (begin, newest) = self.catalog().in_memory(segment, range.clone());
         let missing = (begin - range.start) as usize;
         if missing == 0 {
             return Ok(newest);
@@ -159,7 +161,7 @@ impl<E: Env> Segments<E> {
             let file = self.file(segment, OpenMode::Read).await?;
             file.read_at(range.start, missing).await
         };
-        let older = read.await.map_err(|e| self.corrupt(segment, range.start, &e.to_string()))?;
+        let older = read.await.map_err(|e| self.report_corruption(segment, range.start, &e.to_string()))?;
         if newest.is_empty() {
             return Ok(older);
         }
@@ -169,7 +171,7 @@ impl<E: Env> Segments<E> {
         Ok(all.freeze())
     }
 
-    pub(super) fn corrupt(&self, segment: u64, offset: u64, found: &str) -> TimelineError {
+    pub(super) fn report_corruption(&self, segment: u64, offset: u64, found: &str) -> TimelineError {
         self.suspect(segment);
         let path = segment_path(self.dir(), segment);
         TimelineError::Corrupt(format!(
@@ -181,44 +183,47 @@ impl<E: Env> Segments<E> {
 
 /// The deliveries that a read has collected.
 struct Batch {
-    out: Vec<StoredDelivery>,
+    deliveries: Vec<StoredDelivery>,
     bytes: usize,
     bytes_max: usize,
     count_max: usize,
-    is_enough: bool,
+    is_closed_early: bool,
 }
 
 impl Batch {
     fn new(bytes_max: usize, count_max: usize) -> Self {
-        Self { out: vec![], bytes: 0, bytes_max, count_max: count_max.max(1), is_enough: false }
+        Self { deliveries: vec![], bytes: 0, bytes_max, count_max: count_max.max(1), is_closed_early: false }
     }
 
     fn is_full(&self) -> bool {
-        self.is_enough || self.out.len() >= self.count_max || (!self.out.is_empty() && self.bytes >= self.bytes_max)
+        self.is_closed_early
+            || self.deliveries.len() >= self.count_max
+            || (!self.deliveries.is_empty() && self.bytes >= self.bytes_max)
     }
 
-    /// True if there is room for more than this run, which begins with `first` and is read from `from` on.
+    /// Returns whether the batch will still have room after `run`, which begins at the sequence `first` and is read
+    /// from `from` on.
     fn wants_more_than(&self, run: &Run, first: Sequence, from: Sequence) -> bool {
         let before = from.0.saturating_sub(first.0) as usize;
-        let count = self.out.len() + (run.count as usize).saturating_sub(before);
+        let count = self.deliveries.len() + (run.count as usize).saturating_sub(before);
         count < self.count_max && self.bytes + (run.bytes as usize) < self.bytes_max
     }
 
-    /// Ends the read early at the end of a run. Otherwise the next read would begin within a run, and would
-    /// read and verify its first half again.
+    /// Called at the end of a run: ends the batch if it is at least three quarters full. Otherwise the batch might end
+    /// within the next run, whose first part the next read would have to read and verify again.
     fn end_of_run(&mut self) {
-        self.is_enough |= self.bytes >= self.bytes_max / 4 * 3 && !self.out.is_empty();
+        self.is_closed_early |= self.bytes >= self.bytes_max / 4 * 3 && !self.deliveries.is_empty();
     }
 
     /// Adds a delivery. Returns false if there is no room for it.
     fn push(&mut self, delivery: StoredDelivery) -> bool {
         let bytes = self.bytes + delivery.bytes.len();
-        if self.is_full() || (!self.out.is_empty() && bytes > self.bytes_max) {
+        if self.is_full() || (!self.deliveries.is_empty() && bytes > self.bytes_max) {
             self.bytes = self.bytes_max.max(self.bytes);
             return false;
         }
         self.bytes = bytes;
-        self.out.push(delivery);
+        self.deliveries.push(delivery);
         true
     }
 }

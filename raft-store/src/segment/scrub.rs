@@ -11,46 +11,46 @@ use crate::env::{DiskFile, Env, OpenMode, WatchReceiver};
 use crate::file_hash::{BLOCK_BYTES, FileHasher};
 use crate::watched::WatchReceiverOf;
 
-/// Bytes per read.
-const PIECE_BYTES: u64 = 256 << 10;
+/// Bytes per read while a file is verified.
+const READ_CHUNK_BYTES: u64 = 256 << 10;
 
 impl<E: Env> Segments<E> {
-    /// The sealed files that are completely written, ascending.
+    /// Returns the ids of the sealed files that are completely written, in ascending order.
     pub fn scrubbable(&self) -> Vec<u64> {
-        let ledger = self.ledger();
-        let written = |sealed: &&Sealed| ledger.is_written(sealed.entry.id);
-        ledger.all_sealed().filter(written).map(|sealed| sealed.entry.id).collect()
+        let catalog = self.catalog();
+        let written = |sealed: &&Sealed| catalog.is_written(sealed.entry.id);
+        catalog.all_sealed().filter(written).map(|sealed| sealed.entry.id).collect()
     }
 
-    /// The files that were found damaged and still exist.
+    /// Returns the ids of the sealed files that were found damaged and are still in use.
     pub fn damaged(&self) -> Vec<u64> {
         let damaged = self.damaged.subscribe().borrow_watched().clone();
         damaged.into_iter().filter(|id| self.sealed(*id).is_some()).collect()
     }
 
-    /// Follows the set of damaged files.
+    /// Returns a watcher for the ids of the damaged files.
     pub(crate) fn damage(&self) -> WatchReceiverOf<E, BTreeSet<u64>> {
         self.damaged.subscribe()
     }
 
-    /// Notes that a reader met damage in a file, once. If the repair fails, the next scrub of the file
-    /// triggers another attempt.
+    /// Marks a sealed file as damaged, which triggers its repair, unless it is marked already. If the repair fails, the
+    /// next scrub of the file triggers another attempt.
     pub(crate) fn suspect(&self, id: u64) {
         if self.sealed(id).is_some() && !self.damaged().contains(&id) {
             self.damaged.update(|damaged| _ = damaged.insert(id));
         }
     }
 
-    /// Notes that a damaged file was repaired, perhaps in a new file of the same name.
-    pub(crate) fn mended(&self, id: u64) {
+    /// Marks a file as repaired. Its handle is closed, since the repair may have created a new file of the same name.
+    pub(crate) fn mark_repaired(&self, id: u64) {
         self.close(&[id]);
         self.damaged.update(|damaged| _ = damaged.remove(&id));
     }
 
-    /// Verifies a sealed file, and awaits `pause` with the number of bytes after each piece. Returns the
-    /// problem found; `None` if the file is whole or no longer exists.
+    /// Verifies the hash of a sealed file. After each read, awaits `pause` with the number of bytes read. Returns a
+    /// description of the damage, or `None` if the file is intact or no longer exists.
     pub async fn scrub<F: Future<Output = ()>>(&self, id: u64, pause: impl Fn(u64) -> F) -> Option<String> {
-        let sealed = self.ledger().sealed(id).cloned()?;
+        let sealed = self.catalog().sealed(id).cloned()?;
         let found = self.verify(&sealed, pause).await.unwrap_or_else(|error| Some(format!("read: {error}")));
         // The result means nothing if the file was dropped or replaced meanwhile.
         let found = found.filter(|_| self.sealed(id) == Some(sealed.entry))?;
@@ -69,7 +69,7 @@ impl<E: Env> Segments<E> {
         let file = self.file(id, OpenMode::Read).await?;
         let mut hasher = FileHasher::default();
         while hasher.length() < length {
-            let piece = PIECE_BYTES.min(length - hasher.length());
+            let piece = READ_CHUNK_BYTES.min(length - hasher.length());
             hasher.update(&file.read_at(hasher.length(), piece as usize).await?);
             pause(piece).await;
         }

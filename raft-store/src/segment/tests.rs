@@ -77,13 +77,13 @@ async fn appended_is_readable_before_it_is_written() {
 
 #[test]
 fn the_tail_of_small_messages_is_counted_with_what_it_takes() {
-    let mut ledger = Ledger::new(OWNER);
+    let mut catalog = SegmentCatalog::new(OWNER);
     for sequence in 0..1000 {
-        ledger.append(0, ROOM, &[delivery(sequence, 20)]).expect("appends");
+        catalog.append(0, ROOM, &[delivery(sequence, 20)]).expect("appends");
     }
-    let [entry] = ledger.manifest()[..] else { panic!("one file") };
-    ledger.written((0, entry.length), 30_000);
-    let (begin, newest) = ledger.in_memory(0, 0..entry.length);
+    let [entry] = catalog.manifest()[..] else { panic!("one file") };
+    catalog.written((0, entry.length), 30_000);
+    let (begin, newest) = catalog.in_memory(0, 0..entry.length);
     assert_eq!(begin + newest.len() as u64, entry.length);
     assert!((10_000..15_000).contains(&newest.len()), "{} bytes of messages in 30,000 of memory", newest.len());
 }

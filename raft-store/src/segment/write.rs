@@ -1,4 +1,4 @@
-//! Writing the files out and syncing them. `apply` never waits for more than a write.
+//! Writes appended bytes to the segment files, and syncs them. `apply` waits only for writes, never for a sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,44 +13,46 @@ use crate::error::StoreError;
 use crate::faults::Faults;
 use crate::space::is_full;
 
-/// Number of bytes after which the kernel is asked to start writing: an fsync of hundreds of megabytes would
-/// hold up all others.
+/// Number of written bytes after which the kernel is asked to start writeback. Otherwise one fsync of hundreds of
+/// megabytes would delay all other syncs.
 const WRITEBACK_BYTES: u64 = 1 << 20;
-/// Number of bytes that are collected in memory before a write. A write for each message would cost more than
-/// the rest of its way to the file.
+/// Minimum number of bytes that are buffered in memory before a write. A write for each message would cost more than
+/// all other work of storing it.
 const WRITE_BYTES_MIN: u64 = 256 << 10;
-/// Limit on the bytes per shard that stay in memory while the disk is full.
+/// Maximum bytes per shard that are buffered in memory while the disk is full.
 const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
 /// Delay before another attempt to write to a full disk.
-const FULL_RETRY: Duration = Duration::from_millis(200);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The state of writing and syncing.
+/// Serialises the writes to a shard's segment files, and tracks what has been synced.
 #[derive(Default)]
 pub(super) struct Writer {
     /// Held while files are written or replaced.
-    turn: tokio::sync::Mutex<()>,
-    state: Arc<Mutex<Written>>,
+    write_lock: tokio::sync::Mutex<()>,
+    state: Arc<Mutex<SyncState>>,
 }
 
 #[derive(Default)]
-struct Written {
+struct SyncState {
     /// Files with unsynced bytes, and their lengths when last written.
     unsynced: BTreeMap<u64, u64>,
-    /// Number of files created, and how many of them have a durable name.
-    made: u64,
-    named: u64,
-    /// The file that is being written, and its length when the kernel was last asked to write.
-    handed_over: (u64, u64),
-    /// Gets failed syncs: the pages may be lost, and no later sync would report that.
+    /// Number of segment files created so far.
+    files_created: u64,
+    /// Number of created segment files whose directory entries are synced.
+    files_with_durable_name: u64,
+    /// The id of the file being written, and the offset up to which the kernel has been asked to start writeback.
+    writeback_position: (u64, u64),
+    /// Receives sync failures, which are fatal: the kernel may have dropped the pages, and no later sync would report
+    /// that.
     faults: Option<Faults>,
     failed: Option<String>,
-    /// True if the last write found no space.
+    /// True if the last write failed because the disk was full.
     is_full: bool,
-    /// True once the store stops.
-    gives_up: bool,
+    /// True once the store is stopping, after which writes no longer wait for disk space.
+    is_stopping: bool,
 }
 
-impl Written {
+impl SyncState {
     fn check(&self) -> io::Result<()> {
         self.failed.as_ref().map_or(Ok(()), |failed| Err(io::Error::other(failed.clone())))
     }
@@ -69,7 +71,7 @@ impl Written {
         if !std::mem::replace(&mut self.is_full, true) {
             tracing::warn!(%error, "cannot write segments; they are kept in memory and will be tried again");
         }
-        if self.gives_up { Err(io::Error::other("the store stops while the disk is full")) } else { Ok(()) }
+        if self.is_stopping { Err(io::Error::other("the store stops while the disk is full")) } else { Ok(()) }
     }
 
     fn synced(&mut self, segment: u64, end: u64) {
@@ -79,7 +81,7 @@ impl Written {
     }
 }
 
-fn lock(state: &Mutex<Written>) -> MutexGuard<'_, Written> {
+fn lock(state: &Mutex<SyncState>) -> MutexGuard<'_, SyncState> {
     state.lock()
 }
 
@@ -89,11 +91,12 @@ impl<E: Env> Segments<E> {
         lock(&self.writer.state).faults = Some(faults);
     }
 
-    /// Replaces the files with those of an installed snapshot. Other files are removed, except `keep`.
+    /// Reloads the segments from the `manifest` of an installed snapshot. Removes unlisted files, except those in
+    /// `keep`.
     pub async fn reload(&self, manifest: &[SegmentEntry], keep: &BTreeSet<u64>) -> Result<(), StoreError> {
-        let _turn = self.writer.turn.lock().await;
-        let ledger = Box::pin(load::load(&self.env, &self.dir, self.owner, manifest, keep)).await?;
-        *self.ledger() = ledger;
+        let _turn = self.writer.write_lock.lock().await;
+        let catalog = Box::pin(load::load(&self.env, &self.dir, self.owner, manifest, keep)).await?;
+        *self.catalog() = catalog;
         self.index().clear();
         let mut files = self.files();
         files.by_segment.clear();
@@ -102,21 +105,22 @@ impl<E: Env> Segments<E> {
         Ok(())
     }
 
-    /// Writes out appended bytes once there are enough of them; until then, reads take them from memory.
-    /// While the disk is full they stay in memory, and beyond a limit `apply` waits. Nothing is lost, since
-    /// the log has the data.
+    /// Writes appended bytes to their files once enough are buffered. Until then, reads get them from memory.
+    ///
+    /// While the disk is full, the bytes stay in memory, and above a limit this call waits for space. Nothing is lost,
+    /// since the log has the data.
     pub async fn flush(&self) -> io::Result<()> {
         loop {
-            if self.ledger().unwritten_bytes() < WRITE_BYTES_MIN.min(self.tail_bytes_max) {
+            if self.catalog().unwritten_bytes() < WRITE_BYTES_MIN.min(self.tail_bytes_max) {
                 return Ok(());
             }
             match self.write_all().await {
                 Err(error) if is_full(&error) => {
                     lock(&self.writer.state).note_full(&error)?;
-                    if self.ledger().unwritten_bytes() <= UNWRITTEN_BYTES_MAX {
+                    if self.catalog().unwritten_bytes() <= UNWRITTEN_BYTES_MAX {
                         return Ok(());
                     }
-                    sleep::<E>(FULL_RETRY).await;
+                    sleep::<E>(DISK_FULL_RETRY_DELAY).await;
                 }
                 written => {
                     lock(&self.writer.state).is_full = false;
@@ -128,29 +132,29 @@ impl<E: Env> Segments<E> {
 
     /// Writes out all appended bytes, however few, without syncing them.
     pub(crate) async fn write_all(&self) -> io::Result<()> {
-        let _turn = self.writer.turn.lock().await;
+        let _turn = self.writer.write_lock.lock().await;
         self.write_out().await
     }
 
-    /// Stops waiting for space, because the store stops.
+    /// Makes writes fail instead of waiting for disk space. Called when the store stops.
     pub(crate) fn give_up_waiting(&self) {
-        lock(&self.writer.state).gives_up = true;
+        lock(&self.writer.state).is_stopping = true;
     }
 
-    /// True once the store stops.
-    pub(super) fn gives_up(&self) -> bool {
-        lock(&self.writer.state).gives_up
+    /// Returns whether the store is stopping.
+    pub(super) fn is_stopping(&self) -> bool {
+        lock(&self.writer.state).is_stopping
     }
 
     /// Writes out all appended bytes and makes them durable, while `apply` continues.
     pub async fn sync(&self) -> io::Result<()> {
-        let (todo, made) = {
-            let _turn = self.writer.turn.lock().await;
+        let (todo, files_created) = {
+            let _turn = self.writer.write_lock.lock().await;
             self.write_out().await?;
             // Taken within the turn, since bytes that are only being written must not count as synced.
             let state = lock(&self.writer.state);
             state.check()?;
-            (state.unsynced.clone(), state.made)
+            (state.unsynced.clone(), state.files_created)
         };
         for (segment, end) in todo {
             let synced = self.file(segment, OpenMode::Write).await?.sync_data().await;
@@ -161,31 +165,32 @@ impl<E: Env> Segments<E> {
             }
             state.check()?;
         }
-        if lock(&self.writer.state).named < made {
+        if lock(&self.writer.state).files_with_durable_name < files_created {
             self.env.disk().sync_dir(&self.dir).await?;
             let mut state = lock(&self.writer.state);
-            state.named = state.named.max(made);
+            state.files_with_durable_name = state.files_with_durable_name.max(files_created);
         }
         Ok(())
     }
 
     async fn write_out(&self) -> io::Result<()> {
-        let todo = self.ledger().unwritten();
+        let todo = self.catalog().unwritten();
         for write in todo {
             let (segment, begin) = (write.segment, write.offset);
             let end = begin + write.parts.iter().map(|part| part.len() as u64).sum::<u64>();
             lock(&self.writer.state).unsynced.insert(segment, end);
             let file = self.file(segment, OpenMode::Create).await?;
-            lock(&self.writer.state).made += u64::from(begin == 0);
+            lock(&self.writer.state).files_created += u64::from(begin == 0);
             file.write_at(begin, write.parts).await?;
-            self.ledger().written((segment, end), self.tail_bytes_max);
-            self.hand_over(segment, end, file);
+            self.catalog().written((segment, end), self.tail_bytes_max);
+            self.start_writeback_or_sync(segment, end, file);
         }
         Ok(())
     }
 
-    /// Asks the kernel to write the newest bytes, or syncs a complete file.
-    fn hand_over(&self, segment: u64, end: u64, file: <E::Disk as Disk>::File) {
+    /// Starts a background sync of the file if it is sealed and fully written up to `end`. Otherwise starts writeback
+    /// once enough new bytes are written.
+    fn start_writeback_or_sync(&self, segment: u64, end: u64, file: <E::Disk as Disk>::File) {
         if self.sealed(segment).is_some_and(|entry| entry.length == end) {
             let state = self.writer.state.clone();
             spawn::<E>(async move {
@@ -199,11 +204,11 @@ impl<E: Env> Segments<E> {
         }
         let begin = {
             let mut state = lock(&self.writer.state);
-            let begin = if state.handed_over.0 == segment { state.handed_over.1 } else { 0 };
+            let begin = if state.writeback_position.0 == segment { state.writeback_position.1 } else { 0 };
             if end.saturating_sub(begin) < WRITEBACK_BYTES {
                 return;
             }
-            state.handed_over = (segment, end);
+            state.writeback_position = (segment, end);
             begin
         };
         spawn::<E>(async move { drop(file.writeback(begin, end - begin).await) });

@@ -10,33 +10,33 @@ use crate::error::{StoreError, io_at};
 use crate::segment::{Horizon, segment_id};
 use crate::types::LogId;
 
-/// Suffix of a manifest.
-pub const SUFFIX: &str = ".snapshot";
-/// Suffix of a file of rows.
+/// File name suffix of a snapshot's manifest.
+pub const MANIFEST_SUFFIX: &str = ".snapshot";
+/// File name suffix of a snapshot's row file.
 pub const ROWS_SUFFIX: &str = ".rows";
 /// Suffix of a file that is being written.
 pub const TMP_SUFFIX: &str = ".tmp";
-/// Suffix of a segment that is being removed. If the node stops before this is done, the next start removes
-/// the rest.
-const GONE_SUFFIX: &str = ".gone";
+/// Suffix of a segment file that is being deleted. If the node stops halfway, it finishes the deletion at its next
+/// start.
+const DELETING_SUFFIX: &str = ".gone";
 
-/// The name of a manifest. Names sort by index.
+/// Returns the file name of the manifest of a snapshot that ends with the entry `last`. The names sort by log index.
 pub fn manifest_name(last: Option<LogId>) -> String {
     match last {
-        Some(id) => format!("{:020}-{}-{}{SUFFIX}", id.index + 1, id.leader_id.term, id.leader_id.node_id),
-        None => format!("{:020}-0-0{SUFFIX}", 0),
+        Some(id) => format!("{:020}-{}-{}{MANIFEST_SUFFIX}", id.index + 1, id.leader_id.term, id.leader_id.node_id),
+        None => format!("{:020}-0-0{MANIFEST_SUFFIX}", 0),
     }
 }
 
 /// The manifests in a directory, oldest first.
 pub async fn manifests<E: Env>(env: &E, dir: &Path) -> Result<Vec<String>, StoreError> {
     let mut names = env.disk().list(dir).await.map_err(io_at("list", dir))?;
-    names.retain(|name| name.ends_with(SUFFIX));
+    names.retain(|name| name.ends_with(MANIFEST_SUFFIX));
     Ok(names)
 }
 
-/// Removes the manifests, files of rows and unfinished files that none of `listed` needs. A file that cannot
-/// be removed only takes space; the next snapshot tries again.
+/// Removes the manifests, row files and temporary files that no snapshot in `listed` needs. A failed removal is only
+/// logged, and is retried after the next snapshot.
 pub async fn sweep_rows<E: Env>(env: &E, dir: &Path, listed: &[SnapshotData]) -> Result<(), StoreError> {
     let needed: BTreeSet<&Path> = listed
         .iter()
@@ -44,7 +44,7 @@ pub async fn sweep_rows<E: Env>(env: &E, dir: &Path, listed: &[SnapshotData]) ->
         .collect();
     for name in env.disk().list(dir).await.map_err(io_at("list", dir))? {
         let path = dir.join(&name);
-        let is_ours = [SUFFIX, ROWS_SUFFIX, TMP_SUFFIX].iter().any(|suffix| name.ends_with(suffix));
+        let is_ours = [MANIFEST_SUFFIX, ROWS_SUFFIX, TMP_SUFFIX].iter().any(|suffix| name.ends_with(suffix));
         if is_ours && !needed.contains(path.as_path()) {
             remove(env, &path).await;
         }
@@ -52,8 +52,8 @@ pub async fn sweep_rows<E: Env>(env: &E, dir: &Path, listed: &[SnapshotData]) ->
     Ok(())
 }
 
-/// Removes the segment files within `horizon` that were dropped, which are those that no snapshot needs. Later
-/// files are newer than the newest snapshot and are left alone.
+/// Removes the segment files that `horizon` covers and that are not `needed`. Files beyond the horizon are newer than
+/// the newest snapshot, and are left alone.
 pub async fn sweep_segments<E: Env>(
     env: &E,
     dir: &Path,
@@ -63,10 +63,10 @@ pub async fn sweep_segments<E: Env>(
     let mut gone = vec![];
     for name in env.disk().list(dir).await.map_err(io_at("list", dir))? {
         if segment_id(&name).is_some_and(|id| horizon.covers(id) && !needed.contains(&id)) {
-            let (path, to) = (dir.join(&name), dir.join(format!("{name}{GONE_SUFFIX}")));
+            let (path, to) = (dir.join(&name), dir.join(format!("{name}{DELETING_SUFFIX}")));
             match env.disk().rename(&path, &to).await {
                 Ok(()) => gone.push(to),
-                failed => note(&path, failed),
+                failed => log_failed_removal(&path, failed),
             }
         }
     }
@@ -78,7 +78,7 @@ pub async fn sweep_segments<E: Env>(
 
 async fn remove_large<E: Env>(env: E, paths: Vec<PathBuf>) {
     for path in paths {
-        note(&path, remove_in_steps::<E>(env.disk(), &path, || true).await);
+        log_failed_removal(&path, remove_in_steps::<E>(env.disk(), &path, || true).await);
     }
 }
 
@@ -87,17 +87,17 @@ pub fn segments_of<'a>(listed: impl IntoIterator<Item = &'a SnapshotData>) -> BT
     listed.into_iter().flat_map(|data| data.manifest.segments.iter().map(|entry| entry.id)).collect()
 }
 
-/// The ids of the segment files in a directory, with those that are being removed.
+/// Returns the ids of the segment files in `dir`, including those that are being deleted.
 pub async fn segments_in<E: Env>(env: &E, dir: &Path) -> Result<BTreeSet<u64>, StoreError> {
     let names = env.disk().list(dir).await.map_err(io_at("list", dir))?;
-    Ok(names.iter().filter_map(|name| segment_id(name.strip_suffix(GONE_SUFFIX).unwrap_or(name))).collect())
+    Ok(names.iter().filter_map(|name| segment_id(name.strip_suffix(DELETING_SUFFIX).unwrap_or(name))).collect())
 }
 
 async fn remove<E: Env>(env: &E, path: &Path) {
-    note(path, env.disk().remove_file(path).await);
+    log_failed_removal(path, env.disk().remove_file(path).await);
 }
 
-fn note(path: &Path, removed: io::Result<()>) {
+fn log_failed_removal(path: &Path, removed: io::Result<()>) {
     if let Some(error) = removed.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
         tracing::warn!(path = %path.display(), %error, "cannot remove a file that is no longer needed");
     }

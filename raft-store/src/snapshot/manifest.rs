@@ -1,4 +1,5 @@
-//! The manifest of a snapshot, as a file and on the wire: the state that the snapshot covers, and its files.
+//! The manifest of a snapshot, which describes the saved state and lists its files. It has the same encoding on disk
+//! and on the wire.
 
 use std::path::Path;
 
@@ -17,32 +18,32 @@ use crate::segment::{FileOwner, SegmentEntry};
 use crate::tables::StateHash;
 use crate::types::SnapshotMeta;
 
-/// The state that a snapshot covers, and its segment files.
+/// Describes a snapshot: its last log entry, its state hash and its segment files.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Manifest {
-    /// The last entry, and the membership at that point.
+    /// The last log entry in the snapshot, and the group's membership at that entry.
     pub meta: SnapshotMeta,
     /// Hash of the rows.
     pub state_hash: StateHash,
-    /// The segment files; for the open one, its length at that point.
+    /// The segment files. The open segment is listed with the length that it had at the snapshot.
     pub segments: Vec<SegmentEntry>,
 }
 
 impl Manifest {
-    /// Index of the last entry that it covers.
+    /// Returns the index of the last log entry in the snapshot.
     pub fn index(&self) -> Option<u64> {
         self.meta.last_log_id.map(|id| id.index)
     }
 }
 
-/// A file of rows, from a key on.
+/// Describes one row file of a snapshot, which holds a consecutive range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowsFile {
     /// Key of the first row.
     pub first_key: Bytes,
     /// Number of rows.
     pub rows: u64,
-    /// Length and hash.
+    /// The file's length and hash.
     pub sum: FileSum,
 }
 

@@ -1,40 +1,41 @@
-//! Choosing the base from which a group starts: its tables or a snapshot, with the segments that belong to
-//! it.
+//! Chooses the base from which a group starts: the saved state, either its tables or a snapshot, on which the log is
+//! replayed.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::manifest::{self, Manifest};
 use super::rows::RowPages;
-use super::{SnapshotData, Snapshots, files, placed, segments_of, snapshots_dir, stage, verify_rows};
+use super::{SnapshotData, Snapshots, files, installed_snapshot, segments_of, snapshots_dir, stage, verify_rows};
 use crate::env::{Disk, Env, create_dir_durable};
 use crate::error::{Damage, StoreError, io_at};
 use crate::file_hash::open_whole;
 use crate::repair::Repair;
 use crate::segment::{FileOwner, SegmentEntry, Segments, segment_path, segments_dir};
 
-/// Number of fetched states in a row that may lack the same file. A state is useless if the other nodes drop one of its
-/// segments before that was fetched too. Then the next state lacks another file or none, so such attempts have no limit.
-const FETCHES_MAX: usize = 5;
+/// Maximum number of snapshots in a row that are fetched from peers and then lack the same file.
+///
+/// A fetched snapshot is also useless if the peers drop one of its segments before that is fetched. The next snapshot
+/// then lacks another file or none, so those attempts are not limited.
+const SNAPSHOT_FETCHES_MAX: usize = 5;
 
-/// The base from which a group starts.
+/// The saved state from which a group starts, and on which it replays its log.
 pub struct Base<E: Env> {
     /// The valid snapshots.
     pub snapshots: Snapshots<E>,
-    /// The rows of the newest snapshot with its manifest; `None` if there is none, or if the tables are
-    /// newer.
+    /// The manifest and the rows of the newest snapshot. `None` if there is no snapshot, or if the tables on disk are
+    /// used instead.
     pub rows: Option<(Manifest, RowPages<E>)>,
-    /// True if the base is the offered tree and not a snapshot.
+    /// True if the group starts from its tables on disk and not from a snapshot.
     pub is_tree: bool,
-    /// The segments, cut to the lengths in the base.
+    /// The segment files, truncated to the lengths that they had in the saved state.
     pub segments: Segments<E>,
 }
 
 impl<E: Env> Snapshots<E> {
-    /// Chooses the tree or the newest valid snapshot, whichever is newer, with its segments. `purged` is the
-    /// last index that is no longer in the log: a base below it would leave a gap. `tree` is the state of the
-    /// tables on disk. Damaged segments are repaired with `repair`; if there is no base, one is fetched with
-    /// it.
+    /// Opens a group's snapshots, and chooses the state to start from: the tables on disk, which `tree` describes, or
+    /// the newest valid snapshot, whichever is newer. The state must reach `purged`, the last index that was purged
+    /// from the log. `repair` fetches damaged segments, and a peer's snapshot if no local state is usable.
     pub async fn open(
         env: &E,
         group_dir: &Path,
@@ -48,14 +49,14 @@ impl<E: Env> Snapshots<E> {
         create_dir_durable(env.disk(), &dir).await.map_err(io_at("create", &dir))?;
         create_dir_durable(env.disk(), &segments_dir).await.map_err(io_at("create", &segments_dir))?;
         Box::pin(stage::resume(env, &dir, &segments_dir, owner)).await?;
-        let opening = Opening { env, owner, dir: &dir, segments_dir: &segments_dir, tail: tail_bytes_max, repair };
+        let opening = BaseSelector { env, owner, dir: &dir, segments_dir: &segments_dir, tail: tail_bytes_max, repair };
         let mut based = Box::pin(opening.base(purged, tree)).await;
         let mut lacking = Vec::new();
         for round in 0.. {
             let (Err(StoreError::Damaged(damage)), Some(repair)) = (&based, repair) else { break };
             lacking.retain(|path| *path == damage.path);
             lacking.push(damage.path.clone());
-            if lacking.len() > FETCHES_MAX {
+            if lacking.len() > SNAPSHOT_FETCHES_MAX {
                 break;
             }
 
@@ -82,8 +83,8 @@ impl<E: Env> Snapshots<E> {
     }
 }
 
-/// Everything that choosing a base needs.
-struct Opening<'a, E: Env> {
+/// The directories and settings needed to choose the saved state from which a group starts.
+struct BaseSelector<'a, E: Env> {
     env: &'a E,
     owner: FileOwner,
     dir: &'a Path,
@@ -92,16 +93,16 @@ struct Opening<'a, E: Env> {
     repair: Option<&'a Repair<E>>,
 }
 
-impl<E: Env> Opening<'_, E> {
-    /// Finds the best local base.
+impl<E: Env> BaseSelector<'_, E> {
+    /// Finds the newest usable saved state on this node.
     async fn base(&self, purged: Option<u64>, tree: Option<&Manifest>) -> Result<Base<E>, StoreError> {
         let (found, mut damage) = self.manifests().await?;
         // A tree below the log's beginning is no base, and opening it would cut the segments.
-        let mut based = self.tree(tree.filter(|tree| tree.index() >= purged), &found).await?;
+        let mut based = self.try_tree_as_base(tree.filter(|tree| tree.index() >= purged), &found).await?;
         let is_tree = based.is_some();
         let mut kept: Vec<SnapshotData> = vec![];
         for data in found.iter().rev() {
-            match Box::pin(self.whole(data, based.is_none(), &found)).await {
+            match Box::pin(self.check_snapshot(data, based.is_none(), &found)).await {
                 Ok(segments) => {
                     based = based.or(segments.map(|segments| (data.manifest.clone(), segments)));
                     kept.insert(0, data.clone());
@@ -130,23 +131,24 @@ impl<E: Env> Opening<'_, E> {
         stage::discard_stale(self.env, self.dir, self.owner, index).await?;
         let (manifest, segments) = match based {
             Some((manifest, segments)) => (Some(manifest), segments),
-            None => (None, self.segments(&[], &[]).await?),
+            None => (None, self.load_segments(&[], &[]).await?),
         };
         let newest = kept.last().filter(|_| !is_tree);
         let pages = newest.map(|data| RowPages::new(self.env.clone(), self.owner, data.rows.clone()));
         let rows = manifest.filter(|_| !is_tree).zip(pages);
         let snapshots = Snapshots::new(self.env.clone(), self.owner, self.dir.into(), self.segments_dir.into(), kept);
-        files::sweep_rows(self.env, &snapshots.dir, &snapshots.listed()).await?;
+        files::sweep_rows(self.env, &snapshots.dir, &snapshots.snapshots_in_use()).await?;
         Ok(Base { snapshots, rows, is_tree, segments })
     }
 
-    /// The valid manifests, oldest first.
+    /// Reads all snapshot manifests, and renames the damaged ones. Returns the valid snapshots, oldest first, and the
+    /// last damage found.
     async fn manifests(&self) -> Result<(Vec<SnapshotData>, Option<Damage>), StoreError> {
         let (mut found, mut damage) = (vec![], None);
         for name in files::manifests(self.env, self.dir).await? {
             let path = self.dir.join(name);
             match manifest::read(self.env, &path, self.owner).await {
-                Ok(read) => found.push(placed(read, path, self.dir, self.segments_dir)),
+                Ok(read) => found.push(installed_snapshot(read, path, self.dir, self.segments_dir)),
                 Err(StoreError::Damaged(error)) => {
                     self.set_aside(&path, &error).await?;
                     damage = Some(error);
@@ -157,15 +159,16 @@ impl<E: Env> Opening<'_, E> {
         Ok((found, damage))
     }
 
-    /// Uses the tree as the base, unless a snapshot is newer or the tree's segments are damaged.
-    async fn tree(
+    /// Opens the segments that belong to the tables on disk. Returns `None` if a snapshot is newer than the tables, or
+    /// if those segments are damaged.
+    async fn try_tree_as_base(
         &self,
         tree: Option<&Manifest>,
         found: &[SnapshotData],
     ) -> Result<Option<(Manifest, Segments<E>)>, StoreError> {
         let newest = found.last().and_then(SnapshotData::index);
         let Some(manifest) = tree.filter(|tree| tree.index() >= newest) else { return Ok(None) };
-        match self.segments(&manifest.segments, found).await {
+        match self.load_segments(&manifest.segments, found).await {
             Ok(segments) => Ok(Some((manifest.clone(), segments))),
             Err(StoreError::Damaged(error)) => {
                 tracing::warn!(group = %self.owner.group, error = %error.finding(), "cannot use the tables, trying a snapshot");
@@ -175,8 +178,9 @@ impl<E: Env> Opening<'_, E> {
         }
     }
 
-    /// Verifies a snapshot. If it is to be the base, verifies all its rows and opens its segments.
-    async fn whole(
+    /// Checks that a snapshot's files exist. If the group starts from this snapshot (`is_base`), also verifies all rows
+    /// and opens the segments.
+    async fn check_snapshot(
         &self,
         data: &SnapshotData,
         is_base: bool,
@@ -189,10 +193,14 @@ impl<E: Env> Opening<'_, E> {
             return Ok(None);
         }
         verify_rows(self.env, self.owner, data).await?;
-        self.segments(&data.manifest.segments, found).await.map(Some)
+        self.load_segments(&data.manifest.segments, found).await.map(Some)
     }
 
-    async fn segments(&self, manifest: &[SegmentEntry], found: &[SnapshotData]) -> Result<Segments<E>, StoreError> {
+    async fn load_segments(
+        &self,
+        manifest: &[SegmentEntry],
+        found: &[SnapshotData],
+    ) -> Result<Segments<E>, StoreError> {
         let keep = segments_of(found);
         let mut mended = BTreeSet::new();
         loop {
@@ -204,7 +212,7 @@ impl<E: Env> Opening<'_, E> {
             let damaged = damaged.filter(|entry| mended.insert(entry.id));
             let Some((repair, entry)) = self.repair.zip(damaged) else { return loaded };
             tracing::warn!(group = %self.owner.group, damage = %damage.finding(), "a segment is fetched from the other nodes");
-            let mut wanted = self.incomplete(manifest).await?;
+            let mut wanted = self.incomplete_segments(manifest).await?;
             wanted.retain(|other| mended.insert(other.id));
             wanted.insert(0, *entry);
             if !repair.early(Box::pin(repair.segments(self.owner.group, &wanted))).await? {
@@ -214,7 +222,7 @@ impl<E: Env> Opening<'_, E> {
     }
 
     /// The segments whose files are missing or too short, oldest first.
-    async fn incomplete(&self, manifest: &[SegmentEntry]) -> Result<Vec<SegmentEntry>, StoreError> {
+    async fn incomplete_segments(&self, manifest: &[SegmentEntry]) -> Result<Vec<SegmentEntry>, StoreError> {
         let mut incomplete = Vec::new();
         for entry in manifest {
             match open_whole(self.env, &segment_path(self.segments_dir, entry.id), entry.length).await {

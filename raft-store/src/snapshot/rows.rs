@@ -15,29 +15,29 @@ use crate::file_hash::{self, FileHasher, open_whole};
 use crate::segment::FileOwner;
 use crate::tables::RowSum;
 
-/// Rows per page: enough for few pages, few enough to hold in memory.
+/// Number of rows per page: large enough to need few pages, small enough to fit in memory.
 pub const PAGE_ROWS: usize = 1024;
-/// Bytes per read.
-const PIECE_BYTES: u64 = 1 << 20;
+/// Bytes per read of a row file.
+const READ_CHUNK_BYTES: u64 = 1 << 20;
 
 /// The source of a snapshot's rows, which must not change while the snapshot is written.
 pub trait RowSource: Send + Sync {
     /// Reads the first `limit` rows whose keys are greater than `after`. Empty after the last row.
     fn scan<'a>(&'a self, after: Option<&'a [u8]>, limit: usize) -> BoxFuture<'a, Result<RowPage, StoreError>>;
 
-    /// The average distance between rows that end a file, in bytes. Never 0.
+    /// Returns the average number of bytes between two rows at which a row file may end. Never 0.
     fn end_distance(&self) -> u64 {
         block::END_DISTANCE_BYTES
     }
 
-    /// Judges the sum of all rows that the snapshot's files hold. After an error, the snapshot is not finished.
+    /// Checks the hash, count and size of all rows that were written to the snapshot. An error makes the snapshot fail.
     fn check(&self, _sum: RowSum) -> Result<(), StoreError> {
         Ok(())
     }
 }
 
-/// Writes rows into files named after their hashes. They are durable once the directory is synced. Takes over the
-/// `unchanged` files that are still intact, and replaces those with the files of this snapshot.
+/// Writes `rows` into files that are named after their hashes, and that are durable once `dir` is synced. Reuses the
+/// `unchanged` files that are still intact. Afterwards `unchanged` lists the files of this snapshot.
 pub(super) async fn write<E: Env>(
     env: &E,
     dir: &Path,
@@ -74,7 +74,7 @@ pub(super) async fn write<E: Env>(
     Ok(writer.done.into_iter().map(|written| written.file).collect())
 }
 
-/// True if the file can be read and has its hash. Any other file is written again.
+/// Returns whether a row file is readable and has the expected hash. If not, it must be written again.
 async fn is_intact<E: Env>(env: &E, dir: &Path, expected: &RowsFile) -> bool {
     let length = expected.sum.length;
     let Ok(file) = open_whole(env, &dir.join(expected.name()), length).await else { return false };
@@ -88,12 +88,12 @@ struct RowsWriter<'a, E: Env> {
     owner: FileOwner,
     end_distance: u64,
     done: Vec<WrittenFile>,
-    open: Option<OpenRows<<E::Disk as Disk>::File>>,
+    open: Option<OpenRowFile<<E::Disk as Disk>::File>>,
     block: BlockBuilder,
 }
 
-/// The file that is being written.
-struct OpenRows<F> {
+/// The row file that is being written.
+struct OpenRowFile<F> {
     file: F,
     path: PathBuf,
     first_key: Bytes,
@@ -102,7 +102,7 @@ struct OpenRows<F> {
     hasher: FileHasher,
 }
 
-impl<F: DiskFile> OpenRows<F> {
+impl<F: DiskFile> OpenRowFile<F> {
     async fn put(&mut self, bytes: Bytes) -> Result<(), StoreError> {
         let at = self.hasher.length();
         self.hasher.update(&bytes);
@@ -140,13 +140,13 @@ impl<E: Env> RowsWriter<'_, E> {
         if is_last || open.hasher.length() >= FILE_BYTES { self.end_file().await } else { Ok(()) }
     }
 
-    async fn begin_file(&self, key: &Bytes) -> Result<OpenRows<<E::Disk as Disk>::File>, StoreError> {
+    async fn begin_file(&self, key: &Bytes) -> Result<OpenRowFile<<E::Disk as Disk>::File>, StoreError> {
         let path = self.dir.join(format!("rows-{}.tmp", self.done.len()));
         let file = self.env.disk().open(&path, OpenMode::Truncate).await.map_err(io_at("create", &path))?;
         let first_key = key.clone();
         let last_key = key.clone();
         let mut open =
-            OpenRows { file, path, first_key, last_key, sum: RowSum::default(), hasher: FileHasher::default() };
+            OpenRowFile { file, path, first_key, last_key, sum: RowSum::default(), hasher: FileHasher::default() };
         open.put(block::header(self.owner)).await?;
         Ok(open)
     }
@@ -156,7 +156,7 @@ impl<E: Env> RowsWriter<'_, E> {
         if self.block.rows() > 0 {
             open.put_block(&mut self.block, self.owner).await?;
         }
-        let OpenRows { file, path, first_key, last_key, sum, hasher } = open;
+        let OpenRowFile { file, path, first_key, last_key, sum, hasher } = open;
         // A failed sync loses only this file, which is written again and never synced again.
         file.sync_data().await.map_err(io_at("sync", &path))?;
         let file = RowsFile { first_key, rows: sum.rows, sum: hasher.sum() };
@@ -167,19 +167,19 @@ impl<E: Env> RowsWriter<'_, E> {
     }
 }
 
-/// The rows of a snapshot, page by page. Each page is verified, and each file as a whole once its last page
-/// was read. Do not rely on any row before the last page of all was read.
+/// Reads the rows of a snapshot page by page. Each page is verified, and each file's hash is verified after its last
+/// page. Do not rely on any row until all pages have been read.
 pub struct RowPages<E: Env> {
     env: E,
     owner: FileOwner,
     files: VecDeque<(RowsFile, PathBuf)>,
-    reading: Option<Reading<<E::Disk as Disk>::File>>,
+    reading: Option<RowFileReader<<E::Disk as Disk>::File>>,
     #[cfg(test)]
     memory: Option<RowPage>,
 }
 
-/// The file that is being read.
-struct Reading<F> {
+/// The row file that is being read.
+struct RowFileReader<F> {
     file: F,
     path: PathBuf,
     expected: RowsFile,
@@ -217,7 +217,7 @@ impl<E: Env> RowPages<E> {
         loop {
             let Some(reading) = &mut self.reading else {
                 let Some((expected, path)) = self.files.pop_front() else { return Ok(None) };
-                self.reading = Some(Reading::open(&self.env, self.owner, expected, path).await?);
+                self.reading = Some(RowFileReader::open(&self.env, self.owner, expected, path).await?);
                 continue;
             };
             match reading.page(self.owner).await? {
@@ -228,7 +228,7 @@ impl<E: Env> RowPages<E> {
     }
 }
 
-impl<F: DiskFile> Reading<F> {
+impl<F: DiskFile> RowFileReader<F> {
     async fn open<E: Env>(env: &E, owner: FileOwner, expected: RowsFile, path: PathBuf) -> Result<Self, StoreError>
     where
         E::Disk: Disk<File = F>,
@@ -236,7 +236,7 @@ impl<F: DiskFile> Reading<F> {
         let file = open_whole(env, &path, expected.sum.length).await?;
         let (rest, hasher) = (Bytes::new(), FileHasher::default());
         let mut reading = Self { file, path, expected, hasher, rows: 0, rest, at: 0 };
-        reading.more().await?;
+        reading.read_next_chunk().await?;
         let header = reading.rest.split_to(HEADER_BYTES.min(reading.rest.len()));
         block::check_header(owner, &header).map_err(|found| reading.damaged(found, "a file of rows of this group"))?;
         reading.at = HEADER_BYTES as u64;
@@ -261,13 +261,13 @@ impl<F: DiskFile> Reading<F> {
                     }
                 };
             }
-            self.more().await?;
+            self.read_next_chunk().await?;
         }
     }
 
-    async fn more(&mut self) -> Result<(), StoreError> {
+    async fn read_next_chunk(&mut self) -> Result<(), StoreError> {
         let from = self.hasher.length();
-        let piece = PIECE_BYTES.min(self.expected.sum.length - from) as usize;
+        let piece = READ_CHUNK_BYTES.min(self.expected.sum.length - from) as usize;
         let piece = self.file.read_at(from, piece).await.map_err(io_at("read", &self.path))?;
         self.hasher.update(&piece);
         if self.rest.is_empty() {

@@ -1,10 +1,10 @@
-//! Installing a snapshot from another node.
+//! Collects and installs a snapshot from another node.
 //!
-//! Its files are collected in `staging`, each under its final name (with `.part` appended until it is
-//! complete), beside the `manifest` of the offer. They survive a broken connection and a restart, and are
-//! compared with the next offer from any node: equal bytes are kept, others removed. Once everything is
-//! there, verified and synced, `manifest` is renamed to `commit`. From then on the snapshot counts, and the
-//! rest (moving the files to their places) is repeated at the start after a crash.
+//! The files are collected in the directory `staging`, next to the offered `manifest`. Each has its final name, with
+//! `.part` appended until it is complete. They survive a broken connection and a restart: bytes that match the next
+//! offer from any node are kept, and others are removed. Once all files are verified and synced, `manifest` is renamed
+//! to `commit`, which installs the snapshot. The files are then moved to their final places, and after a crash the next
+//! start finishes that move.
 
 use std::path::{Path, PathBuf};
 
@@ -18,14 +18,14 @@ use crate::error::{Damage, StoreError, io_at};
 use crate::file_hash::{self, FileHasher, FileSum, open_whole};
 use crate::segment::{FileOwner, SegmentEntry, segment_path};
 
-const STAGING: &str = "staging";
-const MANIFEST: &str = "manifest";
-const COMMIT: &str = "commit";
-const PART: &str = ".part";
-/// Bytes per read.
-const PIECE_BYTES: u64 = 1 << 20;
+const STAGING_DIR: &str = "staging";
+const STAGED_MANIFEST_FILE: &str = "manifest";
+const COMMITTED_MANIFEST_FILE: &str = "commit";
+const PARTIAL_FILE_SUFFIX: &str = ".part";
+/// Bytes per read while a file is copied.
+const READ_CHUNK_BYTES: u64 = 1 << 20;
 
-/// The directory in which a snapshot is collected.
+/// A snapshot whose files are being collected in the staging directory.
 pub(crate) struct Staging<E: Env> {
     env: E,
     dir: PathBuf,
@@ -44,16 +44,16 @@ pub(crate) struct StagedFile<E: Env> {
 }
 
 pub(super) fn staging_dir(snapshots: &Path) -> PathBuf {
-    snapshots.join(STAGING)
+    snapshots.join(STAGING_DIR)
 }
 
 pub(super) fn is_staged(snapshots: &Path, data: &SnapshotData) -> bool {
-    data.path == staging_dir(snapshots).join(MANIFEST)
+    data.path == staging_dir(snapshots).join(STAGED_MANIFEST_FILE)
 }
 
 impl<E: Env> Staging<E> {
-    /// Starts to collect the snapshot with the manifest `encoded`, and uses the files that exist already.
-    /// `own` tells which segment files are in their final places.
+    /// Starts collecting the snapshot with the manifest `encoded`, and reuses files that already exist. `own` tells
+    /// whether this node already has a segment file in its final place.
     pub async fn begin(
         env: &E,
         snapshots: &Path,
@@ -63,7 +63,7 @@ impl<E: Env> Staging<E> {
         own: impl Fn(&SegmentEntry) -> bool,
     ) -> Result<Self, StoreError> {
         let dir = staging_dir(snapshots);
-        let path = dir.join(MANIFEST);
+        let path = dir.join(STAGED_MANIFEST_FILE);
         let damaged = |found| Damage::new(&path, 0, found, "the manifest of a snapshot of this group");
         let (manifest, rows) = manifest::decode(owner, &encoded).map_err(damaged)?;
         create_dir_durable(env.disk(), &dir).await.map_err(io_at("create", &dir))?;
@@ -72,7 +72,7 @@ impl<E: Env> Staging<E> {
             // The file belongs to a snapshot of this node, or was moved here by an interrupted install.
             let here = snapshots.join(file.name());
             let exists = env.disk().exists(&here).await.map_err(io_at("look for", &here))?;
-            let whole = exists && sum(env, &here, file.sum.length).await? == Some(file.sum);
+            let whole = exists && hash_file_prefix(env, &here, file.sum.length).await? == Some(file.sum);
             let there = dir.join(file.name());
             placed.push((file, if whole { here } else { there }));
         }
@@ -83,9 +83,11 @@ impl<E: Env> Staging<E> {
         let segments = manifest.segments.iter().map(segment).collect();
         let data = SnapshotData::of(SnapshotFiles { manifest, rows: placed, encoded, path, segments });
         let staging = Self { env: env.clone(), dir, owner, data };
-        staging.clear_others().await?;
+        staging.remove_unlisted_files().await?;
         let SnapshotFiles { encoded, path, .. } = &**staging.data();
-        write_whole(env.disk(), &staging.dir, MANIFEST, encoded.clone()).await.map_err(io_at("write", path))?;
+        write_whole(env.disk(), &staging.dir, STAGED_MANIFEST_FILE, encoded.clone())
+            .await
+            .map_err(io_at("write", path))?;
         Ok(staging)
     }
 
@@ -95,10 +97,10 @@ impl<E: Env> Staging<E> {
     }
 
     /// Removes files that do not belong to this snapshot.
-    async fn clear_others(&self) -> Result<(), StoreError> {
+    async fn remove_unlisted_files(&self) -> Result<(), StoreError> {
         let names = self.env.disk().list(&self.dir).await.map_err(io_at("list", &self.dir))?;
         for path in names.into_iter().map(|name| self.dir.join(name)) {
-            let whole = path.to_string_lossy().strip_suffix(PART).map_or(path.clone(), PathBuf::from);
+            let whole = path.to_string_lossy().strip_suffix(PARTIAL_FILE_SUFFIX).map_or(path.clone(), PathBuf::from);
             if !self.data.files().any(|(of, _)| *of == whole) {
                 self.env.disk().remove_file(&path).await.map_err(io_at("remove", &path))?;
             }
@@ -106,12 +108,12 @@ impl<E: Env> Staging<E> {
         Ok(())
     }
 
-    /// Bytes that must still be written to the disk.
+    /// Returns the number of bytes that must still be written to complete the snapshot.
     pub async fn missing_bytes(&self) -> Result<u64, StoreError> {
         let mut missing = 0;
         for (path, expected) in self.data.files().filter(|(path, _)| path.parent() == Some(&self.dir)) {
             // Wrong bytes in existing files are overwritten.
-            let there = self.length(path).await?.max(self.length(&part_of(path)).await?);
+            let there = self.length(path).await?.max(self.length(&partial_path(path)).await?);
             missing += expected.length.saturating_sub(there);
         }
         Ok(missing)
@@ -126,7 +128,8 @@ impl<E: Env> Staging<E> {
         file.len().await.map_err(io_at("measure", path))
     }
 
-    /// True if a file is complete, either in its final place or from an earlier transfer.
+    /// Returns whether the file needs no transfer, because this node already has it or an earlier transfer has
+    /// completed it.
     pub async fn has(&self, path: &Path, expected: FileSum) -> Result<bool, StoreError> {
         if path.parent() != Some(&self.dir) {
             return Ok(true);
@@ -134,30 +137,31 @@ impl<E: Env> Staging<E> {
         if !self.env.disk().exists(path).await.map_err(io_at("look for", path))? {
             return Ok(false);
         }
-        if sum(&self.env, path, expected.length).await? == Some(expected) {
+        if hash_file_prefix(&self.env, path, expected.length).await? == Some(expected) {
             return Ok(true);
         }
         // The file is from an earlier offer, and the segment has grown since. Its beginning may still be
         // right.
-        let part = part_of(path);
+        let part = partial_path(path);
         self.env.disk().rename(path, &part).await.map_err(io_at("rename", path))?;
         Ok(false)
     }
 
-    /// Opens a file to continue receiving it. Hashes the bytes that were received before; if there are none,
-    /// copies those of `seed`.
+    /// Opens a file to start or resume receiving it, and hashes the bytes received so far. If there are none, starts
+    /// with a copy of the local file `seed`.
     pub async fn file(&self, path: &Path, expected: FileSum, seed: Option<&Path>) -> Result<StagedFile<E>, StoreError> {
-        let (env, part) = (self.env.clone(), part_of(path));
+        let (env, part) = (self.env.clone(), partial_path(path));
         let file = env.disk().open(&part, OpenMode::Create).await.map_err(io_at("create", &part))?;
         let mut file = StagedFile { env, file, path: path.into(), part, expected, hasher: FileHasher::default() };
-        file.count().await?;
+        file.hash_existing_bytes().await?;
         if let Some(seed) = seed.filter(|_| file.hasher.length() == 0) {
             file.copy(seed, true).await?;
         }
         Ok(file)
     }
 
-    /// Verifies that rows and segments belong together. All files must be complete.
+    /// Verifies the rows against the manifest's state hash, and syncs the staging directory. All files must be
+    /// complete.
     pub async fn complete(&self) -> Result<SnapshotData, StoreError> {
         verify_rows(&self.env, self.owner, &self.data).await?;
         self.env.disk().sync_dir(&self.dir).await.map_err(io_at("sync", &self.dir))?;
@@ -170,7 +174,7 @@ impl<E: Env> Staging<E> {
         commit(&self.env, &data.encoded, snapshots, segments_dir, self.owner).await.map(drop)
     }
 
-    /// Collects the files of a snapshot that is on this disk.
+    /// Collects the files by copying them from `from`, the same snapshot elsewhere on this machine.
     pub(super) async fn copy_from(&self, from: &SnapshotData) -> Result<SnapshotData, StoreError> {
         let sources: Vec<_> = from.files().map(|(path, _)| path.to_path_buf()).collect();
         for ((path, expected), source) in self.data.files().zip(sources) {
@@ -186,15 +190,15 @@ impl<E: Env> Staging<E> {
     }
 }
 
-fn part_of(path: &Path) -> PathBuf {
+fn partial_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(PART);
+    name.push(PARTIAL_FILE_SUFFIX);
     name.into()
 }
 
 impl<E: Env> StagedFile<E> {
     /// Hashes the bytes that were received before a restart.
-    async fn count(&mut self) -> Result<(), StoreError> {
+    async fn hash_existing_bytes(&mut self) -> Result<(), StoreError> {
         let length = self.file.len().await.map_err(io_at("measure", &self.part))?.min(self.expected.length);
         file_hash::read(&mut self.hasher, &self.file, length).await.map_err(io_at("read", &self.part))
     }
@@ -207,24 +211,24 @@ impl<E: Env> StagedFile<E> {
         };
         let length = source.len().await.map_err(io_at("measure", from))?.min(self.expected.length);
         while self.hasher.length() < length {
-            let (at, piece) = (self.hasher.length(), PIECE_BYTES.min(length - self.hasher.length()));
+            let (at, piece) = (self.hasher.length(), READ_CHUNK_BYTES.min(length - self.hasher.length()));
             let bytes = source.read_at(at, piece as usize).await.map_err(io_at("read", from))?;
             self.write(bytes).await?;
         }
         Ok(())
     }
 
-    /// The hashes of the complete blocks so far. The sender tells how many of them are right.
+    /// Returns the hashes of the complete blocks received so far. The sender compares them to find where to resume.
     pub fn blocks(&self) -> Vec<[u8; 32]> {
         self.hasher.whole_blocks().to_vec()
     }
 
-    /// Keeps only the bytes before `length`, a multiple of the block size.
+    /// Discards the bytes from the offset `length` on, which must be a multiple of the block size.
     pub fn cut(&mut self, length: u64) -> Result<(), String> {
         self.hasher.cut(length)
     }
 
-    /// Number of bytes so far.
+    /// Returns the number of bytes received so far.
     pub fn length(&self) -> u64 {
         self.hasher.length()
     }
@@ -234,7 +238,7 @@ impl<E: Env> StagedFile<E> {
         self.is_full() && self.hasher.sum() == self.expected
     }
 
-    /// True if all bytes are there, right or wrong.
+    /// Returns whether the file has its expected length. The hash is not checked.
     pub fn is_full(&self) -> bool {
         self.length() == self.expected.length
     }
@@ -266,7 +270,7 @@ impl<E: Env> StagedFile<E> {
 }
 
 /// The length and hash of the first `length` bytes of a file; `None` if it is shorter.
-async fn sum<E: Env>(env: &E, path: &Path, length: u64) -> Result<Option<FileSum>, StoreError> {
+async fn hash_file_prefix<E: Env>(env: &E, path: &Path, length: u64) -> Result<Option<FileSum>, StoreError> {
     let file = env.disk().open(path, OpenMode::Read).await.map_err(io_at("open", path))?;
     if file.len().await.map_err(io_at("measure", path))? < length {
         return Ok(None);
@@ -285,12 +289,12 @@ pub(super) async fn commit<E: Env>(
     owner: FileOwner,
 ) -> Result<PathBuf, StoreError> {
     let staged = staging_dir(snapshots);
-    let decided = staged.join(COMMIT);
-    let (_, _, found) = manifest::read(env, &staged.join(MANIFEST), owner).await?;
+    let decided = staged.join(COMMITTED_MANIFEST_FILE);
+    let (_, _, found) = manifest::read(env, &staged.join(STAGED_MANIFEST_FILE), owner).await?;
     if found != encoded {
         return Err(Damage::new(&staged, 0, "another snapshot", "the snapshot that is being installed").into());
     }
-    env.disk().rename(&staged.join(MANIFEST), &decided).await.map_err(io_at("rename", &decided))?;
+    env.disk().rename(&staged.join(STAGED_MANIFEST_FILE), &decided).await.map_err(io_at("rename", &decided))?;
     env.disk().sync_dir(&staged).await.map_err(io_at("sync", &staged))?;
     move_files(env, snapshots, segments_dir, owner).await
 }
@@ -302,7 +306,7 @@ async fn move_files<E: Env>(
     owner: FileOwner,
 ) -> Result<PathBuf, StoreError> {
     let staged = staging_dir(snapshots);
-    let decided = staged.join(COMMIT);
+    let decided = staged.join(COMMITTED_MANIFEST_FILE);
     let (manifest, rows, _) = manifest::read(env, &decided, owner).await?;
     let rows = rows.iter().map(|file| (staged.join(file.name()), snapshots.join(file.name())));
     let segments = manifest.segments.iter();
@@ -321,8 +325,8 @@ async fn move_files<E: Env>(
     Ok(path)
 }
 
-/// Finishes a committed install at the start of a node. Keeps an unfinished collection if its manifest is
-/// readable.
+/// Finishes installing a snapshot that was committed before a crash. An uncommitted snapshot is kept for resuming if
+/// its manifest is readable, and removed otherwise.
 pub(super) async fn resume<E: Env>(
     env: &E,
     snapshots: &Path,
@@ -330,7 +334,7 @@ pub(super) async fn resume<E: Env>(
     owner: FileOwner,
 ) -> Result<(), StoreError> {
     let staged = staging_dir(snapshots);
-    let decided = staged.join(COMMIT);
+    let decided = staged.join(COMMITTED_MANIFEST_FILE);
     if env.disk().exists(&decided).await.map_err(io_at("look for", &decided))? {
         return move_files(env, snapshots, segments_dir, owner).await.map(drop);
     }
@@ -342,7 +346,7 @@ pub(super) async fn resume<E: Env>(
 
 /// The manifest of the snapshot that is being collected; `None` if there is none or it is damaged.
 async fn staged_manifest<E: Env>(env: &E, snapshots: &Path, owner: FileOwner) -> Result<Option<Manifest>, StoreError> {
-    let path = staging_dir(snapshots).join(MANIFEST);
+    let path = staging_dir(snapshots).join(STAGED_MANIFEST_FILE);
     if !env.disk().exists(&path).await.map_err(io_at("look for", &path))? {
         return Ok(None);
     }
@@ -353,7 +357,7 @@ async fn staged_manifest<E: Env>(env: &E, snapshots: &Path, owner: FileOwner) ->
     }
 }
 
-/// Removes a collected snapshot that is no longer ahead of `index`.
+/// Removes the staged snapshot if it is not newer than `index`.
 pub(super) async fn discard_stale<E: Env>(
     env: &E,
     snapshots: &Path,

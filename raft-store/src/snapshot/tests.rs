@@ -281,10 +281,10 @@ async fn files_stay_while_a_snapshot_is_on_its_way() {
 async fn an_offer_ends_the_earlier_ones_that_still_wait() {
     let dir = tempfile::tempdir().expect("tempdir");
     let base = open(dir.path(), None).await.expect("blank");
-    let (_, turn) = base.snapshots.offered().await;
-    let mut first = Box::pin(base.snapshots.offered());
+    let (_, turn) = base.snapshots.begin_receiving().await;
+    let mut first = Box::pin(base.snapshots.begin_receiving());
     assert!(futures::poll!(first.as_mut()).is_pending());
-    let mut second = Box::pin(base.snapshots.offered());
+    let mut second = Box::pin(base.snapshots.begin_receiving());
     assert!(futures::poll!(second.as_mut()).is_pending());
     drop(turn);
     let (mut offers, turn) = first.await;

@@ -1,5 +1,5 @@
-//! The files of rows that the next snapshot can take over from the last one. Without them, every snapshot would
-//! read and write the rows of all quiet rooms.
+//! Tracks which row files the next snapshot can reuse from the last one. Without this, every snapshot would read and
+//! write the rows of all idle rooms.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::manifest::RowsFile;
 use crate::tables::RowSum;
 
-/// A file of rows, with what its manifest does not record.
+/// A row file that a snapshot has written, with the last key and the row sum, which the manifest does not record.
 #[derive(Clone)]
 pub(super) struct WrittenFile {
     pub file: RowsFile,
@@ -17,10 +17,10 @@ pub(super) struct WrittenFile {
     pub sum: RowSum,
 }
 
-/// Files between whose first and last key no row has changed since they were written.
+/// The row files in whose key range no row has changed since they were written.
 #[derive(Default)]
 pub struct UnchangedFiles {
-    /// The distance by which the ends of the files were chosen.
+    /// The average distance in bytes between possible file ends with which these files were written.
     end_distance: u64,
     by_first_key: BTreeMap<Bytes, WrittenFile>,
 }
@@ -31,7 +31,8 @@ impl UnchangedFiles {
         Self { end_distance, by_first_key }
     }
 
-    /// Forgets the file into which a row belongs that is added, changed or removed.
+    /// Records that the row `key` was added, changed or removed. The file whose key range contains it can no longer be
+    /// reused.
     pub fn note_change(&mut self, key: &[u8]) {
         let before = self.by_first_key.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
         if let Some((first_key, _)) = before.filter(|(_, written)| *key <= written.last_key[..]) {
@@ -40,7 +41,7 @@ impl UnchangedFiles {
         }
     }
 
-    /// The file that a writer with this distance would write from the row `key` on.
+    /// Returns the reusable file that starts with the row `key`, if it was written with the same `end_distance`.
     pub(super) fn starting_at(&self, key: &[u8], end_distance: u64) -> Option<&WrittenFile> {
         self.by_first_key.get(key).filter(|_| end_distance == self.end_distance)
     }

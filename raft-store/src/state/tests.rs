@@ -66,7 +66,7 @@ async fn a_followers_apply_lets_the_log_be_written_first() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut machine = machine(dir.path(), ReplicaConfig::default()).await;
     let replica = machine.replica.clone();
-    let applied = || replica.coverage().last_log_id.map(|id| id.index);
+    let applied = || replica.applied_meta().last_log_id.map(|id| id.index);
     let create = entry(1, Person::new("ada").create(ROOM));
     let mut applying = std::pin::pin!(machine.apply(futures::stream::iter([Ok((create, None))])));
     assert!(futures::poll!(&mut applying).is_pending());

@@ -16,16 +16,18 @@ use crate::wal::WalConfig;
 
 /// Interval at which a leader without a majority asks for votes again, unless its lease and an election take
 /// longer.
-const QUORUM_LOSS_PROBE: Duration = Duration::from_secs(2);
+const QUORUM_LOSS_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The timing of Raft. Between distant nodes, four round trips are added to the lease.
+/// Raft's heartbeat interval and election timeouts. Between distant nodes, four round trips are added to the leader's
+/// lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
     /// Interval of a leader's heartbeats.
     pub heartbeat: Duration,
-    /// Shortest time without a leader before a follower stands for election.
+    /// Minimum time without a leader before a follower stands for election.
     pub election_min: Duration,
-    /// Longest such time; also the leader's lease.
+    /// Maximum time without a leader before a follower stands for election. This is also the length of the leader's
+    /// lease.
     pub election_max: Duration,
 }
 
@@ -47,49 +49,49 @@ impl Default for RaftTiming {
 pub struct StoreConfig {
     /// The node's data directory.
     pub dir: PathBuf,
-    /// The other nodes, as far as they are known at the start. Damaged data is fetched from them.
+    /// The other nodes that are known at startup. Intact copies of damaged data are fetched from them.
     pub peers: Vec<NodeId>,
     /// Number of groups: shards + 1. Fixed when the cluster is formed ([`Agreed`](crate::identity::Agreed)).
     pub groups: u32,
-    /// The write-ahead log.
+    /// The settings of the write-ahead log.
     pub wal: WalConfig,
     /// The timing of Raft, the same on all nodes.
     pub raft: RaftTiming,
     /// Bytes of a group's log after which a snapshot is built; up to four times as many for a group with many
     /// rows.
     pub snapshot_log_bytes: u64,
-    /// Bytes of a group's log after which a checkpoint of its tables is written. A start replays no more than
-    /// that.
+    /// Bytes of a group's log after which a checkpoint of its tables is written. This limits how much log a restart
+    /// replays.
     pub checkpoint_log_bytes: u64,
-    /// Bytes of changed rows in memory at which a group's checkpoint is written. The group waits for the
-    /// checkpoint at twice as many.
+    /// Bytes of changed rows in memory that trigger a group's checkpoint. At twice this amount, the group waits for the
+    /// checkpoint.
     pub overlay_bytes: usize,
     /// Memory for rows that were read from the trees, in bytes, shared by all groups.
     pub row_cache_bytes: usize,
     /// Memory for pages of the trees, in bytes, shared by all groups.
     pub tree_cache_bytes: u64,
-    /// Largest tree, in bytes of rows, that is verified before the node starts; larger ones are verified
-    /// while it runs.
+    /// Maximum size of a tree, in bytes of rows, that is verified before the node starts. Larger trees are verified in
+    /// the background.
     pub tree_check_bytes: u64,
-    /// Memory for the newest messages, in bytes, shared by all groups. Subscribers that keep up read no
-    /// files.
+    /// Memory for caching the newest messages, in bytes, shared by all groups. Subscribers that keep up are served from
+    /// this cache.
     pub timeline_tail_bytes: u64,
-    /// Size at which segments are cut, in bytes; the same on all nodes for ever
+    /// Size in bytes at which a segment file is sealed. It must be the same on all nodes and can never change
     /// ([`Agreed`](crate::identity::Agreed)).
     pub segment_bytes: u64,
-    /// Limit on the rate of all snapshots that are sent to other nodes, so that publishing goes on meanwhile.
+    /// Limit on the combined rate at which snapshots are sent to other nodes, so that they do not starve publishing.
     pub snapshot_bytes_per_second: u64,
     /// Limit on the rate at which all groups together read segments in order to rewrite them.
     pub compaction_bytes_per_second: u64,
     /// Limit on the rate at which sealed segments are verified in the background; 0 turns this off. A full
     /// round takes an hour or more.
     pub scrub_bytes_per_second: u64,
-    /// Longest time for a write of the log. After it, the disk counts as hanging and the process must end.
+    /// Timeout for one write to the log. If it expires, the disk is considered hung and the process must exit.
     pub disk_patience: Duration,
-    /// Free bytes of the disk below which the node accepts less.
+    /// The thresholds of free disk space below which the node refuses writes.
     pub space: SpaceMarks,
-    /// Continues each group with this node alone, after the other nodes were lost for good with whatever only
-    /// they had.
+    /// If true, makes this node the only member of each group. This is for when all other nodes are permanently lost;
+    /// entries that only they had are lost too.
     pub recover: bool,
     /// Lets a restarted leader stand for election at once, before the other nodes have confirmed that its
     /// directory is no older copy. Exists only for tests.
@@ -124,13 +126,13 @@ impl Default for StoreConfig {
 }
 
 impl StoreConfig {
-    /// Growth of the whole log after which all groups are asked for a snapshot; some busy groups have built
-    /// theirs by then.
+    /// Returns by how many bytes the shared write-ahead log may grow before every group is asked for a snapshot. Busy
+    /// groups have usually built their own by then.
     pub(super) fn trim_log_bytes(&self) -> u64 {
         self.snapshot_log_bytes.saturating_mul(4)
     }
 
-    /// The share of one group.
+    /// Returns the settings for one group's replica, which gets an equal share of the caches.
     pub(crate) fn replica(&self) -> ReplicaConfig {
         let groups = self.groups.max(1);
         ReplicaConfig {
@@ -169,7 +171,7 @@ impl StoreConfig {
             // Enabled once the others have said what they know of this node's log.
             enable_elect: false,
             // Without it, an old leader that reaches one member of a majority would block elections for ever.
-            quorum_loss_probe_interval: Some(millis(QUORUM_LOSS_PROBE.max(2 * self.raft.election_max))),
+            quorum_loss_probe_interval: Some(millis(QUORUM_LOSS_PROBE_INTERVAL.max(2 * self.raft.election_max))),
             max_payload_entries: 1024,
             purge_batch_size: 1024,
             install_snapshot_timeout: 30_000,

@@ -1,10 +1,9 @@
-//! Recovery of a node whose peers were lost for good, so that no majority is left to agree on anything: it
-//! continues alone (`unibus-node recover`).
+//! Lets a node continue alone after its peers are permanently lost and no majority is left (`unibus-node recover`).
 //!
-//! The node writes entries into its own log that Raft would not let it write: a membership without the
-//! others, in a term above all that it knows. Everything before them in the log is committed with them, even
-//! entries that the others never confirmed; entries that only the others had are lost. Consul (`peers.json`)
-//! and etcd (`--force-new-cluster`) do the same. It may be repeated.
+//! The node bypasses Raft and appends to its own log a membership without the other nodes, in a term above all that it
+//! knows. This commits every earlier entry in its log, even those that the others never acknowledged. Entries that only
+//! the others had are lost. Consul (`peers.json`) and etcd (`--force-new-cluster`) do the same. A recovery may be
+//! repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,8 +17,13 @@ use crate::log::to_wal;
 use crate::types::{Entry, Member, Membership, Payload, Proposal, Vote, log_id};
 use crate::wal::GroupLog;
 
-/// Writes the recovery entries. Called before Raft opens the log, with the same `at_ms` for all groups.
-pub(super) async fn go_on_alone<E: Env>(log: &GroupLog<E>, identity: &Identity, at_ms: u64) -> io::Result<()> {
+/// Appends the entries that make this node the group's only member. Call it before Raft opens the log, with the same
+/// `at_ms` for all groups.
+pub(super) async fn append_sole_member_entries<E: Env>(
+    log: &GroupLog<E>,
+    identity: &Identity,
+    at_ms: u64,
+) -> io::Result<()> {
     let state = log.state();
     let last =
         state.last.ok_or_else(|| io::Error::other("it is empty: this node never belonged to a formed cluster"))?;

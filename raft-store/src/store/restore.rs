@@ -1,8 +1,8 @@
-//! The data directories of a new cluster that continues from a backup.
+//! Creates the data directories of a cluster that is restored from a backup.
 //!
-//! Each directory gets the snapshots as they are, and a log that goes on after them with two entries per group: a
-//! membership of the new nodes, and a [`Recovery`]. These are equal in all directories, so the nodes start as if they
-//! had all stopped at the same moment.
+//! Each directory gets the backup's snapshots unchanged, and a log with two further entries per group: a membership of
+//! the new nodes, and a [`Recovery`]. These entries are equal in all directories, so the nodes start as if they had all
+//! stopped at the same moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,7 +23,8 @@ use crate::snapshot::{self, RowPages, SnapshotData};
 use crate::types::{Entry, Member, Membership, Payload, Proposal, Vote, log_id};
 use crate::wal::{GroupLog, WalConfig};
 
-/// Size of the log's first file, which has only these entries; the node adds files of its usual size.
+/// Size of the first write-ahead log file of a restored node, which holds only a few entries. Later files have the
+/// usual size.
 const WAL_FILE_BYTES: u64 = 256 << 10;
 
 /// The snapshot of a group in a backup.
@@ -33,8 +34,8 @@ pub struct SavedSnapshot {
 }
 
 impl SavedSnapshot {
-    /// Reads the manifest of a group, which stands in the file `record`. `place` returns the path of the file with a
-    /// hash.
+    /// Decodes a group's snapshot `manifest`, which was read from the file `record`. `place` maps a file's length and
+    /// hash to its path in the backup.
     pub fn read(
         (cluster, group): (ClusterId, GroupId),
         manifest: Bytes,
@@ -45,26 +46,26 @@ impl SavedSnapshot {
         Ok(Self { owner, data: SnapshotData::of_backup(owner, manifest, record.into(), place)? })
     }
 
-    /// The rows, page by page.
+    /// Returns a reader for the snapshot's rows.
     pub fn rows<E: Env>(&self, env: &E) -> RowPages<E> {
         RowPages::new(env.clone(), self.owner, self.data.rows.clone())
     }
 }
 
-/// The beginning of a new cluster, the same for all its nodes.
+/// The initial state of a cluster that is restored from a backup. It is the same for all nodes.
 pub struct Restored {
     /// The snapshots of all groups.
     pub snapshots: Vec<SavedSnapshot>,
-    /// The new nodes with their directories.
+    /// The new nodes, with the ids of their data directories.
     pub members: BTreeMap<NodeId, DirectoryId>,
-    /// The entry that each group continues with.
+    /// The command that is appended to each group's log after the new membership.
     pub recovery: Recovery,
-    /// Its time, in milliseconds since the Unix epoch.
+    /// The log time of the `recovery` entry, in milliseconds since the Unix epoch.
     pub at_ms: u64,
 }
 
 impl Restored {
-    /// Fills the directory `config.dir` of the node `identity`, which was just minted.
+    /// Writes the snapshots and the log into `config.dir`, the newly created data directory of the node `identity`.
     pub async fn fill<E: Env>(&self, env: &E, identity: &Identity, config: &StoreConfig) -> Result<(), StoreError> {
         for SavedSnapshot { owner, data } in &self.snapshots {
             Box::pin(snapshot::import(env, &group_dir(&config.dir, owner.group), *owner, data)).await?;
@@ -72,7 +73,7 @@ impl Restored {
         let wal = WalConfig { file_bytes: WAL_FILE_BYTES, spare_files: 0, ..config.wal.clone() };
         let config = StoreConfig { wal, ..config.clone() };
         let wal = open_wal(env, identity, &config).await?;
-        Agreed::of(&config).keep(env, &config.dir, true).await?;
+        Agreed::of(&config).check_and_save(env, &config.dir, true).await?;
         for SavedSnapshot { owner, data } in &self.snapshots {
             self.begin_log(&wal.group(owner.group), data).await.map_err(io_at("write the log in", &config.dir))?;
         }

@@ -20,33 +20,34 @@ use crate::space::SpaceLevel;
 use crate::wal::Wal;
 use crate::watched::WatchReceiverOf;
 
-/// Interval between checks.
-const PERIOD: Duration = Duration::from_secs(1);
-/// Longest wait for the entry of an idle group. It is not urgent: without a quorum, the next round proposes
-/// it again.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Interval between checks for disk space that snapshots could free.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for committing the empty entry of an idle group. Without a quorum, the next round simply proposes it again.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Shortest interval between snapshots of a group that are built only to free space. While the disk is not
-/// full, regular snapshots mostly come first.
-const SPARE_PERIOD: Duration = Duration::from_secs(10);
-/// The same interval while messages are refused for lack of space.
-const SPARE_PERIOD_FULL: Duration = Duration::from_secs(2);
+/// Minimum interval between a group's snapshots that are built only to free disk space. While the disk is not full, a
+/// regular snapshot usually comes first.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between snapshots that are built to free disk space, while the disk is so full that messages are
+/// refused.
+const RECLAIM_INTERVAL_DISK_FULL: Duration = Duration::from_secs(2);
 
-/// While the disk is not full, only every fifth check looks for dropped segments.
-const SPARE_LOOKS: u32 = 5;
-/// Bytes that must be freed per byte of rows written; with fewer, such snapshots are built less often.
-const SPARE_PER_ROW: u64 = 4;
+/// While the disk is not full, only one in this many checks looks for dropped segments.
+const POLLS_PER_RECLAIM_CHECK: u32 = 5;
+/// A snapshot that is built to free space should free this many bytes per byte of rows that it writes. If it frees
+/// less, such snapshots are built less often.
+const RECLAIMED_BYTES_PER_ROW_BYTE: u64 = 4;
 
-/// Number of log files that are in use at least.
+/// Number of write-ahead log files that are assumed to stay in use however much is purged.
 const LOG_FILES_MIN: usize = 2;
-/// Rounds of snapshots for a full disk. Two snapshots of each group purge the log up to now; the third round
-/// is for a follower that missed the idle leader's entry in one of them.
-const FULL_ROUNDS: u32 = 3;
-/// Shortest interval between these rounds.
-const FULL_ROUND_PERIOD: Duration = Duration::from_secs(5);
+/// Number of times that all groups are asked for a snapshot when the disk is full. Two snapshots let a group purge its
+/// log up to the present. The third is for a follower that had not yet applied an idle leader's empty entry.
+const DISK_FULL_SNAPSHOT_ROUNDS: u32 = 3;
+/// Minimum interval between two requests for snapshots of all groups on a full disk.
+const DISK_FULL_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Frees such space until the store stops. `log_bytes` is the growth of the whole log between two rounds of
-/// snapshots, `file_bytes` the size of its files.
+/// Requests snapshots that free old log files and dropped segments, until the store stops. `log_bytes` is the growth of
+/// the shared log between two rounds of snapshots, and `file_bytes` is the size of one log file.
 pub(super) async fn run<E: Env>(
     wal: Wal<E>,
     groups: Vec<Group<E>>,
@@ -60,101 +61,111 @@ pub(super) async fn run<E: Env>(
         tokio::select! {
             biased;
             _ = stop.changed() => return,
-            () = pause::<E>(PERIOD) => {}
+            () = pause::<E>(POLL_INTERVAL) => {}
         }
         let is_full = groups.first().is_some_and(|group| group.space().level() >= SpaceLevel::Low);
-        log.look(&groups, is_full).await;
-        if is_full || look.is_multiple_of(SPARE_LOOKS) {
-            groups.iter().for_each(|group| look_for_spare(group, is_full, &mut spare));
+        log.trim_if_due(&groups, is_full).await;
+        if is_full || look.is_multiple_of(POLLS_PER_RECLAIM_CHECK) {
+            groups.iter().for_each(|group| reclaim_dropped_segments(group, is_full, &mut spare));
         }
     }
 }
 
-/// Requests a snapshot of a group if only older snapshots keep dropped segment files. Weighs the rows to
-/// write against the bytes to free. `since` holds the time at which such files were first seen in each group,
-/// or of the last request.
-fn look_for_spare<E: Env>(group: &Group<E>, is_full: bool, since: &mut BTreeMap<GroupId, InstantOf<E>>) {
+/// Requests a snapshot of `group` if that would free dropped segment files. The fewer bytes it would free per byte of
+/// rows written, the longer the request is delayed. `since` holds, per group, when such files were first seen or a
+/// snapshot was last requested.
+fn reclaim_dropped_segments<E: Env>(group: &Group<E>, is_full: bool, since: &mut BTreeMap<GroupId, InstantOf<E>>) {
     let replica = &group.0.replica;
-    let bytes = replica.spare_bytes();
+    let bytes = replica.reclaimable_bytes();
     if bytes == 0 {
         since.remove(&group.id());
         return;
     }
     let since = since.entry(group.id()).or_insert_with(now::<E>);
-    let period = if is_full { SPARE_PERIOD_FULL } else { SPARE_PERIOD };
-    let rarer = u32::try_from(SPARE_PER_ROW * replica.row_bytes() / bytes).unwrap_or(u32::MAX).max(1);
+    let period = if is_full { RECLAIM_INTERVAL_DISK_FULL } else { RECLAIM_INTERVAL };
+    let rarer = u32::try_from(RECLAIMED_BYTES_PER_ROW_BYTE * replica.row_bytes() / bytes).unwrap_or(u32::MAX).max(1);
     if since.elapsed() < period.saturating_mul(rarer) {
         return;
     }
     *since = now::<E>();
     if is_full {
-        replica.snapshots.forget_sent();
+        replica.snapshots.release_transfers();
     }
     tracing::debug!(group = %group.id(), bytes, "a snapshot is due: older ones still hold dropped segments");
-    replica.ask_snapshot();
+    replica.request_snapshot();
 }
 
-/// Keeps the shared log short.
+/// Keeps the shared write-ahead log short by periodically requesting a snapshot of every group.
 struct LogTrimmer<E: Env> {
     wal: Wal<E>,
     log_bytes: u64,
     file_bytes: u64,
-    /// Bytes of log that existed at the start.
-    inherited: u64,
-    trimmed_at: u64,
-    /// The applied index of each group in the last round.
-    seen: BTreeMap<GroupId, u64>,
-    /// The number of rounds for a full disk since the log last grew by a file, and the time of the last one.
-    full_rounds: (u32, Option<InstantOf<E>>),
+    /// Total size in bytes of the log files that existed at startup.
+    bytes_at_startup: u64,
+    bytes_at_last_trim: u64,
+    /// Each group's applied index when snapshots were last requested. An unchanged index means that the group is idle.
+    last_applied_indexes: BTreeMap<GroupId, u64>,
+    /// How often a full disk has triggered snapshots since the log last grew by a file, and when it last did.
+    disk_full_rounds: (u32, Option<InstantOf<E>>),
 }
 
 impl<E: Env> LogTrimmer<E> {
     fn new(wal: Wal<E>, log_bytes: u64, file_bytes: u64) -> Self {
-        let inherited = wal.stats().files as u64 * file_bytes;
-        Self { wal, log_bytes, file_bytes, inherited, trimmed_at: 0, seen: BTreeMap::new(), full_rounds: (0, None) }
+        let bytes_at_startup = wal.stats().files as u64 * file_bytes;
+        Self {
+            wal,
+            log_bytes,
+            file_bytes,
+            bytes_at_startup,
+            bytes_at_last_trim: 0,
+            last_applied_indexes: BTreeMap::new(),
+            disk_full_rounds: (0, None),
+        }
     }
 
-    /// Requests a snapshot of every group each time the whole log, including what existed at the start, has
-    /// grown by [`snapshot_interval`] of `log_bytes`. On a full disk it also does so when the log holds more
-    /// bytes than the snapshots write.
-    async fn look(&mut self, groups: &[Group<E>], is_full: bool) {
+    /// Requests a snapshot of every group each time the shared log has grown by the [`snapshot_interval`] for
+    /// `log_bytes`. The files that existed at startup count as growth. On a full disk, also does so if the snapshots
+    /// would free more bytes of log than they write.
+    async fn trim_if_due(&mut self, groups: &[Group<E>], is_full: bool) {
         let stats = self.wal.stats();
-        let length = self.inherited + stats.bytes;
+        let length = self.bytes_at_startup + stats.bytes;
         let rows = groups.iter().map(|group| group.0.replica.row_bytes()).sum();
-        if length >= self.trimmed_at + self.file_bytes {
-            self.full_rounds = (0, None);
+        if length >= self.bytes_at_last_trim + self.file_bytes {
+            self.disk_full_rounds = (0, None);
         }
-        let (rounds, last) = self.full_rounds;
-        let is_time = rounds < FULL_ROUNDS && last.is_none_or(|last| last.elapsed() >= FULL_ROUND_PERIOD);
+        let (rounds, last) = self.disk_full_rounds;
+        let is_time =
+            rounds < DISK_FULL_SNAPSHOT_ROUNDS && last.is_none_or(|last| last.elapsed() >= DISK_FULL_ROUND_INTERVAL);
         let spare = stats.files.saturating_sub(LOG_FILES_MIN) as u64 * self.file_bytes;
         let frees_space = is_full && is_time && spare > rows;
-        if !frees_space && length < self.trimmed_at + snapshot_interval(self.log_bytes, rows) {
+        if !frees_space && length < self.bytes_at_last_trim + snapshot_interval(self.log_bytes, rows) {
             return;
         }
         if frees_space {
-            self.full_rounds = (rounds + 1, Some(now::<E>()));
+            self.disk_full_rounds = (rounds + 1, Some(now::<E>()));
         }
-        self.trimmed_at = length;
-        self.ask_all(groups).await;
+        self.bytes_at_last_trim = length;
+        self.request_all_snapshots(groups).await;
     }
 
-    /// Requests a snapshot of every group. The log is purged below the older of two snapshots, and an idle
-    /// group would only ever have one. So its leader first proposes an entry that changes nothing.
-    async fn ask_all(&mut self, groups: &[Group<E>]) {
+    /// Requests a snapshot of every group. The leader of an idle group first proposes an empty entry, because the log
+    /// is purged only up to the older of two snapshots, and a second snapshot needs a newer index.
+    async fn request_all_snapshots(&mut self, groups: &[Group<E>]) {
         for group in groups {
-            if group.is_leader() && self.seen.get(&group.id()) == Some(&group.applied_index()) {
-                let proposed = timeout::<E, _>(PATIENCE, group.propose(nothing().encode_to_vec().into())).await;
+            if group.is_leader() && self.last_applied_indexes.get(&group.id()) == Some(&group.applied_index()) {
+                let proposed =
+                    timeout::<E, _>(PROPOSAL_TIMEOUT, group.propose(empty_proposal().encode_to_vec().into())).await;
                 tracing::debug!(group = %group.id(), ?proposed, "wrote an empty entry to purge an idle log");
             }
-            self.seen.insert(group.id(), group.applied_index());
-            group.0.replica.ask_snapshot();
+            self.last_applied_indexes.insert(group.id(), group.applied_index());
+            group.0.replica.request_snapshot();
         }
     }
 }
 
-/// A proposal that changes nothing. A tick would not do: it lets messages expire by log time, even while that
-/// is in doubt.
-fn nothing() -> Proposal {
+/// Returns a proposal that changes nothing. A tick is not suitable, because it expires messages by log time even while
+/// that time is uncertain.
+fn empty_proposal() -> Proposal {
     Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch::default())) }
 }
 
@@ -172,7 +183,7 @@ mod tests {
         let mut rows = MemoryRows::default();
         rows.put(Key::RetentionDue(0, RoomId([1; 16])).encode(), Default::default());
         let mut machine = Machine::new(group, ClusterId([7; 16]), rows);
-        let applied = machine.apply(Entry { group, index: 1, term: 1 }, nothing());
+        let applied = machine.apply(Entry { group, index: 1, term: 1 }, empty_proposal());
         assert_eq!((applied.events, machine.next_deadline()), (vec![], Some(0)));
     }
 }

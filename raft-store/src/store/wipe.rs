@@ -1,10 +1,10 @@
-//! The part of a wipe that each node does by itself, once the log has rewritten the segments.
+//! The local part of a wipe, which removes deleted data from a node's files after the segments have been rewritten.
 //!
-//! The deleted bytes are then still in the replaced segment files, which snapshots keep, and in the files of the
-//! write-ahead log. All groups share that log, so every group builds a snapshot and purges its log up to the point at
-//! which the wipe began here. Deleted values of keys, locks and schedules are also in the rows of older snapshots, and in
-//! the tree. The tree comes last, since its renewal needs space, which the other steps free. A file in the group's
-//! directory then records the wipe, so that a node which stops halfway begins again.
+//! At that point the deleted bytes are still in the replaced segment files, which snapshots keep, and in the
+//! write-ahead log. All groups share that log, so every group builds a snapshot and purges its log up to where it ended
+//! when the local wipe began. Deleted values of keys, locks and schedules are also in the rows of older snapshots, and
+//! in the tree. The tree is renewed last, since that needs the disk space which the other steps free. Finally a file in
+//! the group's directory records the wipe. A node that stops before that starts the wipe again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -20,56 +20,62 @@ use crate::env::{Disk, DiskFile, Env, Instant, InstantOf, OpenMode, WatchReceive
 use crate::error::{StoreError, io_at};
 use crate::group::Group;
 use crate::mutants;
-use crate::replica::Renewer;
+use crate::replica::TreeRenewer;
 use crate::space::SpaceLevel;
 use crate::wal::Wal;
 use crate::watched::WatchReceiverOf;
 
-/// The file with the number of the newest complete wipe: 8 bytes, then their CRC-32C, both little-endian.
-const FILE: &str = "wiped";
-const FILE_BYTES: usize = 12;
+/// Name of the file that records the number of the newest completed wipe: 8 bytes and their CRC-32C, both
+/// little-endian.
+const WIPED_FILE: &str = "wiped";
+const WIPED_FILE_BYTES: usize = 12;
 /// Interval between checks for a new wipe.
-const PERIOD: Duration = Duration::from_secs(1);
-/// Interval at which a wipe checks what it waits for.
-const POLL: Duration = Duration::from_millis(200);
-/// Time that followers get to fetch the entries which are about to be purged. After it, they need a snapshot.
-const FOLLOW: Duration = Duration::from_secs(1);
-/// Requests after which a follower's purge counts as stuck. The second one normally succeeds, and ten take two seconds.
+const NEW_WIPE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a running wipe checks whether the step that it waits for is done.
+const STEP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time that followers get to receive the entries that a wipe is about to purge. A slower follower needs a snapshot.
+const FOLLOWER_CATCH_UP_TIME: Duration = Duration::from_secs(1);
+/// Number of purge requests after which a follower's purge is considered stuck. The second request normally succeeds,
+/// and ten take two seconds.
 const PURGE_REQUESTS_MAX: u32 = 10;
-/// Delay before another attempt to remove deleted values. The usual obstacle is a full disk.
-const VALUES_RETRY: Duration = Duration::from_secs(5);
-/// Longest pause after a wipe. It is as long as the wipe was, so that wipes take at most half of the time.
-const REST_MAX: Duration = Duration::from_secs(30);
+/// Delay before a failed attempt to wipe the values of keys, locks and schedules is retried. The usual cause is a full
+/// disk.
+const VALUE_WIPE_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Maximum pause after a wipe. The pause otherwise lasts as long as the wipe did, so that wipes take at most half of
+/// the time.
+const PAUSE_AFTER_WIPE_MAX: Duration = Duration::from_secs(30);
 
-/// The number of the newest wipe that is complete in the directory of a group; 0 if the file is missing or damaged.
-pub(super) async fn recorded<E: Env>(env: &E, group_dir: &Path) -> u64 {
-    let read = async { env.disk().open(&group_dir.join(FILE), OpenMode::Read).await?.read_at(0, FILE_BYTES).await };
+/// Reads the number of the newest completed wipe from a group's directory. Returns 0 if the file is missing or damaged.
+pub(super) async fn load_wipe_number<E: Env>(env: &E, group_dir: &Path) -> u64 {
+    let read = async {
+        env.disk().open(&group_dir.join(WIPED_FILE), OpenMode::Read).await?.read_at(0, WIPED_FILE_BYTES).await
+    };
     let Ok(mut bytes) = read.await else { return 0 };
     let number = bytes.get_u64_le();
     if bytes.get_u32_le() == crc32c::crc32c(&number.to_le_bytes()) { number } else { 0 }
 }
 
-async fn record<E: Env>(env: &E, group_dir: &Path, number: u64) -> Result<(), StoreError> {
-    let mut bytes = BytesMut::with_capacity(FILE_BYTES);
+async fn save_wipe_number<E: Env>(env: &E, group_dir: &Path, number: u64) -> Result<(), StoreError> {
+    let mut bytes = BytesMut::with_capacity(WIPED_FILE_BYTES);
     bytes.put_u64_le(number);
     bytes.put_u32_le(crc32c::crc32c(&number.to_le_bytes()));
-    write_whole(env.disk(), group_dir, FILE, bytes.freeze()).await.map_err(io_at("record a wipe in", group_dir))
+    write_whole(env.disk(), group_dir, WIPED_FILE, bytes.freeze()).await.map_err(io_at("record a wipe in", group_dir))
 }
 
-/// Completes wipes until the store stops. `dir` is the node's data directory.
+/// Carries out the local part of each wipe, until the store stops. `dir` is the node's data directory.
 pub(super) async fn run<E: Env>(
     env: E,
     dir: PathBuf,
     wal: Wal<E>,
     groups: Vec<Group<E>>,
-    renewer: Arc<Renewer<E>>,
+    renewer: Arc<TreeRenewer<E>>,
     mut stop: WatchReceiverOf<E, bool>,
 ) {
     let mut wiper = Wiper { env, dir, wal, groups, renewer, unfinished: BTreeMap::new() };
     let work = async {
         loop {
-            pause::<E>(PERIOD).await;
-            let due = wiper.due();
+            pause::<E>(NEW_WIPE_POLL_INTERVAL).await;
+            let due = wiper.due_wipes();
             if due.is_empty() && wiper.unfinished.is_empty() {
                 continue;
             }
@@ -80,7 +86,7 @@ pub(super) async fn run<E: Env>(
                 tracing::warn!(%error, "cannot remove the files that hold deleted messages; it will be tried again");
             }
             Box::pin(wiper.finish_all()).await;
-            sleep::<E>(began.elapsed().min(REST_MAX)).await;
+            sleep::<E>(began.elapsed().min(PAUSE_AFTER_WIPE_MAX)).await;
         }
     };
     tokio::select! {
@@ -95,51 +101,53 @@ struct Wiper<E: Env> {
     dir: PathBuf,
     wal: Wal<E>,
     groups: Vec<Group<E>>,
-    renewer: Arc<Renewer<E>>,
-    unfinished: BTreeMap<GroupId, Unfinished<E>>,
+    renewer: Arc<TreeRenewer<E>>,
+    unfinished: BTreeMap<GroupId, UnfinishedWipe<E>>,
 }
 
-/// A wipe that has removed the messages of a shard, but not yet the values. It does not hold up later wipes.
-struct Unfinished<E: Env> {
+/// A wipe that has removed a shard's deleted messages, but not yet its deleted values of keys, locks and schedules. It
+/// does not block later wipes.
+struct UnfinishedWipe<E: Env> {
     number: u64,
-    /// An applied index at which the rows no longer have the values.
+    /// An applied index at which the deleted values are no longer in the rows.
     index: u64,
     failed_at: Option<InstantOf<E>>,
 }
 
 impl<E: Env> Wiper<E> {
-    /// The shards whose segments are rewritten for a wipe whose messages are still here, each with that wipe's number.
-    fn due(&self) -> Vec<(Group<E>, u64)> {
+    /// Returns the shards, each with its wipe's number, whose segments have been rewritten but whose deleted messages
+    /// are still in this node's files.
+    fn due_wipes(&self) -> Vec<(Group<E>, u64)> {
         let done = self.groups.iter().map(|group| (group.clone(), group.view(|machine| machine.wipes().done)));
         let reached = |group: &Group<E>| self.unfinished.get(&group.id()).map_or(group.wiped(), |wipe| wipe.number);
         done.filter(|(group, done)| *done > reached(group)).collect()
     }
 
     async fn remove_messages(&mut self, due: &[(Group<E>, u64)]) -> Result<(), StoreError> {
-        let generation = self.leave_log_files().await?;
+        let generation = self.retire_log_files().await?;
         let ends: Vec<_> = self.groups.iter().map(|group| (group, last_index(group))).collect();
-        sleep::<E>(FOLLOW).await;
+        sleep::<E>(FOLLOWER_CATCH_UP_TIME).await;
         for (group, end) in &ends {
             Box::pin(purge_log(group, *end)).await?;
         }
         while !self.remove_log_files(generation).await? {
-            sleep::<E>(POLL).await;
+            sleep::<E>(STEP_POLL_INTERVAL).await;
         }
 
         for (group, end) in ends {
             let Some((_, number)) = due.iter().find(|(due, _)| due.id() == group.id()) else { continue };
             let index = end.unwrap_or(0).min(group.applied_index());
             Box::pin(remove_segments(group, index)).await?;
-            self.unfinished.insert(group.id(), Unfinished { number: *number, index, failed_at: None });
+            self.unfinished.insert(group.id(), UnfinishedWipe { number: *number, index, failed_at: None });
         }
         Ok(())
     }
 
-    /// Tries each unfinished wipe once.
+    /// Tries once to complete each unfinished wipe.
     async fn finish_all(&mut self) {
         for group in &self.groups {
             let Some(mut wipe) = self.unfinished.remove(&group.id()) else { continue };
-            if wipe.failed_at.is_none_or(|at| at.elapsed() >= VALUES_RETRY) {
+            if wipe.failed_at.is_none_or(|at| at.elapsed() >= VALUE_WIPE_RETRY_DELAY) {
                 match self.finish(group, &wipe).await {
                     Ok(true) => continue,
                     Ok(false) => {}
@@ -153,24 +161,26 @@ impl<E: Env> Wiper<E> {
         }
     }
 
-    /// Removes the deleted values, and records the wipe. Returns false while a running backup keeps some of them.
-    async fn finish(&self, group: &Group<E>, wipe: &Unfinished<E>) -> Result<bool, StoreError> {
+    /// Removes the deleted values of keys, locks and schedules from disk, and records the wipe as complete. Returns
+    /// false if a running backup still keeps some of those values.
+    async fn finish(&self, group: &Group<E>, wipe: &UnfinishedWipe<E>) -> Result<bool, StoreError> {
         let replica = &group.0.replica;
         if group.view(|machine| machine.has_had_values()) {
-            snapshot_from(group, wipe.index).await?;
+            advance_snapshots_to(group, wipe.index).await?;
             if replica.snapshots.has_rows_before(wipe.index).await? {
                 return Ok(false);
             }
             self.renewer.wipe(replica).await?;
         }
-        record(&self.env, &group_dir(&self.dir, group.id()), wipe.number).await?;
+        save_wipe_number(&self.env, &group_dir(&self.dir, group.id()), wipe.number).await?;
         group.0.wiped.store(wipe.number, Ordering::Relaxed);
         tracing::info!(group = %group.id(), wipe = wipe.number, "deleted messages are gone from this node's files");
         Ok(true)
     }
 
-    /// Lets the log continue in a new file, and returns the generation of that file.
-    async fn leave_log_files(&self) -> Result<u64, StoreError> {
+    /// Switches the write-ahead log to a fresh file, waiting for disk space if necessary. Returns the new file's
+    /// generation.
+    async fn retire_log_files(&self) -> Result<u64, StoreError> {
         if mutants::is("wipe-leaves-log") {
             return Ok(0);
         }
@@ -182,7 +192,7 @@ impl<E: Env> Wiper<E> {
             {
                 return Ok(generation);
             }
-            sleep::<E>(PERIOD).await;
+            sleep::<E>(NEW_WIPE_POLL_INTERVAL).await;
         }
     }
 
@@ -195,7 +205,8 @@ fn last_index<E: Env>(group: &Group<E>) -> Option<u64> {
     group.0.log.state().last.map(|last| last.index)
 }
 
-/// Purges a group's log up to `end`. Waits until that entry is applied, and until no older snapshot is being sent.
+/// Purges a group's log up to the index `end`. First waits until that entry is applied and no older snapshot is being
+/// sent.
 async fn purge_log<E: Env>(group: &Group<E>, end: Option<u64>) -> Result<(), StoreError> {
     let stopped = |why: String| StoreError::Raft { group: group.id(), why };
     let mut requests = 0;
@@ -204,7 +215,7 @@ async fn purge_log<E: Env>(group: &Group<E>, end: Option<u64>) -> Result<(), Sto
         let purged = group.0.log.state().purged.map(|purged| purged.index);
         let Some(end) = end.min(last_index(group)).filter(|end| purged < Some(*end)) else { return Ok(()) };
         if group.applied_index() >= end {
-            snapshot_from(group, end).await?;
+            advance_snapshots_to(group, end).await?;
             if !group.0.replica.snapshots.needs_log(end) {
                 requests += 1;
                 if requests > PURGE_REQUESTS_MAX && !group.is_leader() {
@@ -218,29 +229,30 @@ async fn purge_log<E: Env>(group: &Group<E>, end: Option<u64>) -> Result<(), Sto
                 group.0.raft.trigger().purge_log(end).await.map_err(|error| stopped(error.to_string()))?;
             }
         }
-        sleep::<E>(POLL / 10).await;
+        sleep::<E>(STEP_POLL_INTERVAL / 10).await;
         if group.0.log.state().purged.is_none_or(|purged| purged.index < end) {
-            sleep::<E>(POLL).await;
+            sleep::<E>(STEP_POLL_INTERVAL).await;
         }
     }
 }
 
-/// Leaves a group only with snapshots that reach `index`, which must be applied.
-async fn snapshot_from<E: Env>(group: &Group<E>, index: u64) -> Result<(), StoreError> {
+/// Builds and deletes snapshots until all retained snapshots of the group reach `index`, which must be applied already.
+async fn advance_snapshots_to<E: Env>(group: &Group<E>, index: u64) -> Result<(), StoreError> {
     let snapshots = &group.0.replica.snapshots;
     let reaches = || snapshots.current().is_some_and(|newest| newest.index() >= Some(index));
-    while !(reaches() && snapshots.forget_before(index).await?) {
+    while !(reaches() && snapshots.delete_snapshot_before(index).await?) {
         group.snapshot().await?;
     }
     Ok(())
 }
 
-/// Waits until the segment files are gone that were dropped or replaced before `index`. A running backup keeps them.
+/// Waits until the segment files that were dropped or replaced before `index` are deleted. A running backup delays
+/// this.
 async fn remove_segments<E: Env>(group: &Group<E>, mut index: u64) -> Result<(), StoreError> {
     let snapshots = &group.0.replica.snapshots;
     let mut left: Option<BTreeSet<u64>> = None;
     loop {
-        snapshot_from(group, index).await?;
+        advance_snapshots_to(group, index).await?;
         let obsolete = snapshots.obsolete_segments().await?;
         if left.is_none() {
             // The list may have files that were replaced after `index`. Any snapshot but the newest can keep those.
@@ -252,6 +264,6 @@ async fn remove_segments<E: Env>(group: &Group<E>, mut index: u64) -> Result<(),
         if left.is_empty() {
             return Ok(());
         }
-        sleep::<E>(POLL).await;
+        sleep::<E>(STEP_POLL_INTERVAL).await;
     }
 }

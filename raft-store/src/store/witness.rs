@@ -1,16 +1,17 @@
-//! The nodes' knowledge of each other's logs. A node that was reset to an older copy of its directory has
-//! forgotten what it confirmed and whom it voted for; the others have not (promise P1).
+//! Detects a node that was started from an old copy of its data directory. Such a node has forgotten its votes and the
+//! entries that it acknowledged, but its peers remember how long its log was (promise P1).
 //!
-//! - Each second, a node tells the others how many frames of its write-ahead log are on disk, and they
-//!   remember it. After a start, it asks them before it takes part again, and stays out if one of them knows
-//!   of more ([`Witness::begin`]).
-//! - If none of them answers, it takes part, and with it a majority may commit other entries at indexes that
-//!   are taken on the nodes that are down. So before a node takes entries or a snapshot from a leader, it
-//!   compares who wrote the two logs ([`Witness::admit`]). It never overwrites what it has committed, but
-//!   stays out and names the conflict.
+//! - Each second, a node tells its peers how many frames its write-ahead log has on disk, and they store that number.
+//!   At startup, a node asks its peers before it takes part in Raft, and stays out of the cluster if one of them
+//!   remembers more frames ([`Witness::begin`]).
 //!
-//! If all directories are reset together to the same moment, nothing is left to compare with, and nobody
-//! notices.
+//! - If no peer answers, the node takes part. A majority that includes it may then commit entries at indexes where the
+//!   absent nodes have committed other entries. Before a node accepts entries or a snapshot from a leader, it therefore
+//!   compares which leaders wrote the two logs ([`Witness::admit`]). It never overwrites committed entries, but stays
+//!   out of the cluster and reports the conflict.
+//!
+//! If all directories are reset to the same moment together, nothing is left to compare with, and the reset goes
+//! unnoticed.
 
 mod memory;
 
@@ -40,60 +41,61 @@ use crate::types::{LogId, Vote};
 use crate::wal::{Lineage, Wal};
 use crate::watched::{WatchReceiverOf, Watched};
 
-use memory::Memory;
+use memory::KnownLogStore;
 
-/// Interval at which a node tells the others about its log, and writes down what they told it. What a node
-/// does in the last such interval before it stops is known only to the leaders of its groups.
-const PERIOD: Duration = Duration::from_secs(1);
-/// Longest wait for peers that do not answer at the start; nodes that start together need a moment.
-const START_PATIENCE: Duration = Duration::from_secs(1);
-const RETRY: Duration = Duration::from_millis(50);
-/// Longest wait for one answer. A peer that does not answer is asked again when there is a reason.
-const ASK_PATIENCE: Duration = Duration::from_millis(500);
-/// Upper bound on the random increase of terms when no peer can tell which ones this node has led.
+/// Interval at which a node reports its log's length to its peers, and saves the lengths that they reported. Writes in
+/// the last interval before a node stops are known only to the leaders of its groups.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time that a starting node waits for peers that do not answer. Nodes that start together need a moment.
+const STARTUP_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+const QUERY_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Timeout for one query to a peer. A peer that does not answer is asked again when its answer is next needed.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum random increase of each group's term at startup, when too few peers answer to rule out an old copy of the
+/// directory.
 const TERMS_SKIPPED_MAX: u64 = 1 << 16;
 
-/// This node's knowledge of the logs of others, and theirs of its own.
+/// Exchanges log lengths and histories with peers, to detect a node that was started from an old copy of its directory.
 pub(crate) struct Witness<E: Env> {
     env: E,
     identity: Identity,
     dir: PathBuf,
     wal: Wal<E>,
     groups: u32,
-    /// Frames in the log when this process started.
-    began: u64,
-    /// True if the log was empty then.
+    /// Number of frames that the write-ahead log had when this process started.
+    frames_at_startup: u64,
+    /// True if no group had an entry or a vote when this process started.
     was_blank: bool,
-    memory: Mutex<Memory>,
+    memory: Mutex<KnownLogStore>,
     barred: Watched<E, Option<Barred>>,
 }
 
-/// A leader's knowledge of a follower's log.
+/// What this node, if it leads a group, knows about one follower's log.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Followed {
+pub(crate) struct FollowerProgress {
     /// True if this node leads the group.
     pub leads: bool,
-    /// The last committed entry that the follower has confirmed.
+    /// Index of the last committed entry that the follower has acknowledged.
     pub confirmed: u64,
 }
 
 impl<E: Env> Witness<E> {
-    /// Loads the knowledge of a node whose log was just opened.
+    /// Loads what this node remembers about its peers' logs. Call it right after the write-ahead log is opened.
     pub async fn open(env: E, identity: Identity, dir: PathBuf, wal: Wal<E>, groups: u32) -> Self {
-        let memory = Mutex::new(Memory::load(&env, &dir).await);
+        let memory = Mutex::new(KnownLogStore::load(&env, &dir).await);
         let is_blank = |id| {
             let state = wal.group(GroupId(id)).state();
             state.last.is_none() && state.vote.is_none()
         };
-        let (began, was_blank) = (wal.frames(), (0..groups).all(is_blank));
-        Self { env, identity, dir, wal, groups, began, was_blank, memory, barred: Watched::new(None) }
+        let (frames_at_startup, was_blank) = (wal.frames(), (0..groups).all(is_blank));
+        Self { env, identity, dir, wal, groups, frames_at_startup, was_blank, memory, barred: Watched::new(None) }
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn memory(&self) -> MutexGuard<'_, KnownLogStore> {
         self.memory.lock()
     }
 
-    /// Follows the reason why this node must not take part.
+    /// Returns a watcher for the reason, if any, why this node must stay out of the cluster.
     pub fn barred(&self) -> WatchReceiverOf<E, Option<Barred>> {
         self.barred.subscribe()
     }
@@ -107,25 +109,25 @@ impl<E: Env> Witness<E> {
         });
     }
 
-    /// Asks the others what they know of this node's log, before it votes or confirms anything. Pass the
-    /// answers to [`compare`](Self::compare).
+    /// Asks the peers what they remember about this node's log. Call it before the node votes or acknowledges anything,
+    /// and pass the answers to [`compare`](Self::compare).
     pub async fn begin(self: &Arc<Self>, nodes: &[NodeId]) -> Vec<(NodeId, LogsResponse)> {
         let others: Vec<NodeId> = nodes.iter().copied().filter(|node| *node != self.identity.node).collect();
         if self.was_blank || others.is_empty() || mutants::is("old-copy-votes") {
             return Vec::new();
         }
         let asked = others.iter().map(|&peer| async move {
-            let answer = peer_timeout(&self.env, peer, START_PATIENCE, self.insist(peer)).await;
+            let answer = peer_timeout(&self.env, peer, STARTUP_QUERY_TIMEOUT, self.query_until_answered(peer)).await;
             answer.map(|answer| (peer, answer))
         });
         let answers = tokio::select! {
             biased;
             answers = futures::future::join_all(asked) => answers,
-            never = self.clone().serve_early() => match never {},
+            never = self.clone().serve_during_startup() => match never {},
         };
         let answers: Vec<_> = answers.into_iter().flatten().collect();
         for (peer, answer) in &answers {
-            self.meet(*peer, answer, true);
+            self.check_remembered_frames(*peer, answer, true);
         }
         if 2 * answers.len() <= others.len() {
             self.skip_terms(&answers).await;
@@ -133,8 +135,8 @@ impl<E: Env> Witness<E> {
         answers
     }
 
-    /// Checks, once the groups are open, whether leaders have confirmations from this node for entries that
-    /// are missing here.
+    /// Bars this node from the cluster if a leader's answer shows that the node has acknowledged entries which it no
+    /// longer has. Call it once the groups are open.
     pub fn compare(&self, answers: &[(NodeId, LogsResponse)], groups: &BTreeMap<GroupId, Group<E>>) {
         let logs = answers.iter().flat_map(|(peer, answer)| answer.logs.iter().map(move |log| (*peer, log)));
         for (peer, log) in logs {
@@ -144,21 +146,21 @@ impl<E: Env> Witness<E> {
         }
     }
 
-    async fn insist(&self, peer: NodeId) -> LogsResponse {
+    async fn query_until_answered(&self, peer: NodeId) -> LogsResponse {
         loop {
-            match self.ask(peer, 0, (0..self.groups).collect()).await {
+            match self.query_peer(peer, 0, (0..self.groups).collect()).await {
                 Ok(answer) => return answer,
                 Err(why) => {
                     tracing::debug!(%peer, why, "the peer has not yet reported what it knows about this node's log")
                 }
             }
-            sleep::<E>(RETRY).await;
+            sleep::<E>(QUERY_RETRY_DELAY).await;
         }
     }
 
-    /// Raises the term of each group by a random number. An older copy would otherwise lead again in terms
-    /// that it has already led, and write other entries under the log ids that it has forgotten. With so few
-    /// answers there is no leader to be disturbed by a higher term, unless one says that it leads.
+    /// Raises each group's term by a random number. A node started from an old copy could otherwise lead a term again,
+    /// and write different entries under log ids that it has forgotten. Call it only if few peers answered, so that the
+    /// higher term disturbs no leader. Groups for which a peer claims to be the leader are skipped.
     async fn skip_terms(&self, answers: &[(NodeId, LogsResponse)]) {
         let is_led =
             |group: u32| answers.iter().flat_map(|(_, answer)| &answer.logs).any(|log| log.group == group && log.leads);
@@ -173,8 +175,8 @@ impl<E: Env> Witness<E> {
         }
     }
 
-    /// Answers other nodes before this one serves, since nodes that start together ask each other.
-    async fn serve_early(self: Arc<Self>) -> Infallible {
+    /// Answers peers' queries about logs during startup, since nodes that start together wait for each other's answers.
+    async fn serve_during_startup(self: Arc<Self>) -> Infallible {
         loop {
             let Ok((peer, duplex)) = self.env.net().accept().await else { return std::future::pending().await };
             let this = self.clone();
@@ -185,20 +187,21 @@ impl<E: Env> Witness<E> {
                         .to_owned()),
                 };
                 if let Ok(accepted) = accept_stream::<E>(&this.identity, peer, duplex, check).await {
-                    this.serve(peer, accepted.duplex, |_| Followed::default()).await.ok();
+                    this.serve(peer, accepted.duplex, |_| FollowerProgress::default()).await.ok();
                 }
             });
         }
     }
 
-    /// Notes what a peer knows of this node's log. `is_early` says that this node has not taken part since it
-    /// started.
-    fn meet(&self, peer: NodeId, answer: &LogsResponse, is_early: bool) {
-        let is_new = self.memory().met.insert(peer);
-        if !is_new || answer.frames <= self.began || mutants::is("old-copy-votes") {
+    /// Handles a peer's first answer. If the peer remembers a longer log than this node started with, bars this node,
+    /// or only warns if the cluster may already rely on it. `is_early` says that this node has not taken part in Raft
+    /// since it started.
+    fn check_remembered_frames(&self, peer: NodeId, answer: &LogsResponse, is_early: bool) {
+        let is_new = self.memory().answered_peers.insert(peer);
+        if !is_new || answer.frames <= self.frames_at_startup || mutants::is("old-copy-votes") {
             return;
         }
-        let why = Barred::OlderCopy { by: peer, known: answer.frames, found: self.began };
+        let why = Barred::OlderCopy { by: peer, known: answer.frames, found: self.frames_at_startup };
         if is_early || self.was_blank {
             self.bar(why);
         } else {
@@ -208,27 +211,27 @@ impl<E: Env> Witness<E> {
         }
     }
 
-    /// Checks, by comparing their logs, that this node may follow `peer` or vote for it.
+    /// Checks that this node may follow `peer` or vote for it, by comparing the two nodes' logs.
     pub async fn admit(&self, peer: NodeId, group: &Inner<E>, kind: StreamKind) -> Result<(), String> {
-        let has_met = self.memory().met.contains(&peer);
+        let has_met = self.memory().answered_peers.contains(&peer);
         if kind == StreamKind::Heartbeat && has_met {
             return Ok(());
         }
-        let Some(committed) = committed(group).filter(|_| !mutants::is("old-copy-votes")) else { return Ok(()) };
-        let answer = self.ask(peer, 0, vec![group.id.0]).await?;
-        self.meet(peer, &answer, false);
+        let Some(committed) = last_committed(group).filter(|_| !mutants::is("old-copy-votes")) else { return Ok(()) };
+        let answer = self.query_peer(peer, 0, vec![group.id.0]).await?;
+        self.check_remembered_frames(peer, &answer, false);
         let Some(theirs) = answer.logs.first().filter(|log| log.group == group.id.0) else { return Ok(()) };
         if !has_met && self.has_forgotten(peer, group, theirs) {
             return Err("this node was started from an older copy of its directory".into());
         }
         // Raft refuses entries under any vote but the newest.
-        if kind == StreamKind::Heartbeat || !self.is_followed(peer, group.id, theirs) {
+        if kind == StreamKind::Heartbeat || !self.is_elected_in_current_term(peer, group.id, theirs) {
             return Ok(());
         }
         if !theirs.leads {
             return Err("it does not claim to lead the group".into());
         }
-        if let Some(from) = self.parts_from(peer, group.id, committed, theirs) {
+        if let Some(from) = self.first_conflicting_index(peer, group.id, committed, theirs) {
             let last = group.log.state().last.map_or(from, |last| last.index);
             self.bar(self.conflict(peer, (group.id, (from, last))).await);
             return Err("its log contradicts the entries committed on this node".into());
@@ -240,58 +243,68 @@ impl<E: Env> Witness<E> {
         Ok(())
     }
 
-    /// True if the leader `peer` has a confirmation from this node for entries that are missing here; bars
-    /// the node then.
+    /// Returns whether this node has acknowledged entries to the leader `peer` that it no longer has. If so, also bars
+    /// this node from the cluster.
     fn has_forgotten(&self, peer: NodeId, group: &Inner<E>, theirs: &GroupLog) -> bool {
         let log = group.log.state().last.map_or(0, |last| last.index);
-        let last = log.max(group.replica.coverage().last_log_id.map_or(0, |last| last.index));
-        let has_forgotten = theirs.leads && theirs.confirmed > last && self.is_followed(peer, group.id, theirs);
+        let last = log.max(group.replica.applied_meta().last_log_id.map_or(0, |last| last.index));
+        let has_forgotten =
+            theirs.leads && theirs.confirmed > last && self.is_elected_in_current_term(peer, group.id, theirs);
         if has_forgotten {
             self.bar(Barred::Forgotten { by: peer, group: group.id, known: theirs.confirmed, found: last });
         }
         has_forgotten
     }
 
-    /// True if `peer` was elected in a term that is still current, as far as this node knows. A leader that
-    /// has restarted since no longer leads, and may lack entries that others confirmed to it.
-    fn is_followed(&self, peer: NodeId, group: GroupId, theirs: &GroupLog) -> bool {
+    /// Returns whether `peer` was elected in the newest term that this node knows. Such a peer may have restarted
+    /// since. It then no longer leads, and may lack entries that its followers acknowledged.
+    fn is_elected_in_current_term(&self, peer: NodeId, group: GroupId, theirs: &GroupLog) -> bool {
         let vote = theirs.vote.as_ref().map(decode_vote);
         vote.is_some_and(|vote| {
             vote.committed && vote.leader_id.node_id == peer && Some(vote) >= self.wal.group(group).state().vote
         })
     }
 
-    /// The first entry that is committed here and differs on `peer`, or is missing there if `peer` leads.
-    fn parts_from(&self, peer: NodeId, group: GroupId, committed: LogId, theirs: &GroupLog) -> Option<u64> {
-        let is_led = theirs.leads && self.is_followed(peer, group, theirs);
+    /// Returns the index of the first locally committed entry that differs in `peer`'s log. If `peer` is the leader, a
+    /// missing entry counts as different.
+    fn first_conflicting_index(
+        &self,
+        peer: NodeId,
+        group: GroupId,
+        committed: LogId,
+        theirs: &GroupLog,
+    ) -> Option<u64> {
+        let is_led = theirs.leads && self.is_elected_in_current_term(peer, group, theirs);
         let until = if is_led { committed.index } else { committed.index.min(theirs.committed) };
         let parts = self.lineage(group).up_to(until).parts_from(&lineage_of(theirs));
         parts.or_else(|| (is_led && theirs.last < committed.index).then_some(theirs.last + 1))
     }
 
-    /// Finds the conflict with `peer` in every group, after one was found in `found`.
+    /// Builds the error for a conflict with `peer`. `found` is the first conflict, and all other groups are checked
+    /// too.
     async fn conflict(&self, peer: NodeId, found: (GroupId, (u64, u64))) -> Barred {
-        let answer = self.ask(peer, 0, (0..self.groups).collect()).await.unwrap_or_default();
+        let answer = self.query_peer(peer, 0, (0..self.groups).collect()).await.unwrap_or_default();
         let parts = |theirs: &GroupLog| {
             let group = GroupId(theirs.group);
             let state = self.wal.group(group).state();
-            Some((group, (self.parts_from(peer, group, state.committed?, theirs)?, state.last?.index)))
+            Some((group, (self.first_conflicting_index(peer, group, state.committed?, theirs)?, state.last?.index)))
         };
         let mut groups: BTreeMap<_, _> = answer.logs.iter().filter_map(parts).collect();
         groups.entry(found.0).or_insert(found.1);
         Barred::Conflict { with: peer, groups }
     }
 
-    /// The leaders who wrote the log of a group, as far back as known.
+    /// Returns which leaders wrote which parts of a group's log, as far back as this node knows.
     fn lineage(&self, group: GroupId) -> Lineage {
         let mut lineage = self.memory().lineage(group);
         lineage.extend(self.wal.group(group).lineage());
         lineage
     }
 
-    /// Asks a peer what it knows of this node's log and of `groups`, and tells it the number of `frames`
-    /// unless that is 0. A peer of an earlier version knows nothing.
-    async fn ask(&self, peer: NodeId, frames: u64, groups: Vec<u32>) -> Result<LogsResponse, String> {
+    /// Asks `peer` how many frames it remembers this node's log to have, and for the state of its own logs of `groups`.
+    /// Also reports `frames` as this node's new count, unless it is 0. A peer of an older version yields an empty
+    /// answer.
+    async fn query_peer(&self, peer: NodeId, frames: u64, groups: Vec<u32>) -> Result<LogsResponse, String> {
         let asking = async {
             let opened =
                 open_eagerly(&self.env, &self.identity, (peer, None), Purpose::Logs(LogsStream {}), Lane::Control)
@@ -311,30 +324,30 @@ impl<E: Env> Witness<E> {
             };
             asked.await.map_err(|error| error.to_string())
         };
-        let silent = || format!("node {peer} did not answer a query about the logs within {ASK_PATIENCE:?}");
-        peer_timeout(&self.env, peer, ASK_PATIENCE, asking).await.ok_or_else(silent)?
+        let silent = || format!("node {peer} did not answer a query about the logs within {QUERY_TIMEOUT:?}");
+        peer_timeout(&self.env, peer, QUERY_TIMEOUT, asking).await.ok_or_else(silent)?
     }
 
-    /// Answers a peer until it finishes the stream. `followed` returns this node's knowledge of the peer's
-    /// log as the leader of a group.
+    /// Answers a peer's queries about logs, until the peer ends the stream. `followed` returns what this node knows
+    /// about the peer's log as the leader of a group.
     pub async fn serve(
         &self,
         peer: NodeId,
         (mut tx, mut rx): Duplex<E::Net>,
-        followed: impl Fn(GroupId) -> Followed + Send,
+        followed: impl Fn(GroupId) -> FollowerProgress + Send,
     ) -> Result<(), NetError> {
         while let Some(frame) = rx.recv().await? {
             let request: LogsRequest = decode(Some(frame))?;
             let Ok(directory) = DirectoryId::from_bytes(&request.directory_id) else { break };
-            let frames = self.memory().hear(peer, directory, request.frames);
+            let frames = self.memory().record_frames(peer, directory, request.frames);
             let groups = request.groups.into_iter().filter(|group| *group < self.groups).map(GroupId);
-            let logs = groups.map(|group| self.log_of(group, followed(group))).collect();
+            let logs = groups.map(|group| self.describe_log(group, followed(group))).collect();
             tx.send(vec![LogsResponse { frames, logs }.encode_to_vec().into()]).await?;
         }
         tx.finish().await
     }
 
-    fn log_of(&self, group: GroupId, Followed { leads, confirmed }: Followed) -> GroupLog {
+    fn describe_log(&self, group: GroupId, FollowerProgress { leads, confirmed }: FollowerProgress) -> GroupLog {
         let (state, index) = (self.wal.group(group).state(), |id: Option<LogId>| id.map_or(0, |id| id.index));
         let last = index(state.last);
         GroupLog {
@@ -348,14 +361,14 @@ impl<E: Env> Witness<E> {
         }
     }
 
-    /// Tells the others the length of this node's log, and stores what they tell, until the store stops.
+    /// Periodically reports the length of this node's log to its peers and saves their reports, until the store stops.
     pub async fn watch(self: Arc<Self>, meta: Group<E>, mut stop: WatchReceiverOf<E, bool>) {
         let mut told = BTreeMap::new();
         loop {
             tokio::select! {
                 biased;
                 _ = stop.changed() => return,
-                () = pause::<E>(PERIOD) => {}
+                () = pause::<E>(REPORT_INTERVAL) => {}
             }
             for group in (0..self.groups).map(GroupId) {
                 let log = self.wal.group(group);
@@ -371,7 +384,7 @@ impl<E: Env> Witness<E> {
             let others =
                 meta.members().map(|(node, _)| node).filter(|node| *node != own && told.get(node) != Some(&frames));
             let this = &self;
-            let tell = |peer| async move { this.tell(peer, frames).await.then_some(peer) };
+            let tell = |peer| async move { this.report_frames(peer, frames).await.then_some(peer) };
             let heard = tokio::select! {
                 biased;
                 _ = stop.changed() => return,
@@ -382,29 +395,29 @@ impl<E: Env> Witness<E> {
             if let Some(file) = file
                 && let Err(error) = memory::write(&self.env, &self.dir, file).await
             {
-                self.memory().keep_news();
+                self.memory().mark_unsaved();
                 tracing::warn!(%error, "cannot write the known lengths of the other nodes' logs; it will be tried again");
             }
         }
     }
 
-    /// Tells a peer the number of frames. The peer is asked first, since the new number replaces the one that
-    /// it remembers.
-    async fn tell(&self, peer: NodeId, frames: u64) -> bool {
-        let has_met = self.memory().met.contains(&peer);
+    /// Reports this node's number of `frames` to `peer`, and returns whether that succeeded. If it has not yet done so,
+    /// first asks for the number that the peer remembers, since the report overwrites it.
+    async fn report_frames(&self, peer: NodeId, frames: u64) -> bool {
+        let has_met = self.memory().answered_peers.contains(&peer);
         if !has_met {
-            match self.ask(peer, 0, vec![]).await {
-                Ok(answer) => self.meet(peer, &answer, false),
+            match self.query_peer(peer, 0, vec![]).await {
+                Ok(answer) => self.check_remembered_frames(peer, &answer, false),
                 Err(_) => return false,
             }
         }
-        self.ask(peer, frames, vec![]).await.is_ok()
+        self.query_peer(peer, frames, vec![]).await.is_ok()
     }
 }
 
 /// The last entry that this node knows to be committed.
-fn committed<E: Env>(group: &Inner<E>) -> Option<LogId> {
-    let applied = group.replica.coverage().last_log_id;
+fn last_committed<E: Env>(group: &Inner<E>) -> Option<LogId> {
+    let applied = group.replica.applied_meta().last_log_id;
     [group.log.state().committed, applied].into_iter().flatten().max_by_key(|id| id.index)
 }
 

@@ -1,5 +1,5 @@
-//! A cache of rows from the tree, in two generations: rows that nobody reads while the young generation fills
-//! up are dropped with the old one.
+//! A cache of rows from the tree, in two generations. When the young generation is full, it becomes the old one, and
+//! the rows of the previous old generation that nobody has read meanwhile are dropped.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::overlay::{Overlay, row_bytes};
 
-/// Rows of the tree by key; `None` for keys that the tree does not have.
+/// Caches rows of the tree by key. A cached `None` means that the tree does not have the key.
 pub(super) struct RowCache {
     young: BTreeMap<Bytes, Option<Bytes>>,
     old: BTreeMap<Bytes, Option<Bytes>>,
@@ -21,7 +21,7 @@ impl RowCache {
         Self { young: BTreeMap::new(), old: BTreeMap::new(), young_bytes: 0, bytes_max }
     }
 
-    /// The tree's value of a key, if it is cached.
+    /// Returns `None` if `key` is not cached, and `Some(None)` if the tree is known not to have it.
     pub fn get(&mut self, key: &[u8]) -> Option<Option<Bytes>> {
         if let Some(known) = self.young.get(key) {
             return Some(known.clone());
@@ -31,7 +31,7 @@ impl RowCache {
         Some(value)
     }
 
-    /// Stores the tree's value of a key.
+    /// Caches the value that the tree has for `key`, or `None` if the tree does not have the key.
     pub fn insert(&mut self, key: Bytes, value: Option<Bytes>) {
         self.young_bytes += row_bytes(&key, value.as_ref());
         self.young.insert(key, value);
@@ -47,8 +47,8 @@ impl RowCache {
         self.young.remove(key).or(old)
     }
 
-    /// Makes rows that were just written to the tree the old generation, unless they are too many. The
-    /// previous old generation is dropped in any case, since the new rows may have changed it.
+    /// Replaces the old generation with `overlay`, the rows that were just written to the tree. If the overlay is
+    /// missing or too large, empties the old generation, since its values may be outdated.
     pub fn adopt(&mut self, overlay: Option<Overlay>) {
         let small = overlay.filter(|overlay| overlay.bytes() <= self.bytes_max / 2);
         self.old = small.map(Overlay::into_rows).unwrap_or_default();

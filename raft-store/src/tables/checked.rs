@@ -1,5 +1,5 @@
-//! Values with built-in verification: each is stored with a keyed hash over key and value, so that wrong data
-//! from a tree, or data from another place, is never returned.
+//! Checksums for the rows in a tree. Each value is stored with a keyed hash of its key and value, so that damaged or
+//! misplaced data is never returned.
 
 use std::io;
 use std::sync::Arc;
@@ -10,26 +10,26 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::segment::FileOwner;
 use crate::tree::{TreeRead, TreeRow};
 
-/// Key of a tree's marker. The machine's rows begin at 1.
+/// The key under which a tree stores its checkpoint marker. The keys of the state machine's rows begin at 1.
 pub const MARKER_KEY: [u8; 1] = [0];
-/// First key of the machine's rows.
+/// The lowest key that a row of the state machine can have.
 pub const FIRST_ROW: [u8; 1] = [1];
 
 const HASH_BYTES: usize = 16;
 
-/// Adds and verifies the hashes of one group's values.
+/// Appends a keyed checksum to each value that a group stores in its tree, and verifies it on reads.
 #[derive(Clone)]
 pub struct Seal(Hasher);
 
 impl Seal {
-    /// Creates the seal of a group. Values of other groups and clusters do not pass.
+    /// Derives the checksum key of a group. Values from other groups or clusters fail verification with it.
     pub fn new(owner: FileOwner) -> Self {
         let mut key = Hasher::new_derive_key("unibus 2026 stored value of the tables, v1");
         key.update(&owner.cluster.0).update(&owner.group.0.to_le_bytes());
         Self(Hasher::new_keyed(key.finalize().as_bytes()))
     }
 
-    /// Encodes a value for storage.
+    /// Returns `value` with its checksum appended, as it is stored in the tree.
     pub fn seal(&self, key: &[u8], value: &[u8]) -> Bytes {
         let mut out = BytesMut::with_capacity(value.len() + HASH_BYTES);
         out.put_slice(value);
@@ -65,7 +65,7 @@ pub struct CheckedRows {
 }
 
 impl CheckedRows {
-    /// Creates it over a tree.
+    /// Creates a reader for `tree` that verifies each row with `seal`.
     pub fn new(tree: Arc<dyn TreeRead>, seal: Seal) -> Self {
         Self { tree, seal }
     }
@@ -84,7 +84,7 @@ impl CheckedRows {
         Ok(rows)
     }
 
-    /// The machine's rows after `after`, at most `limit`.
+    /// Returns up to `limit` rows of the state machine whose keys are greater than `after`, in ascending order.
     pub fn page(&self, after: Option<&[u8]>, limit: usize) -> io::Result<Vec<TreeRow>> {
         match after {
             Some(after) => self.scan(&[after, &[0]].concat(), None, limit),

@@ -1,5 +1,5 @@
-//! The state hash. It is additive over rows, so it costs only the rows that changed and does not depend on
-//! the order of changes, and a scan of any copy of the rows gives the same number.
+//! The state hash, which is the sum of the hashes of all rows. Updating it needs only the changed rows, and their order
+//! does not matter. A full scan of any copy of the rows gives the same value.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ impl StateHash {
         self.add(Self(row_hash(key, value)));
     }
 
-    /// Adds the hash of other rows.
+    /// Adds the state hash of another set of rows, modulo 2^256.
     pub(super) fn add(&mut self, other: Self) {
         let mut carry = 0u16;
         for (digit, add) in self.0.iter_mut().zip(other.0) {

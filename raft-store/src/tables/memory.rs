@@ -1,4 +1,4 @@
-//! Rows in memory, as the reference for the tables over a tree.
+//! A simple in-memory store of rows, against which tests compare the tables on disk.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -8,12 +8,12 @@ use unibus_machine::Rows;
 
 use super::{FrozenRows, StateHash};
 
-/// Rows in memory.
+/// Stores a state machine's rows in memory only, for tests.
 #[derive(Default)]
 pub struct MemoryTables {
     rows: FrozenRows,
     hash: StateHash,
-    /// Rows changed since `hash` was computed, with the values that it includes for them.
+    /// The rows changed since `hash` was computed, each with its old value, which `hash` still includes.
     dirty: BTreeMap<Bytes, Option<Bytes>>,
 }
 
@@ -44,7 +44,7 @@ impl Rows for MemoryTables {
 }
 
 impl MemoryTables {
-    /// The hash of all current rows. Costs only the rows changed since the last call.
+    /// Returns the hash of all current rows. Only the rows changed since the last call are hashed again.
     pub fn state_hash(&mut self) -> StateHash {
         for (key, before) in std::mem::take(&mut self.dirty) {
             if let Some(before) = before {

@@ -13,7 +13,7 @@ pub(super) fn row_bytes(key: &[u8], value: Option<&Bytes>) -> usize {
     ROW_OVERHEAD_BYTES + key.len() + value.map_or(0, Bytes::len)
 }
 
-/// Changed rows; `None` for deleted ones.
+/// The rows that were changed in memory and are not in the tree on disk yet. A deleted row has the value `None`.
 #[derive(Default)]
 pub struct Overlay {
     rows: BTreeMap<Bytes, Option<Bytes>>,
@@ -21,7 +21,7 @@ pub struct Overlay {
 }
 
 impl Overlay {
-    /// The change to a key; `None` if it was not changed.
+    /// Returns `None` if `key` was not changed, `Some(None)` if it was deleted, and otherwise its new value.
     pub fn get(&self, key: &[u8]) -> Option<Option<&Bytes>> {
         self.rows.get(key).map(Option::as_ref)
     }
@@ -51,7 +51,7 @@ impl Overlay {
         self.rows
     }
 
-    /// Pretends to take this much memory.
+    /// Overrides the overlay's reported memory use, for tests.
     #[cfg(test)]
     pub(crate) fn claim_bytes(&mut self, bytes: usize) {
         self.bytes = bytes;

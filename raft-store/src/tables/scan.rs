@@ -1,4 +1,4 @@
-//! Merging the layers of the tables: the newest layer that has a key decides.
+//! Scans a key range across the overlays and the tree. For each key, the newest layer that has it wins.
 
 use std::io;
 use std::iter::Peekable;
@@ -9,8 +9,8 @@ use super::checked::CheckedRows;
 use super::overlay::Overlay;
 use crate::tree::TreeRow;
 
-/// Smallest and largest number of rows per page. The first page has as many as the caller wants, within these
-/// limits.
+/// Minimum and maximum number of rows per read of the tree. The first read asks for the caller's limit, clamped to this
+/// range.
 const PAGE_ROWS: (usize, usize) = (4, 512);
 
 /// The rows of the tree in a range, page by page.
@@ -38,7 +38,8 @@ impl TreeRange<'_> {
     }
 }
 
-/// The first `limit` rows of a non-empty range, from `layers` over the tree, with the newest layer first.
+/// Returns the first `limit` rows of a non-empty key range, merging the overlays in `layers`, newest first, over
+/// `tree`.
 pub(super) fn merge(
     tree: &CheckedRows,
     layers: [Option<&Overlay>; 2],
@@ -69,7 +70,7 @@ pub(super) fn merge(
     Ok(rows)
 }
 
-/// The layer's value for `key`, if that is its next row.
+/// Consumes and returns the overlay's next change if it is for `key`.
 fn take<'a>(
     layer: &mut Peekable<impl Iterator<Item = (&'a Bytes, Option<&'a Bytes>)>>,
     key: &Bytes,

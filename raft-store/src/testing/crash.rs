@@ -1,7 +1,7 @@
 //! An in-memory disk that loses unsynced data, and whose power can fail after any number of operations.
 //!
-//! In a crash, unsynced bytes survive at random, sector by sector, and unsynced names (created, renamed or
-//! removed ones) survive up to some change. A seed decides which.
+//! In a crash, each unsynced sector survives or is lost at random. Unsynced changes of names (creations, renames and
+//! removals) survive in order, up to a random point. A seed determines the outcome.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,7 +19,7 @@ use files::State;
 
 mod files;
 
-/// Tokio and a [`CrashDisk`].
+/// An `Env` for crash tests, with tokio and a [`CrashDisk`].
 #[derive(Clone, Debug)]
 pub struct CrashEnv {
     disk: CrashDisk,
@@ -27,7 +27,7 @@ pub struct CrashEnv {
 }
 
 impl CrashEnv {
-    /// Creates an empty disk.
+    /// Creates an environment with an empty disk. `seed` determines what survives a crash.
     pub fn new(seed: u64) -> Self {
         let rng = SeededRng::new(seed);
         let state = Arc::new(Mutex::new(State::new(rng.clone())));
@@ -60,7 +60,7 @@ impl Env for CrashEnv {
     }
 }
 
-/// The disk; see the [module documentation](self).
+/// An in-memory disk that can simulate power cuts and I/O errors. See the [module documentation](self).
 #[derive(Clone, Debug)]
 pub struct CrashDisk {
     state: Arc<Mutex<State>>,
@@ -73,13 +73,13 @@ impl CrashDisk {
         self.state.lock()
     }
 
-    /// Lets the power fail after this many further operations that change something.
+    /// Cuts the power after this many more operations that modify the disk.
     pub fn fail_after(&self, operations: u64) {
-        self.state().left = Some(operations);
+        self.state().operations_until_power_cut = Some(operations);
     }
 
-    /// From now on, there is no space for new files whose path contains `path`. If `path` is empty, every
-    /// write fails.
+    /// Simulates a full disk for new files whose path contains `path`. An empty string makes every write fail, and
+    /// `None` ends the simulation.
     pub fn set_full(&self, path: Option<&str>) {
         self.state().full = path.map(str::to_owned);
     }
@@ -95,20 +95,20 @@ impl CrashDisk {
         self.state().capacity = bytes;
     }
 
-    /// Lets no file grow any more.
+    /// Makes the disk full by limiting its capacity to the bytes in use.
     pub fn fill(&self) {
         let mut state = self.state();
         state.capacity = Some(u64::MAX);
         state.capacity = Some(u64::MAX - state.free());
     }
 
-    /// Lets one operation fail, after this many further ones. Data that it was to sync is never written, and
-    /// the next operation succeeds.
+    /// Makes one operation fail with `kind`, after this many more have succeeded. Later operations succeed again, but
+    /// data that a failed sync should have saved is never written.
     pub fn fail_once_after(&self, operations: u64, kind: io::ErrorKind) {
         self.state().fault = Some((operations, kind));
     }
 
-    /// True if the requested failure is still to come.
+    /// Returns whether the failure scheduled by `fail_once_after` has not happened yet.
     pub fn is_to_fail(&self) -> bool {
         self.state().fault.is_some()
     }
@@ -121,18 +121,18 @@ impl CrashDisk {
     /// Replaces the bytes of a file, durably.
     pub fn overwrite(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.state();
-        let id = state.named(path).expect("the file is there");
+        let id = state.file_id_of(path).expect("the file is there");
         let content = state.content(id);
         content.current = bytes.to_vec();
         content.sync();
     }
 
-    /// Number of operations so far that changed something, or would have.
+    /// Returns the number of operations so far that modified the disk or tried to.
     pub fn operations(&self) -> u64 {
         self.state().operations
     }
 
-    /// Restores the power. Unsynced data has survived at random.
+    /// Simulates a power cut and restart: a random part of the unsynced data is lost, and operations succeed again.
     pub fn crash(&self) {
         let mut state = self.state();
         let rng = state.rng.clone();
@@ -144,7 +144,7 @@ impl CrashDisk {
         }
         state.names = state.synced_names.clone();
         state.unsynced_names.clear();
-        state.left = None;
+        state.operations_until_power_cut = None;
     }
 
     /// The bytes of a file.
@@ -161,18 +161,18 @@ impl Disk for CrashDisk {
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<CrashFile> {
         let mut state = self.state();
-        let found = state.named(path);
+        let found = state.file_id_of(path);
         let id = match (mode, found) {
             (OpenMode::CreateNew, Ok(_)) => return Err(io::ErrorKind::AlreadyExists.into()),
             (OpenMode::Read | OpenMode::Write, found) => found?,
             (_, Ok(id)) => id,
             (_, Err(_)) => {
-                state.space_for(&path.to_string_lossy())?;
-                state.operation()?;
-                state.next += 1;
-                let id = state.next;
+                state.check_not_full(&path.to_string_lossy())?;
+                state.count_operation()?;
+                state.last_file_id += 1;
+                let id = state.last_file_id;
                 state.names.insert(path.into(), id);
-                state.rename_change();
+                state.record_name_change();
                 id
             }
         };
@@ -204,28 +204,28 @@ impl Disk for CrashDisk {
 
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state();
-        state.operation()?;
-        let id = state.named(from)?;
+        state.count_operation()?;
+        let id = state.file_id_of(from)?;
         state.names.remove(from);
         state.names.insert(to.into(), id);
-        state.rename_change();
+        state.record_name_change();
         Ok(())
     }
 
     async fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
-        state.operation()?;
-        state.named(path)?;
+        state.count_operation()?;
+        state.file_id_of(path)?;
         state.names.remove(path);
-        state.rename_change();
+        state.record_name_change();
         Ok(())
     }
 
     async fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
-        state.operation()?;
+        state.count_operation()?;
         state.names.retain(|name, _| !name.starts_with(path));
-        state.rename_change();
+        state.record_name_change();
         Ok(())
     }
 
@@ -233,7 +233,7 @@ impl Disk for CrashDisk {
         let names = self.state().names.clone();
         let _turn = self.syncing_dir.lock().await;
         let mut state = self.state();
-        state.operation()?;
+        state.count_operation()?;
         if let Some(last) = state.unsynced_names.iter().rposition(|then| *then == names) {
             state.unsynced_names.drain(..=last);
             state.synced_names = names;
@@ -264,14 +264,14 @@ impl DiskFile for CrashFile {
             all.extend_from_slice(part);
             all
         });
-        if state.left == Some(0) {
-            return state.operation();
+        if state.operations_until_power_cut == Some(0) {
+            return state.count_operation();
         }
-        state.space_for("")?;
-        state.grow(self.id, offset + bytes.len() as u64)?;
+        state.check_not_full("")?;
+        state.check_space_to_grow(self.id, offset + bytes.len() as u64)?;
         // If the power fails during the write, the bytes are there but not synced.
         state.content(self.id).write(offset as usize, &bytes);
-        state.operation()
+        state.count_operation()
     }
 
     async fn write_at_sync(&self, offset: u64, parts: Vec<Bytes>) -> io::Result<()> {
@@ -292,8 +292,8 @@ impl DiskFile for CrashFile {
 
     async fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.disk.state();
-        state.operation()?;
-        state.grow(self.id, len)?;
+        state.count_operation()?;
+        state.check_space_to_grow(self.id, len)?;
         state.content(self.id).current.resize(len as usize, 0);
         Ok(())
     }
@@ -305,11 +305,11 @@ impl DiskFile for CrashFile {
 
     async fn sync_data(&self) -> io::Result<()> {
         let mut state = self.disk.state();
-        let done = state.operation();
+        let done = state.count_operation();
         match &done {
             Ok(()) => state.content(self.id).sync(),
             // After a failed sync the kernel treats the pages as clean, so no later sync writes them.
-            Err(_) if state.left != Some(0) => state.content(self.id).dirty.clear(),
+            Err(_) if state.operations_until_power_cut != Some(0) => state.content(self.id).dirty.clear(),
             Err(_) => {}
         }
         done

@@ -1,6 +1,6 @@
-//! Ends the process when reads of a tree do not return, since sled is known to spin. The reader locks the
-//! rows of its group, so the node would hang for ever and still count as a member. The next start discards
-//! the tree.
+//! A watchdog that exits the process if a read of a tree never returns, which can happen in sled. The reader holds the
+//! lock on its group's rows, so the node would otherwise hang for ever and still count as a member. The next start
+//! discards the tree.
 #![allow(clippy::disallowed_methods, reason = "production only: simulated trees do not hang")]
 
 use std::fs::File;
@@ -13,68 +13,68 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 /// Interval between checks of all trees.
-const PERIOD: Duration = Duration::from_secs(5);
-/// Number of checks in a row that count as a hang: a read is under way, and none has returned since the check
-/// before.
-const CHECKS: u32 = 6;
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A tree is considered hung after this many consecutive checks at which a read was running and none had finished since
+/// the previous check.
+const STUCK_CHECKS_MAX: u32 = 6;
 
-/// Counts the reads of a tree.
+/// Counts the reads of a tree that have begun and that have ended.
 #[derive(Default)]
-pub(super) struct Reads {
+pub(super) struct ReadCounters {
     begun: AtomicU64,
     ended: AtomicU64,
 }
 
-/// A read that is under way.
-pub(super) struct Reading<'a>(&'a Reads);
+/// A guard for a running read of a tree. Dropping it counts the read as ended.
+pub(super) struct ReadGuard<'a>(&'a ReadCounters);
 
-impl Reads {
+impl ReadCounters {
     /// Counts a new read. It ends when the returned guard is dropped.
-    pub fn begin(&self) -> Reading<'_> {
+    pub fn begin(&self) -> ReadGuard<'_> {
         self.begun.fetch_add(1, Ordering::Relaxed);
-        Reading(self)
+        ReadGuard(self)
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
         self.0.ended.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// The results of the checks of one tree so far.
+/// Detects that a tree's reads hang, by comparing the number of finished reads between periodic checks.
 #[derive(Default)]
-struct Checks {
+struct HangDetector {
     ended: u64,
-    stuck: u32,
+    stuck_checks: u32,
 }
 
-impl Checks {
-    /// Checks again. Returns true if the tree's reads hang.
-    fn check(&mut self, reads: &Reads) -> bool {
+impl HangDetector {
+    /// Runs one periodic check. Returns true if the tree's reads hang.
+    fn check(&mut self, reads: &ReadCounters) -> bool {
         let ended = reads.ended.load(Ordering::Relaxed);
         let is_stuck = reads.begun.load(Ordering::Relaxed) > ended && ended == self.ended;
-        self.stuck = if is_stuck { self.stuck + 1 } else { 0 };
+        self.stuck_checks = if is_stuck { self.stuck_checks + 1 } else { 0 };
         self.ended = ended;
-        self.stuck >= CHECKS
+        self.stuck_checks >= STUCK_CHECKS_MAX
     }
 }
 
-struct Watched {
-    reads: Weak<Reads>,
-    checks: Checks,
+struct WatchedTree {
+    reads: Weak<ReadCounters>,
+    checks: HangDetector,
     marker: PathBuf,
 }
 
-static WATCHED: Mutex<Vec<Watched>> = Mutex::new(Vec::new());
-static THREAD: Once = Once::new();
+static WATCHED_TREES: Mutex<Vec<WatchedTree>> = Mutex::new(Vec::new());
+static WATCHDOG_STARTED: Once = Once::new();
 
 /// Watches the reads of a tree as long as it is open. When they hang, creates the file `marker` and ends the
 /// process.
-pub(super) fn watch(reads: &Arc<Reads>, marker: &Path) {
-    let watched = Watched { reads: Arc::downgrade(reads), checks: Checks::default(), marker: marker.into() };
-    WATCHED.lock().push(watched);
-    THREAD.call_once(|| {
+pub(super) fn watch(reads: &Arc<ReadCounters>, marker: &Path) {
+    let watched = WatchedTree { reads: Arc::downgrade(reads), checks: HangDetector::default(), marker: marker.into() };
+    WATCHED_TREES.lock().push(watched);
+    WATCHDOG_STARTED.call_once(|| {
         if let Err(error) = thread::Builder::new().name("unibus-tree-watch".into()).spawn(check_for_ever) {
             tracing::warn!(%error, "cannot watch the trees for reads that hang");
         }
@@ -83,17 +83,17 @@ pub(super) fn watch(reads: &Arc<Reads>, marker: &Path) {
 
 fn check_for_ever() {
     loop {
-        thread::sleep(PERIOD);
-        let mut watched = WATCHED.lock();
+        thread::sleep(CHECK_INTERVAL);
+        let mut watched = WATCHED_TREES.lock();
         watched.retain(|tree| tree.reads.strong_count() > 0);
-        let hangs = |tree: &mut Watched| tree.reads.upgrade().is_some_and(|reads| tree.checks.check(&reads));
+        let hangs = |tree: &mut WatchedTree| tree.reads.upgrade().is_some_and(|reads| tree.checks.check(&reads));
         if let Some(tree) = watched.iter_mut().find_map(|tree| hangs(tree).then_some(&tree.marker)) {
-            end(tree);
+            mark_and_exit(tree);
         }
     }
 }
 
-fn end(marker: &Path) -> ! {
+fn mark_and_exit(marker: &Path) -> ! {
     let marked = File::create(marker).and_then(|_| File::open(marker.parent().unwrap_or(marker))?.sync_all());
     let tree = marker.display();
     tracing::error!(%tree, ?marked, "fatal: a read of the tables hangs; start the node again, which rebuilds them");
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn only_a_read_that_does_not_come_back_is_a_hang() {
-        let (reads, mut checks) = (Reads::default(), Checks::default());
+        let (reads, mut checks) = (ReadCounters::default(), HangDetector::default());
         assert!((0..20).all(|_| !checks.check(&reads)), "nobody reads");
         for _ in 0..20 {
             let reading = reads.begin();
@@ -114,7 +114,7 @@ mod tests {
             drop(reading);
         }
         let stuck = reads.begin();
-        assert!((0..CHECKS).all(|_| !checks.check(&reads)), "it may only be slow");
+        assert!((0..STUCK_CHECKS_MAX).all(|_| !checks.check(&reads)), "it may only be slow");
         assert!(checks.check(&reads), "it hangs");
         drop(stuck);
         assert!(!checks.check(&reads));

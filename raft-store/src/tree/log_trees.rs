@@ -1,5 +1,5 @@
-//! A tree in memory whose writes are appended to a file. The simulator and the tests use it in place of sled.
-//! It trusts its file as little as sled does: the first incomplete frame ends it silently.
+//! A tree that keeps its rows in memory and appends each write to a file. The simulator and the tests use it in place
+//! of sled. Like sled, it can lose data silently: it ignores everything from the first incomplete frame on.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,19 +13,19 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use super::{Tree, TreeRead, TreeRow, TreeWrite, Trees};
 use crate::env::{Disk, DiskFile, OpenMode, create_dir_durable};
 
-const FILE: &str = "log";
+const LOG_FILE: &str = "log";
 /// Size of the payload length and the CRC before each frame.
-const HEAD_BYTES: usize = 8;
-/// Space for the marker and the heads of frames.
+const FRAME_HEADER_BYTES: usize = 8;
+/// Bytes added to each reservation of space, for the checkpoint marker and the frame headers.
 const RESERVE_BYTES_MIN: u64 = 16 << 10;
-/// The length that marks a deleted value.
-const DELETED: u32 = u32::MAX;
+/// The special value length that marks a row as deleted.
+const DELETED_VALUE_LENGTH: u32 = u32::MAX;
 
-/// Trees over a disk.
+/// Opens `LogTree`s on the disk `D`.
 #[derive(Clone, Debug)]
 pub struct LogTrees<D>(pub D);
 
-/// A tree in memory over a file. Clones share it.
+/// A tree that keeps its rows in memory and appends each write to a file. Clones share the tree.
 #[derive(Clone)]
 pub struct LogTree<D: Disk>(Arc<Shared<D>>);
 
@@ -34,7 +34,7 @@ struct Shared<D: Disk> {
     dir: PathBuf,
     file: D::File,
     rows: RwLock<BTreeMap<Bytes, Bytes>>,
-    /// Offset of the next frame.
+    /// File offset at which the next frame is written.
     end: tokio::sync::Mutex<u64>,
 }
 
@@ -43,13 +43,13 @@ impl<D: Disk> Trees for LogTrees<D> {
 
     async fn open(&self, dir: &Path, _cache_bytes: u64) -> io::Result<LogTree<D>> {
         create_dir_durable(&self.0, dir).await?;
-        let file = self.0.open(&dir.join(FILE), OpenMode::Create).await?;
+        let file = self.0.open(&dir.join(LOG_FILE), OpenMode::Create).await?;
         let length = file.len().await?;
         let bytes = file.read_at(0, length as usize).await?;
         let mut rows = BTreeMap::new();
         let mut end = 0;
-        while let Some(payload) = frame(&bytes[end..]) {
-            end += HEAD_BYTES + payload.len();
+        while let Some(payload) = first_frame_payload(&bytes[end..]) {
+            end += FRAME_HEADER_BYTES + payload.len();
             decode(payload).into_iter().for_each(|write| apply(&mut rows, write));
         }
         file.set_len(end as u64).await?;
@@ -121,11 +121,11 @@ fn encode(rows: &[TreeWrite]) -> Bytes {
     let mut payload = BytesMut::new();
     for (key, value) in rows {
         payload.put_u32_le(key.len() as u32);
-        payload.put_u32_le(value.as_ref().map_or(DELETED, |value| value.len() as u32));
+        payload.put_u32_le(value.as_ref().map_or(DELETED_VALUE_LENGTH, |value| value.len() as u32));
         payload.put_slice(key);
         payload.put_slice(value.as_deref().unwrap_or_default());
     }
-    let mut frame = BytesMut::with_capacity(HEAD_BYTES + payload.len());
+    let mut frame = BytesMut::with_capacity(FRAME_HEADER_BYTES + payload.len());
     frame.put_u32_le(payload.len() as u32);
     frame.put_u32_le(crc32c::crc32c(&payload));
     frame.put_slice(&payload);
@@ -133,7 +133,7 @@ fn encode(rows: &[TreeWrite]) -> Bytes {
 }
 
 /// The payload of the frame at the start of `bytes`, if it is complete and valid.
-fn frame(mut bytes: &[u8]) -> Option<&[u8]> {
+fn first_frame_payload(mut bytes: &[u8]) -> Option<&[u8]> {
     let length = bytes.try_get_u32_le().ok().filter(|length| *length > 0)? as usize;
     let crc = bytes.try_get_u32_le().ok()?;
     let payload = bytes.get(..length)?;
@@ -142,15 +142,15 @@ fn frame(mut bytes: &[u8]) -> Option<&[u8]> {
 
 fn decode(mut payload: &[u8]) -> Vec<TreeWrite> {
     let mut rows = vec![];
-    while payload.len() >= HEAD_BYTES {
+    while payload.len() >= FRAME_HEADER_BYTES {
         let (key, value) = (payload.get_u32_le() as usize, payload.get_u32_le());
-        let stored = if value == DELETED { 0 } else { value as usize };
+        let stored = if value == DELETED_VALUE_LENGTH { 0 } else { value as usize };
         if payload.len() < key + stored {
             break;
         }
         let key = payload.copy_to_bytes(key);
         let bytes = payload.copy_to_bytes(stored);
-        rows.push((key, (value != DELETED).then_some(bytes)));
+        rows.push((key, (value != DELETED_VALUE_LENGTH).then_some(bytes)));
     }
     rows
 }

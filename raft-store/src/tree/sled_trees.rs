@@ -1,5 +1,5 @@
-//! Trees on sled 0.34; only this file imports it. Writes run on their own threads, since sled blocks and may
-//! panic or spin; reads are short and stay on the caller's thread.
+//! Implements trees with sled 0.34, which no other file imports. Writes run on their own threads, since sled blocks and
+//! may panic or hang. Reads are short and stay on the caller's thread.
 //!
 //! On Linux, `sled::flush` is `sync_file_range` and not fsync. So [`SledTree::sync`] itself syncs every file
 //! and directory of the tree, through descriptors that were opened before sled wrote: only those are sure to
@@ -22,38 +22,39 @@ use parking_lot::Mutex;
 use sled::{Config, Db};
 use tokio::sync::oneshot;
 
-use super::hang::{self, Reads};
+use super::hang::{self, ReadCounters};
 use super::{DAMAGED, Tree, TreeRead, TreeRow, TreeWrite, Trees};
 
 /// Interval between attempts to lock a tree that may still be closing in this process.
-const LOCK_RETRY: Duration = Duration::from_millis(20);
-const LOCK_TRIES: usize = 250;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
+const LOCK_ATTEMPTS_MAX: usize = 250;
 
-/// The file to which sled writes rows.
-const FILE: &str = "db";
+/// Name of the file to which sled writes rows.
+const DB_FILE: &str = "db";
 /// The directory in which sled gives each large page a file of its own, which it writes once.
-const BLOBS: &str = "blobs";
-/// Factor and minimum of the space to reserve: sled writes pages and parts of pages into segments of 512 KiB,
-/// each padded to its end.
-const ROOM_FACTOR: u64 = 3;
-const ROOM_BYTES_MIN: u64 = 4 << 20;
+const BLOBS_DIR: &str = "blobs";
+/// A write reserves this multiple of the size of its rows, plus `RESERVED_BYTES_MIN`. sled writes pages and parts of
+/// pages into segments of 512 KiB, and pads each segment to its end.
+const RESERVED_BYTES_PER_ROW_BYTE: u64 = 3;
+const RESERVED_BYTES_MIN: u64 = 4 << 20;
 
-/// Trees on sled.
+/// Opens trees that are stored in the embedded database sled.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SledTrees;
 
-/// A tree on sled. Clones share it.
+/// A tree that is stored in the embedded database sled. Clones share the tree.
 #[derive(Clone)]
 pub struct SledTree(Arc<Shared>);
 
 struct Shared {
-    /// The open tree; `None` only while it is dropped.
+    /// The open sled database. It is `None` only during `drop`.
     db: Option<Db>,
     dir: PathBuf,
-    reads: Arc<Reads>,
-    /// Descriptors of all files and directories except blobs, by path.
+    reads: Arc<ReadCounters>,
+    /// Open descriptors of the tree's files and directories, by path, for syncing them. Blob files are excluded.
     open: Mutex<BTreeMap<PathBuf, File>>,
-    /// The length of each blob when it was synced. There may be more blobs than a process can keep open.
+    /// The length that each blob file had when it was synced. Blobs are not kept open, since there may be more than a
+    /// process can open.
     synced_blobs: Mutex<BTreeMap<PathBuf, u64>>,
 }
 
@@ -67,7 +68,7 @@ impl Trees for SledTrees {
             sync_parents(&dir)?;
             let db = open_db(&dir, cache_bytes)?;
             let open = Mutex::new(descriptors(&dir, BTreeMap::new())?);
-            let reads = Arc::<Reads>::default();
+            let reads = Arc::<ReadCounters>::default();
             hang::watch(&reads, &dir.with_file_name(DAMAGED));
             Ok(SledTree(Arc::new(Shared { db: Some(db), dir, reads, open, synced_blobs: Mutex::default() })))
         })
@@ -75,7 +76,7 @@ impl Trees for SledTrees {
     }
 }
 
-/// Syncs the parent of a new directory, the group's, which exists already.
+/// Syncs the parent of the new directory `dir`. That parent is the group's directory, which exists already.
 fn sync_parents(dir: &Path) -> io::Result<()> {
     dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
@@ -86,12 +87,12 @@ fn open_db(dir: &Path, cache_bytes: u64) -> io::Result<Db> {
     let mut tries = 0;
     loop {
         match config.open() {
-            Err(sled::Error::Io(error)) if error.to_string().contains("acquire lock") && tries < LOCK_TRIES => {
+            Err(sled::Error::Io(error)) if error.to_string().contains("acquire lock") && tries < LOCK_ATTEMPTS_MAX => {
                 tries += 1;
                 #[allow(clippy::disallowed_methods, reason = "on a thread of its own, in production only")]
-                thread::sleep(LOCK_RETRY);
+                thread::sleep(LOCK_RETRY_DELAY);
             }
-            opened => return opened.map_err(as_io),
+            opened => return opened.map_err(to_io_error),
         }
     }
 }
@@ -119,7 +120,7 @@ impl Drop for Shared {
 impl TreeRead for SledTree {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         let _reading = self.0.reads.begin();
-        let value = self.db().get(key).map_err(as_io)?;
+        let value = self.db().get(key).map_err(to_io_error)?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -131,7 +132,7 @@ impl TreeRead for SledTree {
             None => self.db().range(from..),
         };
         let copied = rows.take(limit).map(|row| {
-            let (key, value) = row.map_err(as_io)?;
+            let (key, value) = row.map_err(to_io_error)?;
             Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
         });
         copied.collect()
@@ -140,10 +141,10 @@ impl TreeRead for SledTree {
 
 impl Tree for SledTree {
     async fn reserve(&self, bytes: u64) -> io::Result<()> {
-        let file = self.0.dir.join(FILE);
+        let file = self.0.dir.join(DB_FILE);
         on_thread("unibus-tree-reserve", move || {
             let file = OpenOptions::new().write(true).open(file)?;
-            let (end, bytes) = (file.metadata()?.len(), ROOM_FACTOR * bytes + ROOM_BYTES_MIN);
+            let (end, bytes) = (file.metadata()?.len(), RESERVED_BYTES_PER_ROW_BYTE * bytes + RESERVED_BYTES_MIN);
             // Allocates beyond the end, where sled writes next. The file keeps its length, since sled reads
             // that back.
             crate::os::reserve(&file, end, bytes)
@@ -159,7 +160,7 @@ impl Tree for SledTree {
                     Some(value) => tree.db().insert(&key, &value[..]).map(drop),
                     None => tree.db().remove(&key).map(drop),
                 }
-                .map_err(as_io)?;
+                .map_err(to_io_error)?;
             }
             Ok(())
         })
@@ -169,11 +170,11 @@ impl Tree for SledTree {
     async fn sync(&self) -> io::Result<()> {
         let tree = self.clone();
         on_thread("unibus-tree-sync", move || {
-            tree.db().flush().map_err(as_io)?;
+            tree.db().flush().map_err(to_io_error)?;
             let mut open = tree.0.open.lock();
             *open = descriptors(&tree.0.dir, std::mem::take(&mut *open))?;
             // Files are synced before the directories that name them.
-            sync_blobs(&tree.0.dir.join(BLOBS), &mut tree.0.synced_blobs.lock())?;
+            sync_blobs(&tree.0.dir.join(BLOBS_DIR), &mut tree.0.synced_blobs.lock())?;
             let (dirs, files): (Vec<_>, Vec<_>) = open.values().partition(|file| is_dir(file));
             files.into_iter().chain(dirs).try_for_each(File::sync_all)
         })
@@ -181,7 +182,8 @@ impl Tree for SledTree {
     }
 }
 
-/// Syncs the blobs that are not `synced` yet, with one descriptor at a time.
+/// Syncs the blob files in `dir` that are new or have changed in length, and updates `synced`. Opens only one file at a
+/// time.
 fn sync_blobs(dir: &Path, synced: &mut BTreeMap<PathBuf, u64>) -> io::Result<()> {
     let before = std::mem::take(synced);
     let sync = |path: &Path| -> io::Result<u64> {
@@ -206,7 +208,7 @@ fn is_dir(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.is_dir())
 }
 
-/// Descriptors of everything in `dir` except blobs, reused from `known` where possible.
+/// Opens `dir` and everything in it except blob files, reusing the descriptors in `known`.
 fn descriptors(dir: &Path, mut known: BTreeMap<PathBuf, File>) -> io::Result<BTreeMap<PathBuf, File>> {
     let mut found = BTreeMap::new();
     let mut todo = vec![dir.to_owned()];
@@ -216,7 +218,7 @@ fn descriptors(dir: &Path, mut known: BTreeMap<PathBuf, File>) -> io::Result<BTr
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             file => file?,
         };
-        if is_dir(&file) && path != dir.join(BLOBS) {
+        if is_dir(&file) && path != dir.join(BLOBS_DIR) {
             for entry in fs::read_dir(&path)? {
                 todo.push(entry?.path());
             }
@@ -226,7 +228,7 @@ fn descriptors(dir: &Path, mut known: BTreeMap<PathBuf, File>) -> io::Result<BTr
     Ok(found)
 }
 
-fn as_io(error: sled::Error) -> io::Error {
+fn to_io_error(error: sled::Error) -> io::Error {
     match error {
         sled::Error::Io(error) => error,
         other => io::Error::new(io::ErrorKind::InvalidData, format!("sled: {other}")),
@@ -239,14 +241,14 @@ async fn on_thread<T: Send + 'static>(
 ) -> io::Result<T> {
     let (done, result) = oneshot::channel();
     let guarded = move || {
-        let outcome = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| Err(panicked(&*panic)));
+        let outcome = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| Err(panic_to_error(&*panic)));
         drop(done.send(outcome));
     };
     thread::Builder::new().name(name.into()).spawn(guarded)?;
     result.await.map_err(|_| io::Error::other("the thread of the tree ended"))?
 }
 
-fn panicked(panic: &(dyn Any + Send)) -> io::Error {
+fn panic_to_error(panic: &(dyn Any + Send)) -> io::Error {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("without a text");
     io::Error::other(format!("sled panicked: {text}"))
@@ -284,11 +286,11 @@ mod tests {
         let path = dir.path().join("tree-1");
         let tree = SledTrees.open(&path, 1 << 20).await.expect("opened");
         let (before, blocks) = {
-            let metadata = fs::metadata(path.join(FILE)).expect("there");
+            let metadata = fs::metadata(path.join(DB_FILE)).expect("there");
             (metadata.len(), metadata.blocks() * 512)
         };
         tree.reserve(1 << 20).await.expect("reserved");
-        let metadata = fs::metadata(path.join(FILE)).expect("there");
+        let metadata = fs::metadata(path.join(DB_FILE)).expect("there");
         assert_eq!(metadata.len(), before);
         assert!(metadata.blocks() * 512 >= blocks + (7 << 20), "{} blocks", metadata.blocks());
         tree.write((0..1_000).map(|n| row(n, b"value")).collect()).await.expect("written");
@@ -313,7 +315,7 @@ mod tests {
         tree.sync().await.expect("synced");
         let after = tree.descriptors();
         assert!(before.iter().all(|path| after.contains(path)), "{after:?}");
-        let blobs: Vec<_> = fs::read_dir(path.join(BLOBS)).unwrap().map(|entry| entry.unwrap().path()).collect();
+        let blobs: Vec<_> = fs::read_dir(path.join(BLOBS_DIR)).unwrap().map(|entry| entry.unwrap().path()).collect();
         assert!(!blobs.is_empty() && blobs.iter().all(|blob| tree.0.synced_blobs.lock().contains_key(blob)));
         assert!(blobs.iter().all(|blob| !after.contains(blob)), "a blob holds a descriptor: {after:?}");
     }

@@ -15,13 +15,13 @@ pub enum WalError {
          nodes keep working as long as they are a majority"
     )]
     Missing {
-        /// The directory.
+        /// The WAL directory that has no WAL files.
         dir: PathBuf,
     },
     /// The directory holds a WAL already.
     #[error("create WAL: {dir} holds a WAL already, expected an empty directory")]
     Exists {
-        /// The directory.
+        /// The directory that already holds a WAL.
         dir: PathBuf,
     },
     /// Acknowledged data is damaged on disk.
@@ -31,9 +31,9 @@ pub enum WalError {
          --add`, then `unibusctl node replace`; the other nodes keep working as long as they are a majority"
     )]
     Damaged {
-        /// The directory.
+        /// The directory of the damaged WAL.
         dir: PathBuf,
-        /// The damage and its place.
+        /// The file and offset of the damage, and its description.
         damage: Damage,
     },
     /// An operation of the disk failed.
@@ -41,7 +41,7 @@ pub enum WalError {
     Io {
         /// The failed operation.
         step: &'static str,
-        /// The file or directory.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
         /// The disk's error.
         source: io::Error,

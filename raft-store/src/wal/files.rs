@@ -1,10 +1,10 @@
-//! The files of a WAL: taking them into use, recycling them, and preparing spare ones.
+//! Manages the files of a WAL: starts new ones, recycles old ones, and prepares spare ones.
 //!
-//! Names: `<generation>.wal` is in use, `spare-<n>` is ready (its contents do not matter), `*.tmp` is in
-//! preparation or about to be removed.
+//! A file named `<generation>.wal` is in use. `spare-<n>` is ready for use, and its contents do not matter. `*.tmp` is
+//! being prepared or removed.
 //!
-//! A recycled file keeps its old entries until they are overwritten. A wipe therefore *leaves* all files that were ever
-//! written to: they are removed instead of being used again.
+//! A recycled file keeps its old entries until they are overwritten. A wipe therefore *retires* all files that were
+//! ever written to: they are deleted instead of reused.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -22,35 +22,35 @@ use super::recover::{End, file_name};
 use super::shared::{FileOf, Shared, lock};
 use crate::env::{CUT_BYTES, Disk, DiskFile, Env, OpenMode, Rng, remove_in_steps, sleep, spawn};
 
-/// Step in which spare files are filled, so that the disk is never busy for long.
-const FILL_BYTES: usize = 1 << 20;
-/// Time without writes after which spare files are filled.
-const IDLE: Duration = Duration::from_millis(50);
-/// Limit on the size of a file; the index stores places in it as 32-bit offsets.
+/// Bytes of zeros per write while a spare file is filled. Small writes keep the disk from being busy for long.
+const FILL_CHUNK_BYTES: usize = 1 << 20;
+/// Time for which the WAL must be idle before spare files are filled with zeros.
+const IDLE_BEFORE_FILL: Duration = Duration::from_millis(50);
+/// Maximum size of a WAL file. The index stores positions in a file as 32-bit offsets.
 pub(super) const FILE_BYTES_MAX: u64 = 2 << 30;
 
-static ZEROS: [u8; FILL_BYTES] = [0; FILL_BYTES];
+static ZEROS: [u8; FILL_CHUNK_BYTES] = [0; FILL_CHUNK_BYTES];
 
-/// The zeros between `bytes` and the next multiple of `align`.
+/// Returns the zero bytes that pad a length of `bytes` to the next multiple of `align`.
 pub(super) fn padding(bytes: u64, align: u64) -> Bytes {
     Bytes::from_static(&ZEROS[..(bytes.next_multiple_of(align) - bytes) as usize])
 }
 
-/// Spare files that are ready, by name.
+/// The names of the WAL's spare files, and of the files that await deletion.
 #[derive(Debug, Default)]
 pub(super) struct Spares {
     ready: VecDeque<String>,
-    /// Those of them that hold only zeros.
+    /// The ready spare files that contain only zeros.
     blank: BTreeSet<String>,
-    /// Files that were left, and wait for their removal.
-    left: Vec<String>,
-    /// Files in use before this generation are left once they are recycled.
-    left_before: u64,
-    /// The generation after the file that was recycled last.
+    /// Files that a wipe has retired, and that await deletion.
+    retired: Vec<String>,
+    /// Files with a lower generation than this are deleted instead of reused, because a wipe has retired them.
+    retired_before: u64,
+    /// All files with a lower generation than this have been recycled.
     recycled_before: u64,
     named: u64,
-    /// True while a task removes surplus files.
-    shrink: bool,
+    /// True while a background task is deleting surplus spare files.
+    is_removing_surplus: bool,
 }
 
 impl Spares {
@@ -72,21 +72,27 @@ impl Spares {
     }
 }
 
-/// The files of a WAL, as the writer uses them.
+/// Provides the WAL's writer with new files, and recycles its old ones.
 pub(super) struct FileSet<E: Env> {
     pub shared: Arc<Shared<E>>,
     pub cluster: unibus_proto::id::ClusterId,
     pub spares: Arc<Mutex<Spares>>,
-    /// Tells the pool that a spare file was taken.
+    /// Wakes the task that prepares spare files, after one was taken.
     pub pool: mpsc::UnboundedSender<()>,
 }
 
 impl<E: Env> FileSet<E> {
-    /// Takes the next file into use: writes its start frame, then renames it.
-    pub async fn advance(&self, from: Option<&End>, ledger: &Ledger, frame: u64) -> io::Result<(FileOf<E>, End)> {
+    /// Starts the file that follows `from`, with room for a frame of `frame` bytes. Writes and syncs its start frame,
+    /// and then gives the file its final name.
+    pub async fn start_next_file(
+        &self,
+        from: Option<&End>,
+        ledger: &Ledger,
+        frame: u64,
+    ) -> io::Result<(FileOf<E>, End)> {
         let rows = ledger.checkpoint(0).len();
         let needed = frame + frame_bytes(rows, 0);
-        let (name, file, file_bytes) = self.take(needed).await?;
+        let (name, file, file_bytes) = self.take_spare_or_allocate(needed).await?;
         let generation = from.map_or(0, |end| end.tag.generation) + 1;
         let tag = FileTag { cluster: self.cluster, salt: self.shared.env.rng().next_u64(), generation };
         let (before, previous_crc) = from.map_or((0, 0), |end| (end.number, end.crc));
@@ -110,22 +116,23 @@ impl<E: Env> FileSet<E> {
         Ok((file, End { tag, file_bytes, number: header.number, crc, last_frame: (0, bytes), covered: true }))
     }
 
-    /// Leaves the spare files that were written to, and the files in use before `generation`.
-    pub fn leave(&self, generation: u64) {
+    /// Retires the spare files that contain old data, and the files in use before `generation`. They will be deleted
+    /// instead of reused.
+    pub fn retire_files(&self, generation: u64) {
         let spares = &mut *lock(&self.spares);
         let (blank, used): (Vec<_>, Vec<_>) = spares.ready.drain(..).partition(|name| spares.blank.contains(name));
         spares.ready = blank.into();
-        spares.left.extend(used);
-        spares.left_before = generation;
+        spares.retired.extend(used);
+        spares.retired_before = generation;
         let _ = self.pool.send(());
     }
 
-    /// Prepares the first file, if spare files are configured.
+    /// Creates a zero-filled spare file to become the WAL's first file, unless spare files are disabled.
     pub async fn prepare(&self) -> io::Result<()> {
         let (env, config) = (&self.shared.env, &self.shared.config);
         if config.spare_files > 0 {
             let name = lock(&self.spares).new_name();
-            fill(env, (&self.shared.dir, &name), config.file_bytes, None).await?;
+            create_zeroed_file(env, (&self.shared.dir, &name), config.file_bytes, None).await?;
             lock(&self.spares).add_blank(name);
         }
         Ok(())
@@ -135,9 +142,9 @@ impl<E: Env> FileSet<E> {
         self.shared.dir.join(name)
     }
 
-    /// Takes a spare file of at least `needed` bytes: a prepared one if possible, otherwise one that is only
-    /// allocated.
-    async fn take(&self, needed: u64) -> io::Result<(String, FileOf<E>, u64)> {
+    /// Returns the name, handle and size of a file with at least `needed` bytes. Uses a prepared spare file if
+    /// possible, and otherwise allocates a new one.
+    async fn take_spare_or_allocate(&self, needed: u64) -> io::Result<(String, FileOf<E>, u64)> {
         let disk = self.shared.env.disk();
         let normal = self.shared.config.file_bytes;
         if needed <= normal {
@@ -163,7 +170,8 @@ impl<E: Env> FileSet<E> {
         Ok((name, file, bytes))
     }
 
-    /// Recycles the oldest files, as long as they hold nothing that is needed.
+    /// Recycles the oldest files before the generation `active`, stopping at the first one that still holds needed
+    /// entries.
     pub async fn recycle(&self, ledger: &mut Ledger, active: u64) -> io::Result<()> {
         loop {
             let oldest =
@@ -175,12 +183,12 @@ impl<E: Env> FileSet<E> {
             let normal = file.len().await? == self.shared.config.file_bytes;
             lock(&self.shared.files).remove(&generation);
             ledger.forget_file(generation);
-            self.give_back(generation, normal).await?;
+            self.reuse_or_remove(generation, normal).await?;
             self.shared.file_recycled();
         }
     }
 
-    async fn give_back(&self, generation: u64, normal: bool) -> io::Result<()> {
+    async fn reuse_or_remove(&self, generation: u64, normal: bool) -> io::Result<()> {
         let (disk, config) = (self.shared.env.disk(), &self.shared.config);
         let path = self.path(&file_name(generation));
         let name = {
@@ -197,20 +205,20 @@ impl<E: Env> FileSet<E> {
         disk.sync_dir(&self.shared.dir).await?;
         let mut spares = lock(&self.spares);
         spares.recycled_before = generation + 1;
-        if generation < spares.left_before {
-            spares.left.extend(name);
+        if generation < spares.retired_before {
+            spares.retired.extend(name);
         } else {
             spares.ready.extend(name);
         }
-        if spares.ready.len() > config.kept_files && !std::mem::replace(&mut spares.shrink, true) {
-            spawn::<E>(shrink(Arc::downgrade(&self.shared), self.spares.clone()));
+        if spares.ready.len() > config.kept_files && !std::mem::replace(&mut spares.is_removing_surplus, true) {
+            spawn::<E>(remove_surplus_spares(Arc::downgrade(&self.shared), self.spares.clone()));
         }
         Ok(())
     }
 }
 
-/// Removes the files that were left so far. Returns true if no file from before `generation` exists any more.
-pub(super) async fn remove_left<E: Env>(
+/// Deletes the files that a wipe has retired so far. Returns true if no file from before `generation` exists any more.
+pub(super) async fn remove_retired<E: Env>(
     shared: &Shared<E>,
     spares: &Mutex<Spares>,
     generation: u64,
@@ -219,9 +227,9 @@ pub(super) async fn remove_left<E: Env>(
     loop {
         let name = {
             let spares = lock(spares);
-            match spares.left.first() {
+            match spares.retired.first() {
                 Some(name) => name.clone(),
-                None => return Ok(spares.recycled_before >= generation && !spares.shrink),
+                None => return Ok(spares.recycled_before >= generation && !spares.is_removing_surplus),
             }
         };
         // If the node stops halfway, the next start removes the file because of its size.
@@ -229,25 +237,25 @@ pub(super) async fn remove_left<E: Env>(
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => disk.sync_dir(&shared.dir).await?,
         }
-        lock(spares).left.retain(|left| *left != name);
+        lock(spares).retired.retain(|retired| *retired != name);
     }
 }
 
-/// Removes surplus spare files, unless they are taken into use first. If the node stops before this is done,
-/// the next start removes the rest.
-async fn shrink<E: Env>(shared: Weak<Shared<E>>, spares: Arc<Mutex<Spares>>) {
+/// Deletes spare files until no more than the configured number remain. If the node stops halfway, the next start
+/// deletes the rest.
+async fn remove_surplus_spares<E: Env>(shared: Weak<Shared<E>>, spares: Arc<Mutex<Spares>>) {
     while let Some(wal) = shared.upgrade() {
         let (disk, dir, kept) = (wal.env.disk().clone(), wal.dir.clone(), wal.config.kept_files);
         drop(wal);
         let name = {
             let mut spares = lock(&spares);
-            spares.shrink = spares.ready.len() > kept;
-            if !spares.shrink {
+            spares.is_removing_surplus = spares.ready.len() > kept;
+            if !spares.is_removing_surplus {
                 return;
             }
             spares.ready.pop_back().expect("more than are kept")
         };
-        let path = unfinished(&dir, &name);
+        let path = temp_path(&dir, &name);
         let removed = match disk.rename(&dir.join(&name), &path).await {
             Ok(()) => remove_in_steps::<E>(&disk, &path, || shared.strong_count() > 0).await,
             failed => failed,
@@ -295,12 +303,12 @@ async fn fill_pool<E: Env>(
             spares.new_name()
         };
         drop(wal);
-        match fill(&env, (&dir, &name), bytes, Some((shared, taken))).await {
+        match create_zeroed_file(&env, (&dir, &name), bytes, Some((shared, taken))).await {
             Ok(true) => {}
             Ok(false) => return Ok(()),
             Err(error) => {
                 // The part that was allocated is needed elsewhere.
-                env.disk().remove_file(&unfinished(&dir, &name)).await.ok();
+                env.disk().remove_file(&temp_path(&dir, &name)).await.ok();
                 return Err(error);
             }
         }
@@ -308,28 +316,27 @@ async fn fill_pool<E: Env>(
     }
 }
 
-fn unfinished(dir: &Path, name: &str) -> PathBuf {
+fn temp_path(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{name}.tmp"))
 }
 
-/// Creates a spare file of zeros. Later writes change only its contents, so that syncing it causes no write
-/// of the file system's metadata. If `wait` is given, works only while that WAL is idle, and returns false if
-/// the WAL ended first.
-async fn fill<E: Env>(
+/// Creates a spare file full of zeros, so that later syncs need not write file system metadata. If `wait` is given,
+/// writes only while that WAL is idle, and returns false if the WAL is closed first.
+async fn create_zeroed_file<E: Env>(
     env: &E,
     (dir, name): (&Path, &str),
     bytes: u64,
     wait: Option<(&Weak<Shared<E>>, &mpsc::UnboundedReceiver<()>)>,
 ) -> io::Result<bool> {
-    let unfinished = unfinished(dir, name);
+    let unfinished = temp_path(dir, name);
     let file = env.disk().open(&unfinished, OpenMode::Truncate).await?;
-    for offset in (0..bytes).step_by(FILL_BYTES) {
+    for offset in (0..bytes).step_by(FILL_CHUNK_BYTES) {
         if let Some((shared, taken)) = wait
             && !wait_idle(shared, taken).await
         {
             return Ok(false);
         }
-        let length = (bytes - offset).min(FILL_BYTES as u64) as usize;
+        let length = (bytes - offset).min(FILL_CHUNK_BYTES as u64) as usize;
         file.write_at(offset, vec![Bytes::from_static(&ZEROS[..length])]).await?;
         file.sync_data().await?;
     }
@@ -338,18 +345,18 @@ async fn fill<E: Env>(
     Ok(true)
 }
 
-/// Waits until the WAL is idle. Returns false if it is gone.
+/// Waits until the WAL is idle. Returns false if it has been closed.
 async fn wait_idle<E: Env>(shared: &Weak<Shared<E>>, taken: &mpsc::UnboundedReceiver<()>) -> bool {
     loop {
         let Some(idle) = shared.upgrade().map(|shared| shared.idle_for()) else { return false };
         if taken.is_closed() {
             return false;
         }
-        if idle >= IDLE {
+        if idle >= IDLE_BEFORE_FILL {
             return true;
         }
-        sleep::<E>(IDLE - idle).await;
+        sleep::<E>(IDLE_BEFORE_FILL - idle).await;
     }
 }
 
-const _: () = assert!((FILL_BYTES as u64).is_multiple_of(ALIGN));
+const _: () = assert!((FILL_CHUNK_BYTES as u64).is_multiple_of(ALIGN));

@@ -10,10 +10,10 @@
 //!
 //! The last row of a large frame may be [`Record::Padding`]: zeros up to the end of a [`BLOCK`].
 //!
-//! All numbers are little endian, all checksums CRC-32C. The header's CRC covers header and table, and no
-//! length is trusted before that CRC matched. It covers the payload CRCs too, so the chain of header CRCs
-//! binds every byte to its place. Each time a file gets a generation, it gets a new random salt: bytes from
-//! the file's earlier life or from a client's message never pass for a frame.
+//! All numbers are little-endian, and all checksums are CRC-32C. The header's CRC covers the header and the table, and
+//! no length is trusted until that CRC has matched. The table contains the payload CRCs, so the chain of header CRCs
+//! ties every byte to its position. A file gets a new random salt each time it is reused, so that neither its old
+//! contents nor a client's message can be mistaken for a frame.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use unibus_proto::id::{ClusterId, GroupId, NodeId};
@@ -22,22 +22,22 @@ use crate::types::{LeaderId, LogId, Vote, log_id};
 
 /// The first bytes of every frame.
 const MAGIC: u32 = u32::from_le_bytes(*b"UBWL");
-/// Version of this layout.
+/// Version of the WAL's frame format.
 const VERSION: u16 = 1;
-/// Frames start at multiples of this, so that a disk sector with synced bytes is never rewritten.
+/// Frames start at multiples of this many bytes, so that a disk sector with synced bytes is never rewritten.
 pub const ALIGN: u64 = 512;
-/// Smallest unit that a disk, real or virtual, writes as a whole. For a write that covers a part of it, the
-/// disk may have to read the rest first, which can cost a large write several times its own duration.
+/// Size of a disk block, the smallest unit that a real or virtual disk writes. To write part of a block, the disk may
+/// have to read the rest first, which can make a large write several times slower.
 pub const BLOCK: u64 = 4096;
-/// Size of a header.
+/// Size of a frame's header, in bytes.
 pub const HEADER_BYTES: usize = 72;
-/// Offset of the number of rows in a header.
-const ROWS_AT: usize = 60;
-/// Offset of the checksum in a header.
-const CRC_AT: usize = HEADER_BYTES - 4;
+/// Byte offset of the row count in a frame's header.
+const ROW_COUNT_OFFSET: usize = 60;
+/// Byte offset of the checksum in a frame's header.
+const CRC_OFFSET: usize = HEADER_BYTES - 4;
 /// The polynomial of CRC-32C, lowest bit first.
 const CRC_POLYNOMIAL: u32 = 0x82f6_3b78;
-/// Size of a row.
+/// Size of one row in a frame's table of records, in bytes.
 pub const ROW_BYTES: usize = 40;
 
 /// `bytes` rounded up to the next possible start of a frame.
@@ -50,44 +50,44 @@ pub const fn align_up(bytes: u64) -> u64 {
 pub struct FileTag {
     /// The cluster that the data belongs to.
     pub cluster: ClusterId,
-    /// Random number, new for each generation.
+    /// A random number that is new for each use of a file, so that old contents cannot pass for frames.
     pub salt: u64,
-    /// Number of the file among all files ever written, from 1 on.
+    /// Serial number of this use of a file, starting at 1. It is also the file's name.
     pub generation: u64,
 }
 
-/// The fixed part of a frame.
+/// The fixed-size header of a WAL frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The properties of its file.
+    /// Identifies the file to which the frame belongs.
     pub tag: FileTag,
     /// True for the first frame of a file, which holds the state of all groups.
     pub start: bool,
     /// Number of the frame, counted over all files.
     pub number: u64,
-    /// Every frame up to this number was synced before this one was written.
+    /// All frames up to this frame number were synced before this frame was written.
     pub watermark: u64,
     /// CRC of the previous frame's header and table.
     pub previous_crc: u32,
 }
 
-/// The meaning of an entry's payload.
+/// The kind of payload that a log entry has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// An encoded proposal.
+    /// The payload is an encoded proposal.
     Normal,
-    /// No payload.
+    /// The entry has no payload.
     Blank,
-    /// An encoded membership.
+    /// The payload is an encoded membership.
     Membership,
 }
 
-/// The contents of a row.
+/// One record in the WAL: a log entry, or another change to a group's Raft state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// A log entry; its payload follows.
+    /// A log entry. Its payload is stored after the frame's table.
     Entry(LogId, Form),
-    /// The vote.
+    /// The group's new Raft vote.
     Vote(Vote),
     /// The group's commit index.
     Committed(LogId),
@@ -95,24 +95,24 @@ pub enum Record {
     Truncate(Option<LogId>),
     /// Removes the entries up to this index.
     Purge(LogId),
-    /// The last log id; only in a start frame.
+    /// The log id of the group's last entry. Occurs only in the first frame of a file.
     Last(LogId),
-    /// Size of the file, in bytes; only in a start frame.
+    /// The size of the WAL file in bytes. Occurs only in the first frame of a file.
     File(u64),
     /// Padding, with a payload of zeros that is never read.
     Padding,
 }
 
-/// A row of a frame's table.
+/// One row of a frame's table: a record with its group and the length and checksum of its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Row {
     /// The group of the record.
     pub group: GroupId,
     /// The record.
     pub record: Record,
-    /// Bytes of its payload.
+    /// Length of the record's payload, in bytes.
     pub length: u32,
-    /// CRC of its payload.
+    /// CRC-32C of the record's payload.
     pub crc: u32,
 }
 
@@ -151,12 +151,12 @@ pub fn encode_head(header: &Header, rows: &[Row]) -> (Bytes, u32) {
     out.put_u32_le(0);
     rows.iter().for_each(|row| put_row(&mut out, row));
     let crc = head_crc(&out);
-    out[CRC_AT..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+    out[CRC_OFFSET..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     (out.freeze(), crc)
 }
 
 fn head_crc(head: &[u8]) -> u32 {
-    let crc = crc32c::crc32c(&head[..CRC_AT]);
+    let crc = crc32c::crc32c(&head[..CRC_OFFSET]);
     crc32c::crc32c_append(crc, &head[HEADER_BYTES..])
 }
 
@@ -185,12 +185,12 @@ fn put_row(out: &mut BytesMut, row: &Row) {
     out.put_u64_le(id.leader_id.node_id.0);
 }
 
-/// The header and table of a frame, verified.
+/// The decoded and verified head of a frame: its header and its table of records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// The fixed part.
+    /// The frame's fixed-size header.
     pub header: Header,
-    /// The table.
+    /// The frame's table of records.
     pub rows: Vec<Row>,
     /// CRC of header and table.
     pub crc: u32,
@@ -204,7 +204,7 @@ impl Head {
         frame_bytes(self.rows.len(), self.payload_bytes)
     }
 
-    /// True if `next` was written right after this frame, which was on disk by then.
+    /// Returns whether `next` directly follows this frame, which proves that this frame was completely on disk.
     pub fn precedes(&self, next: &Self) -> bool {
         next.header.number == self.header.number + 1 && next.header.previous_crc == self.crc
     }
@@ -213,7 +213,7 @@ impl Head {
 /// The reason why no valid frame was found.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoFrame {
-    /// Nothing was written here.
+    /// No frame starts at this offset.
     #[error("there is no frame")]
     Absent,
     /// The file ends inside the frame.
@@ -232,7 +232,7 @@ pub enum NoFrame {
     Malformed(String),
 }
 
-/// Decodes the head of the frame at the start of `bytes`, which must reach to the end of the file.
+/// Decodes the header and table of the frame at the start of `bytes`, which must extend to the end of the file.
 pub fn decode_head(bytes: &[u8]) -> Result<Head, NoFrame> {
     if bytes.len() < HEADER_BYTES {
         return Err(if bytes.iter().all(|byte| *byte == 0) { NoFrame::Absent } else { NoFrame::Cut });
@@ -261,8 +261,8 @@ pub fn decode_head(bytes: &[u8]) -> Result<Head, NoFrame> {
     Ok(Head { header, rows, crc, payload_bytes })
 }
 
-/// Restores the head at the start of `bytes` if a single bit of it is wrong. Whether the frame was ever complete must
-/// follow from its neighbours.
+/// Decodes the header and table at the start of `bytes` after correcting a single flipped bit, or returns `None` if
+/// that is not possible. Only the neighbouring frames can prove that the frame was completely written.
 pub fn correct_head(bytes: &[u8]) -> Option<Head> {
     let fixed = bytes.get(..HEADER_BYTES)?;
     let field = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().expect("4 bytes"));
@@ -276,21 +276,21 @@ pub fn correct_head(bytes: &[u8]) -> Option<Head> {
         decode_head(&head).ok()
     };
 
-    let rows = field(ROWS_AT);
-    let located =
-        with_rows(rows).and_then(|head| flipped(head, wrong_bit(head.len(), field(CRC_AT) ^ head_crc(head))?));
+    let rows = field(ROW_COUNT_OFFSET);
+    let located = with_rows(rows)
+        .and_then(|head| flipped(head, locate_flipped_bit(head.len(), field(CRC_OFFSET) ^ head_crc(head))?));
     // A wrong number of rows changes which bytes the checksum covers, so each of its bits is tried.
-    located.or_else(|| (0..32).find_map(|bit| flipped(with_rows(rows ^ (1 << bit))?, ROWS_AT * 8 + bit)))
+    located.or_else(|| (0..32).find_map(|bit| flipped(with_rows(rows ^ (1 << bit))?, ROW_COUNT_OFFSET * 8 + bit)))
 }
 
-/// The one bit of a head that explains the difference between its stored and its computed checksum. A CRC is linear, so
-/// that difference depends only on the bit's distance from the end.
-fn wrong_bit(head_bytes: usize, difference: u32) -> Option<usize> {
+/// Returns the position of the single flipped bit that explains `difference`, the XOR of the stored and the computed
+/// checksum. A CRC is linear, so the difference depends only on the bit's distance from the end.
+fn locate_flipped_bit(head_bytes: usize, difference: u32) -> Option<usize> {
     if difference.is_power_of_two() {
-        return Some(CRC_AT * 8 + difference.trailing_zeros() as usize);
+        return Some(CRC_OFFSET * 8 + difference.trailing_zeros() as usize);
     }
     let mut effect = 1_u32;
-    (0..CRC_AT * 8).chain(HEADER_BYTES * 8..head_bytes * 8).rev().find(|_| {
+    (0..CRC_OFFSET * 8).chain(HEADER_BYTES * 8..head_bytes * 8).rev().find(|_| {
         effect = (effect >> 1) ^ ((effect & 1) * CRC_POLYNOMIAL);
         effect == difference
     })
@@ -399,7 +399,7 @@ mod tests {
         let rows = vec![Row::bare(GroupId(1), Record::Truncate(None)); 5_000];
         let (bytes, crc) = encode_head(&header(), &rows);
         let of_table = (HEADER_BYTES * 8..bytes.len() * 8).step_by(100_003);
-        for bit in (ROWS_AT * 8..ROWS_AT * 8 + 32).chain([0, bytes.len() * 8 - 1]).chain(of_table) {
+        for bit in (ROW_COUNT_OFFSET * 8..ROW_COUNT_OFFSET * 8 + 32).chain([0, bytes.len() * 8 - 1]).chain(of_table) {
             let mut flipped = bytes.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(correct_head(&flipped).map(|head| head.crc), Some(crc), "bit {bit}");

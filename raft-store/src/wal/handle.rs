@@ -1,4 +1,4 @@
-//! A group's part of the WAL.
+//! The handle through which one group reads and writes the shared write-ahead log.
 
 use std::io;
 use std::ops::Range;
@@ -15,13 +15,13 @@ use super::{Done, Lineage, LogEntry};
 use crate::env::Env;
 use crate::types::{LogId, Vote};
 
-/// Largest append, in bytes. A frame stores its payload size in 32 bits.
+/// Maximum payload bytes of one append. A frame stores its payload size in 32 bits.
 const APPEND_BYTES_MAX: usize = 1 << 30;
 
-/// The hard state of a group and the ends of its log.
+/// A group's persistent Raft state: its vote, its commit index, and the bounds of its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
-    /// The vote.
+    /// The last saved Raft vote.
     pub vote: Option<Vote>,
     /// The commit index, as last saved.
     pub committed: Option<LogId>,
@@ -31,7 +31,7 @@ pub struct LogState {
     pub last: Option<LogId>,
 }
 
-/// A group's log and hard state. Clones share it.
+/// A handle to one group's Raft log and vote in the shared write-ahead log. Clones share the state.
 pub struct GroupLog<E: Env> {
     pub(super) shared: Arc<Shared<E>>,
     pub(super) group: Arc<Group>,
@@ -51,12 +51,12 @@ impl<E: Env> std::fmt::Debug for GroupLog<E> {
 }
 
 impl<E: Env> GroupLog<E> {
-    /// The group.
+    /// Returns the id of the group.
     pub fn group(&self) -> GroupId {
         self.group.id
     }
 
-    /// Hard state and log ends, including all requests so far.
+    /// Returns the vote, the commit index and the bounds of the log, including changes that are not on disk yet.
     pub fn state(&self) -> LogState {
         let index = lock(&self.group.index);
         LogState { vote: index.vote, committed: index.committed, purged: index.purged(), last: index.last() }
@@ -67,12 +67,12 @@ impl<E: Env> GroupLog<E> {
         lock(&self.group.index).lineage()
     }
 
-    /// The newest entry that is synced to this node's disk, or that a purge has made unnecessary.
+    /// Returns the highest index up to which entries are either synced to this node's disk or purged.
     pub fn flushed_index(&self) -> Option<u64> {
         lock(&self.group.index).flushed()
     }
 
-    /// The time that the current write has taken so far.
+    /// Returns how long the current write to the write-ahead log has been running, or zero if there is none.
     pub fn disk_waits(&self) -> Duration {
         self.shared.stats().in_flight.unwrap_or_default()
     }
@@ -87,7 +87,7 @@ impl<E: Env> GroupLog<E> {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         }
         let share = bytes.min(self.shared.config.queue_bytes) as u32;
-        let room = self.shared.room.clone().acquire_many_owned(share).await;
+        let room = self.shared.queue_permits.clone().acquire_many_owned(share).await;
         let permit = room.map_err(|_| self.shared.closed())?;
         let mut index = lock(&self.group.index);
         check_order(index.next(), &entries)?;
@@ -105,10 +105,10 @@ impl<E: Env> GroupLog<E> {
             index.vote = Some(vote);
             self.send(Request::Record(Row::bare(self.group.id, Record::Vote(vote)), Some(done)))?;
         }
-        self.finished(saved).await
+        self.wait_for_completion(saved).await
     }
 
-    /// Saves the commit index, with the next round or when the WAL is idle.
+    /// Saves the commit index lazily: it is written with the next frame, or once the WAL is idle.
     pub fn save_committed(&self, committed: LogId) -> io::Result<()> {
         self.shared.check()?;
         {
@@ -119,7 +119,8 @@ impl<E: Env> GroupLog<E> {
         if self.shared.note_committed() { self.send(Request::Wake) } else { Ok(()) }
     }
 
-    /// Removes the entries after `after`; `None` removes all. Durable before any later request.
+    /// Removes the entries after `after`, or all entries if it is `None`. The change is queued, and is durable before
+    /// any later request completes.
     pub fn truncate_after(&self, after: Option<LogId>) -> io::Result<()> {
         self.shared.check()?;
         let mut index = lock(&self.group.index);
@@ -127,7 +128,8 @@ impl<E: Env> GroupLog<E> {
         self.send(Request::Record(Row::bare(self.group.id, Record::Truncate(after)), None))
     }
 
-    /// Removes the entries up to `id`, which may lie beyond the last one. Durable before any later request.
+    /// Removes the entries up to and including `id`, which may lie beyond the last entry. The change is queued, and is
+    /// durable before any later request completes.
     pub fn purge(&self, id: LogId) -> io::Result<()> {
         self.shared.check()?;
         let mut index = lock(&self.group.index);
@@ -138,8 +140,8 @@ impl<E: Env> GroupLog<E> {
         self.send(Request::Record(Row::bare(self.group.id, Record::Purge(id)), None))
     }
 
-    /// Lets the log continue after `base`, the index of a state that may come from another node. `base` may
-    /// lie beyond the last entry, and uncommitted entries in its place are removed.
+    /// Makes the log continue after `base`, the last entry of a saved state that may come from another node. If the log
+    /// neither contains nor has purged that entry, all of its entries are removed.
     pub async fn begin_after(&self, base: Option<LogId>) -> io::Result<()> {
         let purged = self.state().purged;
         let Some(base) = base.filter(|base| !lock(&self.group.index).has_purged(*base)) else {
@@ -157,11 +159,11 @@ impl<E: Env> GroupLog<E> {
     pub async fn barrier(&self) -> io::Result<()> {
         let (done, reached) = completion();
         self.send(Request::Barrier(done))?;
-        self.finished(reached).await
+        self.wait_for_completion(reached).await
     }
 
-    /// Reads the existing entries of `range` until their payloads exceed `bytes_max`, but at least the first
-    /// one.
+    /// Reads the entries in `range` that exist. Stops before their payloads exceed `bytes_max`, but returns at least
+    /// the first entry.
     pub async fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<LogEntry>> {
         loop {
             let (found, epoch) = {
@@ -182,7 +184,7 @@ impl<E: Env> GroupLog<E> {
         found.iter().map(|entry| u64::from(entry.place.length)).sum()
     }
 
-    /// The last entry of each leader between `first` and `last`.
+    /// Returns the log id of each leader's last entry within the indexes `first..=last`.
     pub fn key_log_ids(&self, first: u64, last: u64) -> Vec<LogId> {
         lock(&self.group.index).key_log_ids(first, last)
     }
@@ -191,7 +193,7 @@ impl<E: Env> GroupLog<E> {
         self.queue.send(request).map_err(|_| self.shared.closed())
     }
 
-    async fn finished(&self, receiver: oneshot::Receiver<io::Result<()>>) -> io::Result<()> {
+    async fn wait_for_completion(&self, receiver: oneshot::Receiver<io::Result<()>>) -> io::Result<()> {
         receiver.await.unwrap_or_else(|_| Err(self.shared.closed()))
     }
 }

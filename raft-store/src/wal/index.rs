@@ -1,5 +1,5 @@
-//! The in-memory index of a group's log: the place of each entry, the leaders, and the payloads of the newest
-//! entries.
+//! The in-memory index of a group's log: where each entry is on disk, which leader wrote it, and the payloads of the
+//! newest entries.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,10 +11,10 @@ use super::frame::Form;
 use super::lineage::Lineage;
 use crate::types::{LeaderId, LogId, Vote};
 
-/// The place of an entry on disk.
+/// The location of an entry's payload in the WAL's files, with its length and checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalOffset {
-    /// Generation of the file; 0 while the entry is not written.
+    /// Generation of the WAL file that holds the payload, or 0 if the entry is not written yet.
     pub generation: u64,
     /// Offset from the start of the file.
     pub offset: u32,
@@ -22,65 +22,66 @@ pub struct WalOffset {
     pub length: u32,
     /// Checksum of the payload.
     pub crc: u32,
-    /// The meaning of the payload.
+    /// The kind of payload that the entry has.
     pub form: Form,
 }
 
-/// An entry that a read has found in the index.
+/// A log entry as the index knows it: its id, its location, and its payload if that is cached.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// Its log id.
+    /// The entry's log id.
     pub log_id: LogId,
-    /// Its place on disk.
+    /// The location of the entry's payload on disk.
     pub place: WalOffset,
-    /// Its payload, if that is in memory.
+    /// The entry's payload, if it is still in memory.
     pub payload: Option<Bytes>,
 }
 
-/// Consecutive entries of one leader.
+/// A range of consecutive log entries that one leader wrote.
 #[derive(Clone, Copy, Debug)]
-struct Run {
+struct LeaderRun {
     first: u64,
     leader: LeaderId,
 }
 
-/// An append that is not on disk yet, without entries that were truncated since.
+/// The index range of an append that is not on disk yet. Truncations shorten the range.
 #[derive(Clone, Copy, Debug)]
-struct Pending {
+struct PendingAppend {
     ticket: u64,
     first: u64,
-    /// One past its last entry; at or below `first` if all of them were truncated.
+    /// The index after the append's last entry. It is at or below `first` if all entries were truncated.
     end: u64,
 }
 
-/// The log and hard state of a group, including requests that are not written yet.
+/// The in-memory index of one group's log, with its vote and commit index. It includes changes that are not on disk
+/// yet.
 #[derive(Clone, Debug, Default)]
 pub struct Index {
-    /// The vote.
+    /// The group's latest Raft vote.
     pub vote: Option<Vote>,
     /// The commit index.
     pub committed: Option<LogId>,
-    /// True if `committed` is newer than the written value.
+    /// True if `committed` has changed since it was last written to disk.
     pub committed_is_news: bool,
     /// The last purged entry.
     purged: Option<LogId>,
     /// Index of the first entry.
     first: u64,
     places: VecDeque<WalOffset>,
-    runs: VecDeque<Run>,
+    runs: VecDeque<LeaderRun>,
     /// Payloads of the newest entries.
     tail: VecDeque<Bytes>,
     tail_bytes: usize,
-    pending: VecDeque<Pending>,
-    tickets: u64,
-    /// One past the newest entry that is on disk.
+    pending: VecDeque<PendingAppend>,
+    last_ticket: u64,
+    /// The index after the newest entry that is on disk.
     flushed_end: u64,
     /// Number of truncations and purges.
     epoch: u64,
 }
 
 impl Index {
-    /// One past the last entry.
+    /// Returns the index after the last entry.
     fn end(&self) -> u64 {
         self.first + self.places.len() as u64
     }
@@ -107,12 +108,13 @@ impl Index {
         Lineage::new(purged.into_iter().chain(runs).collect(), self.last().map_or(0, |last| last.index))
     }
 
-    /// Number of truncations and purges. Places that were looked up before one of them may be stale.
+    /// Returns the number of truncations and purges so far. If it changes, locations that were looked up earlier may be
+    /// stale.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// The newest entry that is on disk, or that a purge has made unnecessary.
+    /// Returns the highest index up to which entries are either on disk or purged.
     pub fn flushed(&self) -> Option<u64> {
         self.flushed_end.checked_sub(1)
     }
@@ -122,7 +124,8 @@ impl Index {
         self.tail_bytes
     }
 
-    /// File and offset of the oldest payload that may leave memory because it is on disk too.
+    /// Returns the file generation and offset of the oldest cached payload, if it is on disk and can therefore be
+    /// evicted.
     pub fn oldest_evictable(&self) -> Option<(u64, u32)> {
         let place = self.places.get((self.tail_first() - self.first) as usize)?;
         (self.tail_first() < self.flushed_end).then_some((place.generation, place.offset))
@@ -132,7 +135,7 @@ impl Index {
         self.end() - self.tail.len() as u64
     }
 
-    /// The index of the next entry; `None` if any is allowed, because there never was one.
+    /// Returns the index that the next appended entry must have, or `None` if the log is new and any index is allowed.
     pub fn next(&self) -> Option<u64> {
         if self.places.is_empty() { self.purged.map(|id| id.index + 1) } else { Some(self.end()) }
     }
@@ -158,7 +161,7 @@ impl Index {
             self.first = id.index;
         }
         if self.runs.back().is_none_or(|run| run.leader != id.leader_id) {
-            self.runs.push_back(Run { first: id.index, leader: id.leader_id });
+            self.runs.push_back(LeaderRun { first: id.index, leader: id.leader_id });
         }
         self.places.push_back(place);
     }
@@ -169,14 +172,14 @@ impl Index {
         self.flushed_end = self.end();
     }
 
-    /// Sets the purge position that recovery found. The log must be empty.
+    /// Sets the last purged entry, as found during recovery. The log must be empty.
     pub fn restore_purged(&mut self, purged: Option<LogId>) {
         self.purged = purged;
         self.first = purged.map_or(0, |id| id.index + 1);
         self.flushed_end = self.first;
     }
 
-    /// Adds entries that are about to be written. Returns the ticket for [`Self::written`].
+    /// Adds entries that are about to be written. Returns a ticket, which the writer later passes to [`Self::written`].
     pub fn append(&mut self, entries: &[LogEntry]) -> u64 {
         for entry in entries {
             let (length, crc, form) = (entry.payload.len() as u32, entry.crc, entry.form);
@@ -184,13 +187,14 @@ impl Index {
             self.tail_bytes += entry.payload.len();
             self.tail.push_back(entry.payload.clone());
         }
-        self.tickets += 1;
+        self.last_ticket += 1;
         let first = self.end() - entries.len() as u64;
-        self.pending.push_back(Pending { ticket: self.tickets, first, end: self.end() });
-        self.tickets
+        self.pending.push_back(PendingAppend { ticket: self.last_ticket, first, end: self.end() });
+        self.last_ticket
     }
 
-    /// Notes that the append with this ticket is on disk, with its payloads in sequence from `offset` on.
+    /// Records that the append with this `ticket` is on disk. Its payloads lie one after another in the file
+    /// `generation`, starting at `offset`.
     pub fn written(&mut self, ticket: u64, entries: &[LogEntry], generation: u64, offset: u64) {
         let Some(pending) = self.pending.front().copied().filter(|pending| pending.ticket == ticket) else { return };
         self.pending.pop_front();
@@ -228,8 +232,8 @@ impl Index {
         self.epoch += 1;
     }
 
-    /// True if the log begins after `id` or later. The repair of a damaged entry that was never committed can leave
-    /// another leader's entry at the index of `id`, and that does not count.
+    /// Returns whether the entry `id` has been purged. A purged entry with the same index but another leader does not
+    /// count. The repair of a damaged entry that was never committed can leave such an entry.
     pub fn has_purged(&self, id: LogId) -> bool {
         self.purged.is_some_and(|purged| purged.index > id.index || purged == id)
     }
@@ -269,8 +273,8 @@ impl Index {
         before - self.tail_bytes
     }
 
-    /// Finds the existing entries of `range` until their payloads exceed `bytes_max`, but at least the first
-    /// one.
+    /// Looks up the entries in `range` that exist. Stops before their payloads exceed `bytes_max`, but returns at least
+    /// the first entry.
     pub fn find(&self, range: Range<u64>, bytes_max: u64) -> Vec<Found> {
         let range = range.start.max(self.first)..range.end.min(self.end());
         let (mut found, mut bytes) = (Vec::new(), 0);
@@ -290,9 +294,9 @@ impl Index {
         found
     }
 
-    /// The last entry of each leader between `first` and `last`, from which openraft builds its own index of
-    /// the log. (The documentation of `get_key_log_ids` says the first entry, but openraft's code and test
-    /// suite expect the last.)
+    /// Returns the log id of each leader's last entry within the indexes `first..=last`, from which openraft builds its
+    /// own index of the log. (The documentation of `get_key_log_ids` asks for the first entry, but openraft's code and
+    /// test suite expect the last.)
     pub fn key_log_ids(&self, first: u64, last: u64) -> Vec<LogId> {
         let (first, end) = (first.max(self.first), last.saturating_add(1).min(self.end()));
         let ends = self.runs.iter().skip(1).map(|run| run.first).chain([self.end()]);

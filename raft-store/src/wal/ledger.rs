@@ -1,6 +1,6 @@
-//! The state that results from the records of a WAL, in the order in which they are stored: vote, log ends
-//! and purge position of each group, and the files that still hold live entries. The writer maintains it, and
-//! recovery rebuilds it from the files.
+//! The state that results from applying a WAL's records in their stored order: each group's vote, commit index and log
+//! bounds, and which files still hold live entries. The writer keeps it up to date, and recovery rebuilds it from the
+//! files.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use unibus_proto::id::GroupId;
 use super::frame::{Record, Row};
 use crate::types::{LogId, Vote};
 
-/// The state that results from a group's records.
+/// A group's persistent Raft state, as the records in the WAL define it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The vote.
+    /// The last saved Raft vote.
     pub vote: Option<Vote>,
     /// The commit index.
     pub committed: Option<LogId>,
@@ -42,11 +42,11 @@ impl HardState {
     }
 }
 
-/// The state of all groups, and the live entries of all files.
+/// Tracks each group's persistent Raft state, and which WAL files still hold live entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ledger {
     groups: BTreeMap<GroupId, HardState>,
-    /// For each file, by generation: the highest index of each group in it that was not truncated.
+    /// For each file generation and each group, the highest index in that file that has not been truncated.
     files: BTreeMap<u64, BTreeMap<GroupId, u64>>,
 }
 
@@ -61,7 +61,7 @@ impl Ledger {
         self.groups.iter().map(|(group, state)| (*group, *state))
     }
 
-    /// Applies a row from the file `generation`.
+    /// Updates the state with a record that is stored in the file `generation`.
     pub fn record(&mut self, generation: u64, row: &Row) {
         if matches!(row.record, Record::File(_) | Record::Padding) {
             return;
@@ -92,12 +92,12 @@ impl Ledger {
         file.iter().all(|(group, highest)| self.group(*group).purged.is_some_and(|purged| purged.index >= *highest))
     }
 
-    /// Removes a file.
+    /// Stops tracking the entries of the file `generation`, which has been recycled.
     pub fn forget_file(&mut self, generation: u64) {
         self.files.remove(&generation);
     }
 
-    /// The rows that restate the state of all groups, for the start frame of a file of `file_bytes`.
+    /// Builds the rows of a new file's first frame: the file's size `file_bytes`, and the current state of all groups.
     pub fn checkpoint(&self, file_bytes: u64) -> Vec<Row> {
         let mut rows = vec![Row::bare(GroupId::META, Record::File(file_bytes))];
         for (group, state) in self.groups() {
@@ -109,7 +109,7 @@ impl Ledger {
         rows
     }
 
-    /// Reads the restated state from the rows of a start frame. Returns it with the size of the file.
+    /// Decodes the rows of a file's first frame. Returns the state of all groups and the file's size in bytes.
     pub fn from_checkpoint(rows: &[Row]) -> Option<(Self, u64)> {
         let Some((Row { record: Record::File(bytes), .. }, rest)) = rows.split_first() else { return None };
         let mut ledger = Self::default();
@@ -117,7 +117,7 @@ impl Ledger {
         Some((ledger, *bytes))
     }
 
-    /// True if both hold the same state of all groups.
+    /// Returns whether `self` and `other` have the same state for every group.
     pub fn same_groups(&self, other: &Self) -> bool {
         let known =
             |ledger: &Self| ledger.groups().filter(|(_, state)| *state != HardState::default()).collect::<Vec<_>>();

@@ -1,5 +1,5 @@
-//! The leaders who wrote a group's log, each with its first entry. This is enough to find where two logs
-//! differ, even long after the entries were purged.
+//! Records which leaders wrote a group's log, and the first index of each. This is enough to find where two logs
+//! diverge, even long after the entries were purged.
 
 use crate::types::{LeaderId, LogId};
 
@@ -7,36 +7,36 @@ use crate::types::{LeaderId, LogId};
 /// healthy cluster.
 const LEADERS_MAX: usize = 256;
 
-/// The leaders of a range of a log. If two logs have an entry of the same leader at the same index, they are
-/// equal up to there.
+/// Records which leader wrote which entries in a range of a log. If two logs have an entry from the same leader at the
+/// same index, they are equal up to that index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage {
     /// Each leader with the index of its first entry, ascending. The first leader may have written earlier
     /// entries too.
     leaders: Vec<LogId>,
-    /// The last entry of the range.
+    /// Index of the last entry in the range.
     until: u64,
 }
 
 impl Lineage {
-    /// Creates the lineage of a range that ends with the entry `until`, from its leaders with their first
-    /// entries. It is empty if these do not ascend.
+    /// Creates the lineage of a range that ends at the index `until`. `leaders` holds the log id of each leader's first
+    /// entry. If their indexes do not ascend, the lineage is empty.
     pub fn new(leaders: Vec<LogId>, until: u64) -> Self {
         let ascend = leaders.windows(2).all(|pair| pair[0].index < pair[1].index);
         if ascend { Self { leaders, until } } else { Self::default() }
     }
 
-    /// Each leader with its first entry.
+    /// Returns the log id of each leader's first entry, in ascending order.
     pub fn leaders(&self) -> &[LogId] {
         &self.leaders
     }
 
-    /// The first entry of the range.
+    /// Returns the index of the first entry in the range, or `None` if the lineage is empty.
     pub fn first(&self) -> Option<u64> {
         self.leaders.first().map(|first| first.index)
     }
 
-    /// The last entry of the range.
+    /// Returns the index of the last entry in the range.
     pub fn until(&self) -> u64 {
         self.until
     }
@@ -47,7 +47,7 @@ impl Lineage {
         (index <= self.until).then_some(leader)
     }
 
-    /// The same range without the entries after `index`.
+    /// Shortens the range so that it ends at `index` or earlier.
     #[must_use]
     pub fn up_to(mut self, index: u64) -> Self {
         self.leaders.retain(|first| first.index <= index);
@@ -73,7 +73,7 @@ impl Lineage {
         self.leaders.drain(..surplus);
     }
 
-    /// The first entry that both know and that has another leader in `other`.
+    /// Returns the first index that both lineages cover and at which their leaders differ.
     pub fn parts_from(&self, other: &Self) -> Option<u64> {
         let (from, until) = (self.first()?.max(other.first()?), self.until.min(other.until));
         let changes = self.leaders.iter().chain(&other.leaders).map(|first| first.index.max(from));

@@ -1,5 +1,5 @@
-//! Repair of payloads that were damaged on disk. The place and checksum of a payload are known from the head
-//! of its frame, so any node that has the entry can supply it.
+//! Repairs entry payloads that are damaged on disk. The frame's table still has each payload's location and checksum,
+//! so any node that has the entry can supply it.
 
 use std::io;
 
@@ -21,7 +21,7 @@ impl<E: Env> Wal<E> {
         all.clone()
     }
 
-    /// Writes the payload of a lost entry to its place; durable when this returns.
+    /// Overwrites the damaged payload of `lost` with an intact copy, after verifying its checksum, and syncs the file.
     pub async fn mend(&self, lost: &Lost, payload: &Bytes) -> io::Result<()> {
         let place = &lost.place;
         let computed = crc32c::crc32c(payload);
@@ -40,8 +40,7 @@ impl<E: Env> Wal<E> {
     }
 }
 
-/// Durably overwrites the bytes at `offset` with `right`. Writes whole sectors, including the other bytes in
-/// them.
+/// Overwrites the bytes at `offset` with `right`, and syncs the file. The affected sectors are read and written whole.
 pub(super) async fn overwrite<F: DiskFile>(file: &F, offset: u64, right: &[u8]) -> io::Result<()> {
     let (first, end) = (offset / ALIGN * ALIGN, offset + right.len() as u64);
     let mut sectors = BytesMut::from(&file.read_at(first, (align_up(end) - first) as usize).await?[..]);

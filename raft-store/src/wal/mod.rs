@@ -1,8 +1,8 @@
-//! The write-ahead log, on which every acknowledgement rests.
+//! The write-ahead log (WAL), which makes entries and votes durable before they are acknowledged.
 //!
-//! One WAL serves all groups of a node. Handles ([`GroupLog`]) put appends, votes, truncations and purges
-//! into one ordered queue. A single writer task makes a *round* of everything that waits there, writes it as
-//! one frame with one sync, and only then completes the callbacks and starts the next round.
+//! One WAL serves all groups of a node. Handles ([`GroupLog`]) put appends, votes, truncations and purges into one
+//! ordered queue. A single writer task takes all queued requests as one *round*, and writes them as one frame with one
+//! sync. Only then does it complete their callbacks and start the next round.
 //!
 //! - [`frame`]: the layout; [`recover`]: bytes to state, a pure function; [`ledger`]: the resulting state;
 //! - [`index`]: a group's log in memory, with the newest payloads; `reader`: older ones from disk;
@@ -11,8 +11,8 @@
 //! - `writer`: rounds; `files`: files of fixed size, recycled under a new generation once every group
 //!   has purged past them, and the pool of spare ones.
 //!
-//! A file named `<generation>.wal` always starts with a complete frame that restates votes and log ends of
-//! all groups: it gets its name only after that frame was synced.
+//! A file named `<generation>.wal` always starts with a complete frame that restates the votes and log bounds of all
+//! groups, because the file gets that name only after the frame is synced.
 
 mod error;
 mod files;
@@ -48,20 +48,20 @@ use crate::types::LogId;
 pub struct WalConfig {
     /// Size of a file in bytes. Larger files need fewer directory syncs, smaller ones are recycled sooner.
     pub file_bytes: u64,
-    /// Bytes that may wait for the disk; further appends wait for room.
+    /// Maximum payload bytes that may be queued for writing. Further appends wait.
     pub queue_bytes: usize,
-    /// Payload bytes after which a round accepts no further request. Bounds the delay of a vote.
+    /// Payload bytes at which the writer stops adding requests to a frame. This bounds how long a vote can be delayed.
     pub round_bytes: u64,
-    /// Payload bytes from which on a frame, and some after it, are padded to the end of a disk block.
+    /// A frame with at least this many payload bytes, and the next few frames, are padded to the end of a disk block.
     pub padded_from: u64,
     /// Bytes of the newest payloads that are kept in memory, for all groups together.
     pub tail_bytes: usize,
     /// Number of zero-filled files that are kept ready.
     pub spare_files: usize,
-    /// Number of files that are kept for reuse after all groups have purged past them. It covers the files
-    /// that are recycled together; otherwise the next ones would have to be allocated under load.
+    /// Maximum number of fully purged files that are kept for reuse. It should cover the files that are freed at once,
+    /// since new ones would otherwise have to be allocated under load.
     pub kept_files: usize,
-    /// Time without writes after which an empty frame covers the last one with its watermark.
+    /// Idle time after which an empty frame is written, to prove to recovery that the previous frame was complete.
     pub cover_after: Duration,
 }
 
@@ -80,18 +80,17 @@ impl Default for WalConfig {
     }
 }
 
-/// Called once: after the sync of the request that it was passed with, or with the error that stopped the
-/// WAL.
+/// A callback that is called once: when its request has been synced, or with the error that stopped the WAL.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// A log entry as the WAL stores it: a position and bytes.
+/// A log entry as the WAL stores it: a log id and an opaque payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its log id.
+    /// The entry's log id.
     pub log_id: LogId,
-    /// The meaning of the payload.
+    /// The kind of payload that the entry has.
     pub form: Form,
-    /// The payload, shared by memory and write.
+    /// The payload. The in-memory cache and the write to disk share this buffer.
     pub payload: Bytes,
     /// Checksum of the payload.
     pub crc: u32,

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use unibus_proto::id::{ClusterId, GroupId};
 
 use super::error::WalError;
-use super::files::{FILE_BYTES_MAX, FileSet, Spares, remove_left, start_pool};
+use super::files::{FILE_BYTES_MAX, FileSet, Spares, remove_retired, start_pool};
 use super::frame::{ALIGN, align_up};
 use super::handle::GroupLog;
 use super::ledger::Ledger;
@@ -44,8 +44,8 @@ impl<E: Env> std::fmt::Debug for Wal<E> {
     }
 }
 
-/// The files in a WAL directory.
-struct Found {
+/// The files found in a WAL directory, by kind.
+struct DirectoryListing {
     generations: Vec<u64>,
     spares: Vec<String>,
     unfinished: Vec<String>,
@@ -70,23 +70,24 @@ impl<E: Env> Wal<E> {
         if !list(env, dir).await?.generations.is_empty() {
             return Err(WalError::Exists { dir: dir.into() });
         }
-        let shared = Arc::new(Shared::new(env.clone(), dir.into(), normal(config), BTreeMap::new()));
+        let shared = Arc::new(Shared::new(env.clone(), dir.into(), normalized_config(config), BTreeMap::new()));
         let files = FileSet { shared, cluster, spares: Arc::default(), pool: mpsc::unbounded_channel().0 };
         files.prepare().await.map_err(WalError::io("create WAL", dir))?;
-        files.advance(None, &Ledger::default(), 0).await.map_err(WalError::io("create WAL", dir))?;
+        files.start_next_file(None, &Ledger::default(), 0).await.map_err(WalError::io("create WAL", dir))?;
         Ok(())
     }
 
-    /// Opens the WAL in `dir`: reads it back, refuses damage, makes what it found durable, and starts the
-    /// writer. The payloads of [`lost`](Self::lost) entries are missing.
+    /// Opens the WAL in `dir` and starts its writer. First replays the files and syncs what it found. Fails if
+    /// acknowledged data is damaged, except for payloads that peers can supply, which [`lost`](Self::lost) lists.
     pub async fn open(env: &E, dir: &Path, cluster: ClusterId, config: WalConfig) -> Result<Self, WalError> {
-        let config = normal(&config);
+        let config = normalized_config(&config);
         let found = match env.disk().exists(dir).await.map_err(WalError::io("open WAL", dir))? {
             true => list(env, dir).await?,
             false => return Err(WalError::Missing { dir: dir.into() }),
         };
         let (recovered, files) = recover(env, dir, cluster, &found.generations).await?;
-        let spares = tidy(env, dir, found, &config).await.map_err(WalError::io("tidy WAL directory", dir))?;
+        let spares =
+            remove_leftover_files(env, dir, found, &config).await.map_err(WalError::io("tidy WAL directory", dir))?;
         let Recovered { ledger, indexes, end, torn_tail, lost, .. } = recovered;
         if torn_tail {
             let file = file_name(end.tag.generation);
@@ -130,18 +131,19 @@ impl<E: Env> Wal<E> {
         self.shared.all_groups().iter().map(|group| group.id).collect()
     }
 
-    /// Writes all waiting requests, and continues in a file that was never written to. Earlier files are not used again
-    /// once all groups have purged past them. Returns the generation of the new file; `None` if there is no space.
+    /// Writes all queued requests, and then switches to a file that contains no old data. Earlier files are retired:
+    /// once all groups have purged them, they are deleted instead of reused. Returns the new file's generation, or
+    /// `None` if the disk has no space for it.
     pub async fn leave_files(&self) -> io::Result<Option<u64>> {
         let (reply, left) = oneshot::channel();
-        self.queue.send(Request::Leave(reply)).map_err(|_| self.shared.closed())?;
+        self.queue.send(Request::RetireFiles(reply)).map_err(|_| self.shared.closed())?;
         left.await.map_err(|_| self.shared.closed())
     }
 
-    /// Removes the files that were [left](Self::leave_files) and are no longer needed. Returns true if no file from
-    /// before `generation` exists any more.
+    /// Deletes the files that [`leave_files`](Self::leave_files) has retired and that are no longer needed. Returns
+    /// true if no file from before `generation` exists any more.
     pub async fn remove_left_files(&self, generation: u64) -> io::Result<bool> {
-        remove_left(&self.shared, &self.spares, generation).await
+        remove_retired(&self.shared, &self.spares, generation).await
     }
 
     /// The statistics since the WAL was opened.
@@ -149,18 +151,18 @@ impl<E: Env> Wal<E> {
         self.shared.stats()
     }
 
-    /// Durations of the writes, each with its sync.
+    /// Returns a histogram of how long each write took, including its sync.
     pub fn syncs(&self) -> Durations {
         self.shared.syncs.clone()
     }
 
-    /// The number of frames ever written that are on disk. Grows with each vote and each append, and never
-    /// falls.
+    /// Returns the number of frames that have been synced since the WAL was created. It grows with votes and appends,
+    /// and never decreases.
     pub fn frames(&self) -> u64 {
         self.shared.frames.load(Ordering::Relaxed)
     }
 
-    /// The reason why writes wait for space for a new file, if they do.
+    /// Returns the error text if writes are waiting for disk space for a new file, and `None` otherwise.
     pub fn stalled(&self) -> Option<String> {
         self.shared.stalled()
     }
@@ -184,13 +186,13 @@ impl<E: Env> Wal<E> {
     }
 }
 
-fn normal(config: &WalConfig) -> WalConfig {
+fn normalized_config(config: &WalConfig) -> WalConfig {
     WalConfig { file_bytes: align_up(config.file_bytes).clamp(8 * ALIGN, FILE_BYTES_MAX), ..config.clone() }
 }
 
-async fn list<E: Env>(env: &E, dir: &Path) -> Result<Found, WalError> {
+async fn list<E: Env>(env: &E, dir: &Path) -> Result<DirectoryListing, WalError> {
     let names = env.disk().list(dir).await.map_err(WalError::io("list WAL directory", dir))?;
-    let mut found = Found { generations: vec![], spares: vec![], unfinished: vec![] };
+    let mut found = DirectoryListing { generations: vec![], spares: vec![], unfinished: vec![] };
     for name in names {
         match name.strip_suffix(".wal").map(str::parse::<u64>) {
             Some(Ok(generation)) => found.generations.push(generation),
@@ -203,8 +205,8 @@ async fn list<E: Env>(env: &E, dir: &Path) -> Result<Found, WalError> {
     Ok(found)
 }
 
-/// Reads the files back and writes the last frame again: a process that died may have left it only in the
-/// page cache, and a failed sync may have left it there marked clean.
+/// Replays the WAL's files, and writes the last frame again. A crashed process may have left that frame only in the
+/// page cache, and after a failed sync the kernel may even consider it clean.
 async fn recover<E: Env>(
     env: &E,
     dir: &Path,
@@ -241,8 +243,13 @@ async fn recover<E: Env>(
     Ok((recovered, files))
 }
 
-/// Removes unfinished files, and spare files of another size.
-async fn tidy<E: Env>(env: &E, dir: &Path, found: Found, config: &WalConfig) -> io::Result<Spares> {
+/// Deletes temporary files, and spare files that are surplus or have the wrong size. Returns the remaining spare files.
+async fn remove_leftover_files<E: Env>(
+    env: &E,
+    dir: &Path,
+    found: DirectoryListing,
+    config: &WalConfig,
+) -> io::Result<Spares> {
     let disk = env.disk();
     for name in found.unfinished {
         disk.remove_file(&dir.join(name)).await?;

@@ -1,4 +1,4 @@
-//! Reads payloads that are no longer in memory back from the files, and verifies them.
+//! Reads and verifies entry payloads that are no longer cached in memory.
 
 use std::io;
 
@@ -12,13 +12,13 @@ use super::shared::{Shared, lock};
 use crate::env::{DiskFile, Env};
 use crate::types::LogId;
 
-/// Limit on the bytes that are read together for neighbouring payloads.
+/// Maximum size of one read that fetches several neighbouring payloads.
 const READ_BYTES_MAX: u32 = 1 << 20;
-/// Largest gap between payloads that are read together (headers, other groups' entries); another read costs
-/// more than reading past it.
+/// Maximum gap between two payloads that are fetched in one read. The gap holds headers and other groups' entries, and
+/// reading through it is cheaper than a second read.
 const GAP_BYTES_MAX: u32 = 64 << 10;
 
-/// Returns the entries of `found` with their payloads.
+/// Returns the entries in `found` with their payloads, reading from disk those that are not cached.
 pub(super) async fn fetch<E: Env>(shared: &Shared<E>, group: GroupId, found: Vec<Found>) -> io::Result<Vec<LogEntry>> {
     let mut entries = Vec::with_capacity(found.len());
     let mut found = found.into_iter().peekable();
@@ -48,7 +48,7 @@ fn entry(log_id: LogId, place: WalOffset, payload: Bytes) -> LogEntry {
     LogEntry { log_id, form: place.form, payload, crc: place.crc }
 }
 
-/// True if `next` lies closely enough behind `last` to be read together with the payloads from `first` on.
+/// Returns whether `next` is close enough behind `last` to join the read that begins at `first`.
 fn is_neighbour(first: &WalOffset, last: &WalOffset, next: &Found) -> bool {
     let place = &next.place;
     let gap = place.offset.checked_sub(last.offset + last.length);

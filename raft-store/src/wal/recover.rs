@@ -1,10 +1,11 @@
-//! Recovery from WAL files, which tells a torn tail from damage. It is a pure function of the files' bytes.
+//! Rebuilds a WAL's state from the bytes of its files, without I/O. It distinguishes an interrupted last write (a torn
+//! tail) from damage.
 //!
-//! Round n + 1 is written only after round n was synced. So a bad frame can be the remains of an unfinished
-//! last round, and is dropped, only if nothing valid follows it in this file or a later one, and no watermark
-//! covers it. In any other case, acknowledged bytes are gone. A head with a single wrong bit is corrected. If
-//! only payloads are damaged, the log is known and the entries are [`Lost`], to be fetched from another node.
-//! Otherwise the WAL is refused, with the place of the damage.
+//! A frame is written only after the previous one is synced. An invalid frame is therefore dropped as a torn tail only
+//! if no valid frame follows it, in this file or a later one, and no watermark covers it. In any other case,
+//! acknowledged bytes are damaged. A single flipped bit in a frame's header or table is corrected. If only payloads are
+//! damaged, their entries are reported as [`Lost`], to be fetched from another node. Any other damage makes recovery
+//! fail with its file and offset.
 
 use std::collections::BTreeMap;
 
@@ -20,26 +21,26 @@ use super::ledger::Ledger;
 use crate::mutants;
 use crate::types::LogId;
 
-/// Damage to acknowledged bytes.
+/// Describes damage to acknowledged data in a WAL file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{file} at byte {offset}: {what}")]
 pub struct Damage {
-    /// The file.
+    /// Name of the damaged file.
     pub file: String,
     /// Offset in the file.
     pub offset: u64,
-    /// The problem.
+    /// A description of the damage.
     pub what: String,
 }
 
 /// A log entry whose payload on disk is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lost {
-    /// The group.
+    /// The group to which the entry belongs.
     pub group: GroupId,
-    /// Its log id.
+    /// The entry's log id.
     pub log_id: LogId,
-    /// The place of the payload, with its checksum.
+    /// The payload's location on disk, and its expected checksum.
     pub place: WalOffset,
 }
 
@@ -48,89 +49,91 @@ pub fn file_name(generation: u64) -> String {
     format!("{generation:016}.wal")
 }
 
-/// The end of the log, after which the next frame is written.
+/// The current end of the WAL: its last file and last frame, after which the next frame is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct End {
-    /// The properties of the last file.
+    /// The cluster id, salt and generation of the last file.
     pub tag: FileTag,
-    /// Size of that file, in bytes.
+    /// Size of the last file, in bytes.
     pub file_bytes: u64,
     /// Number of the last frame.
     pub number: u64,
     /// Checksum of the last frame.
     pub crc: u32,
-    /// Start and end of the last frame; the next one starts at the end.
+    /// Start and end offsets of the last frame in its file. The next frame starts at the end offset.
     pub last_frame: (u64, u64),
-    /// True if the last frame holds nothing acknowledged and therefore needs no later watermark.
+    /// True if the last frame holds nothing that was acknowledged, so no later frame must prove that it was complete.
     pub covered: bool,
 }
 
 /// The state that recovery found in the files.
 #[derive(Debug)]
 pub struct Recovered {
-    /// The state of the groups, and the live entries of the files.
+    /// Each group's persistent Raft state, and which files hold live entries.
     pub ledger: Ledger,
-    /// The logs.
+    /// The in-memory index of each group's log.
     pub indexes: BTreeMap<GroupId, Index>,
     /// The place where writing continues.
     pub end: End,
-    /// True if an unfinished last round was dropped.
+    /// True if an incompletely written last frame was dropped.
     pub torn_tail: bool,
     /// Entries whose payloads are damaged.
     pub lost: Vec<Lost>,
-    /// The correct heads of frames in which one bit is wrong.
+    /// The frame heads in which a flipped bit was corrected, and which must be written back.
     pub corrected: Vec<Corrected>,
 }
 
-/// The correct head of a frame that is damaged in its file.
+/// The header and table of a frame after a flipped bit was corrected, with the place to write them back to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Corrected {
-    /// Generation of the file.
+    /// Generation of the WAL file that contains the frame.
     pub generation: u64,
-    /// Offset in the file.
+    /// Offset of the frame in its file.
     pub offset: u64,
-    /// The head.
+    /// The corrected bytes of the frame's header and table.
     pub head: Bytes,
 }
 
-/// Recovery, file by file in ascending order of generations.
+/// Rebuilds a WAL's state from its files, which must be added in ascending order of generation.
 #[derive(Clone, Debug)]
 pub struct Replay {
     cluster: ClusterId,
     ledger: Ledger,
     indexes: BTreeMap<GroupId, Index>,
-    /// For each group, the last entry that lay in recycled files. It must have been purged.
-    absent: BTreeMap<GroupId, u64>,
+    /// For each group, the index of the last entry in files that no longer exist. Recovery fails unless that entry was
+    /// purged.
+    missing_up_to: BTreeMap<GroupId, u64>,
     watermark: u64,
     lost: Vec<Lost>,
     corrected: Vec<Corrected>,
     end: Option<End>,
-    stop: Stop,
+    stop: EndOfFrames,
 }
 
-/// A frame whose head is known.
+/// A frame whose header and table were decoded. Its payloads may be damaged.
 #[derive(Clone, Debug)]
 struct Frame {
     head: Head,
-    /// True if one bit of the head is wrong in the file.
+    /// True if a flipped bit in the header or table had to be corrected.
     is_corrected: bool,
-    /// Rows whose payloads do not match their checksums.
+    /// Positions in the frame's table of the rows whose payloads do not match their checksums.
     damaged: Vec<usize>,
-    /// The first problem; empty for a valid frame.
+    /// A description of the first damage in the frame, or empty if the frame is valid.
     why: String,
 }
 
-/// The place where the frames of a file end, with the reason.
+/// Where and why the sequence of valid frames in a file ends.
 #[derive(Clone, Debug, Default)]
-struct Stop {
+struct EndOfFrames {
     offset: u64,
     why: String,
-    /// True if there are bytes that are no valid frame.
+    /// True if an invalid frame starts there, as opposed to no frame at all.
     torn: bool,
-    /// Offset of a valid frame further on.
-    follows: Option<u64>,
-    /// A damaged frame with a known head. It counts as torn unless the next file continues from it.
-    unproved: Option<Frame>,
+    /// Offset of a valid frame later in the file, if there is one.
+    next_valid_frame: Option<u64>,
+    /// A damaged frame whose header and table could be decoded. It counts as an interrupted write unless the next file
+    /// continues from it.
+    unproved_frame: Option<Frame>,
 }
 
 impl Replay {
@@ -140,22 +143,22 @@ impl Replay {
             cluster,
             ledger: Ledger::default(),
             indexes: BTreeMap::new(),
-            absent: BTreeMap::new(),
+            missing_up_to: BTreeMap::new(),
             watermark: 0,
             lost: vec![],
             corrected: vec![],
             end: None,
-            stop: Stop::default(),
+            stop: EndOfFrames::default(),
         }
     }
 
-    /// Adds the next file.
+    /// Replays the next WAL file, whose contents are `bytes`.
     pub fn file(&mut self, generation: u64, bytes: &[u8]) -> Result<(), Damage> {
         let damage = |offset, what| Err(Damage { file: file_name(generation), offset, what });
-        let (head, is_corrected) = match known_head(bytes) {
+        let (head, is_corrected) = match decode_or_correct_head(bytes) {
             Ok((head, None)) => (head, false),
             // The frame after it, or the one before it, proves that it was complete.
-            Ok((head, Some(_))) if self.end.is_some() || is_followed(bytes, 0, &head) => (head, true),
+            Ok((head, Some(_))) if self.end.is_some() || next_frame_follows(bytes, 0, &head) => (head, true),
             Ok((_, Some(why))) | Err(why) => return damage(0, format!("the first frame is damaged ({why})")),
         };
         let tag = head.header.tag;
@@ -175,24 +178,25 @@ impl Replay {
             let what = format!("the file has {} bytes, expected {file_bytes}: its end was cut off", bytes.len());
             return damage(bytes.len() as u64, what);
         }
-        self.join(&head, restated)?;
+        self.check_file_continues(&head, restated)?;
         let end = End { tag, file_bytes, number: 0, crc: 0, last_frame: (0, 0), covered: true };
         let first = Frame { head, is_corrected, damaged: vec![], why: String::new() };
-        self.frames(&bytes[..file_bytes as usize], &first, end)
+        self.replay_frames(&bytes[..file_bytes as usize], &first, end)
     }
 
-    /// Checks that the file continues where the previous one ended, and restates the same state.
-    fn join(&mut self, head: &Head, restated: Ledger) -> Result<(), Damage> {
-        if let Some((end, frame)) = self.end.zip(self.stop.unproved.take_if(|frame| frame.head.precedes(head))) {
-            self.end = Some(self.take(end, self.stop.offset, &frame)?);
+    /// Checks that a file's first frame directly follows the previous file's last frame, and that the `restated` state
+    /// equals the replayed one. For the first file, adopts that state.
+    fn check_file_continues(&mut self, head: &Head, restated: Ledger) -> Result<(), Damage> {
+        if let Some((end, frame)) = self.end.zip(self.stop.unproved_frame.take_if(|frame| frame.head.precedes(head))) {
+            self.end = Some(self.apply_frame(end, self.stop.offset, &frame)?);
         }
         let Some(end) = &self.end else {
             for (group, state) in restated.groups() {
                 let index = self.indexes.entry(group).or_default();
                 index.restore_purged(state.last);
                 let purged = state.purged.map(|id| id.index);
-                let absent = state.last.filter(|last| purged.is_none_or(|purged| purged < last.index));
-                self.absent.extend(absent.map(|last| (group, last.index)));
+                let missing_up_to = state.last.filter(|last| purged.is_none_or(|purged| purged < last.index));
+                self.missing_up_to.extend(missing_up_to.map(|last| (group, last.index)));
             }
             self.ledger = restated;
             return Ok(());
@@ -212,34 +216,34 @@ impl Replay {
         Ok(())
     }
 
-    fn frames(&mut self, bytes: &[u8], first: &Frame, end: End) -> Result<(), Damage> {
-        let mut end = self.take(end, 0, first)?;
+    fn replay_frames(&mut self, bytes: &[u8], first: &Frame, end: End) -> Result<(), Damage> {
+        let mut end = self.apply_frame(end, 0, first)?;
         loop {
             let offset = end.last_frame.1;
-            let (why, unproved) = match read_frame(bytes, offset, &end) {
-                Ok(frame) if frame.why.is_empty() || is_followed(bytes, offset, &frame.head) => {
-                    end = self.take(end, offset, &frame)?;
+            let (why, unproved_frame) = match read_frame(bytes, offset, &end) {
+                Ok(frame) if frame.why.is_empty() || next_frame_follows(bytes, offset, &frame.head) => {
+                    end = self.apply_frame(end, offset, &frame)?;
                     continue;
                 }
                 Ok(frame) => (NoFrame::Malformed(frame.why.clone()), Some(frame)),
                 Err(why) => (why, None),
             };
-            let follows = frame_after(bytes, offset, &end);
-            self.watermark = follows.as_ref().map_or(0, |(_, header)| header.watermark).max(self.watermark);
-            let (torn, follows) = (why != NoFrame::Absent, follows.map(|(at, _)| at));
-            self.stop = Stop { offset, why: why.to_string(), torn, follows, unproved };
+            let next_valid_frame = frame_after(bytes, offset, &end);
+            self.watermark = next_valid_frame.as_ref().map_or(0, |(_, header)| header.watermark).max(self.watermark);
+            let (torn, next_valid_frame) = (why != NoFrame::Absent, next_valid_frame.map(|(at, _)| at));
+            self.stop = EndOfFrames { offset, why: why.to_string(), torn, next_valid_frame, unproved_frame };
             self.end = Some(end);
             return Ok(());
         }
     }
 
     /// Applies the frame at `offset`, which follows `end`.
-    fn take(&mut self, end: End, offset: u64, frame: &Frame) -> Result<End, Damage> {
+    fn apply_frame(&mut self, end: End, offset: u64, frame: &Frame) -> Result<End, Damage> {
         let Frame { head, damaged, is_corrected, .. } = frame;
         let Header { number, watermark, start, .. } = head.header;
         self.watermark = self.watermark.max(watermark);
         if !start {
-            self.rows(end.tag.generation, offset, &head.rows, damaged)?;
+            self.apply_rows(end.tag.generation, offset, &head.rows, damaged)?;
         }
         if *is_corrected {
             let (right, _) = encode_head(&head.header, &head.rows);
@@ -249,7 +253,7 @@ impl Replay {
         Ok(End { number, crc: head.crc, last_frame: (offset, offset + head.frame_bytes()), covered, ..end })
     }
 
-    fn rows(&mut self, generation: u64, frame: u64, rows: &[Row], damaged: &[usize]) -> Result<(), Damage> {
+    fn apply_rows(&mut self, generation: u64, frame: u64, rows: &[Row], damaged: &[usize]) -> Result<(), Damage> {
         let mut offset = frame + payload_offset(rows.len());
         for (at, row) in rows.iter().enumerate() {
             let index = self.indexes.entry(row.group).or_default();
@@ -270,34 +274,36 @@ impl Replay {
             }
             self.ledger.record(generation, row);
             if let Record::Truncate(after) = row.record {
-                self.truncated(row.group, after.map(|id| id.index));
+                self.apply_truncation(row.group, after.map(|id| id.index));
             }
             offset += u64::from(row.length);
         }
         Ok(())
     }
 
-    /// Applies a truncation, which may reach below the entries that lay in recycled files.
-    fn truncated(&mut self, group: GroupId, after: Option<u64>) {
+    /// Updates the replay after a truncation, which may also remove entries in files that no longer exist.
+    fn apply_truncation(&mut self, group: GroupId, after: Option<u64>) {
         let index = self.indexes.entry(group).or_default();
         if index.is_empty() {
             index.restore_purged(self.ledger.group(group).last);
         }
-        match (after, self.absent.get_mut(&group)) {
-            (Some(after), Some(absent)) => *absent = after.min(*absent),
-            (None, Some(_)) => drop(self.absent.remove(&group)),
+        match (after, self.missing_up_to.get_mut(&group)) {
+            (Some(after), Some(missing_up_to)) => *missing_up_to = after.min(*missing_up_to),
+            (None, Some(_)) => drop(self.missing_up_to.remove(&group)),
             (_, None) => {}
         }
     }
 
-    /// Judges the end of the last file. Returns `None` if there was no file.
+    /// Ends the replay, and decides whether an invalid end of the last file is a torn tail or damage. Returns `None` if
+    /// no file was added.
     pub fn finish(self) -> Result<Option<Recovered>, Damage> {
         let Some(end) = self.end else { return Ok(None) };
         let file = file_name(end.tag.generation);
-        let Stop { offset, why, torn, follows, .. } = self.stop;
+        let EndOfFrames { offset, why, torn, next_valid_frame, .. } = self.stop;
         let expected = end.number + 1;
-        if let Some(follows) = follows {
-            let what = format!("frame {expected} is damaged ({why}), but a whole frame follows at byte {follows}");
+        if let Some(next_valid_frame) = next_valid_frame {
+            let what =
+                format!("frame {expected} is damaged ({why}), but a whole frame follows at byte {next_valid_frame}");
             return Err(Damage { file, offset, what });
         }
         if self.watermark >= expected {
@@ -308,8 +314,11 @@ impl Replay {
             return Err(Damage { file, offset, what });
         }
         let purged = |group| self.ledger.group(group).purged.map(|id| id.index);
-        if let Some((group, absent)) = self.absent.iter().find(|(group, absent)| purged(**group) < Some(**absent)) {
-            let what = format!("entries up to {absent} of group {group} are missing: an earlier WAL file is gone");
+        if let Some((group, missing_up_to)) =
+            self.missing_up_to.iter().find(|(group, missing_up_to)| purged(**group) < Some(**missing_up_to))
+        {
+            let what =
+                format!("entries up to {missing_up_to} of group {group} are missing: an earlier WAL file is gone");
             return Err(Damage { file, offset: 0, what });
         }
         let Self { ledger, mut indexes, mut lost, corrected, .. } = self;
@@ -324,10 +333,10 @@ impl Replay {
     }
 }
 
-/// Reads the frame that must be at `offset`, and verifies its payloads.
+/// Decodes the frame at `offset`, checks that it directly follows `end`, and verifies its payloads.
 fn read_frame(bytes: &[u8], offset: u64, end: &End) -> Result<Frame, NoFrame> {
     let rest = usize::try_from(offset).ok().and_then(|offset| bytes.get(offset..)).unwrap_or_default();
-    let (head, wrong) = known_head(rest)?;
+    let (head, wrong) = decode_or_correct_head(rest)?;
     let Header { tag, number, previous_crc, start, .. } = head.header;
     if tag != end.tag {
         return Err(NoFrame::Absent);
@@ -354,23 +363,24 @@ fn read_frame(bytes: &[u8], offset: u64, end: &End) -> Result<Frame, NoFrame> {
     Ok(Frame { head, is_corrected, damaged, why })
 }
 
-/// Decodes the head at the start of `bytes`. If one bit had to be corrected, also returns the original
-/// problem.
-fn known_head(bytes: &[u8]) -> Result<(Head, Option<NoFrame>), NoFrame> {
+/// Decodes the header and table at the start of `bytes`. If a flipped bit had to be corrected, also returns the
+/// original error.
+fn decode_or_correct_head(bytes: &[u8]) -> Result<(Head, Option<NoFrame>), NoFrame> {
     decode_head(bytes).map(|head| (head, None)).or_else(|why| match correct_head(bytes) {
         Some(head) => Ok((head, Some(why))),
         None => Err(why),
     })
 }
 
-/// True if the frame at `offset` was completely on disk, since the next one was written.
-fn is_followed(bytes: &[u8], offset: u64, head: &Head) -> bool {
+/// Returns whether the next frame directly follows the one at `offset`, which proves that this one was completely on
+/// disk.
+fn next_frame_follows(bytes: &[u8], offset: u64, head: &Head) -> bool {
     let next = usize::try_from(offset + head.frame_bytes()).ok().and_then(|next| bytes.get(next..));
     next.is_some_and(|next| decode_head(next).is_ok_and(|next| !next.header.start && head.precedes(&next)))
 }
 
-/// Finds a valid head of this file beyond the frame that must be at `offset`, which means that something was
-/// written after it. At `offset` itself, a head with a later number or of another chain counts too.
+/// Searches from `offset` on for a valid frame header of this file, which proves that writing continued past `end`. The
+/// expected next frame, at `offset` itself, does not count. Returns the header with its offset.
 fn frame_after(bytes: &[u8], offset: u64, end: &End) -> Option<(u64, Header)> {
     let first = align_up(offset);
     (first..bytes.len() as u64).step_by(ALIGN as usize).find_map(|at| {

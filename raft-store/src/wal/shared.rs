@@ -1,4 +1,4 @@
-//! The state that the handles, the writer and the pool of one WAL share.
+//! The state that a WAL's group handles, its writer task and its spare-file task share.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -22,12 +22,12 @@ use crate::env::{Disk, Env, Instant, InstantOf, now};
 /// The file type of an environment.
 pub(super) type FileOf<E> = <<E as Env>::Disk as Disk>::File;
 
-/// Locks a mutex. A panic of another holder does not matter, since no holder leaves a partial change.
+/// Locks a mutex. There is no poisoning, which is safe because no holder leaves a partial change.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock()
 }
 
-/// A group's log in memory.
+/// A group's id and the in-memory index of its log.
 #[derive(Debug)]
 pub(super) struct Group {
     pub id: GroupId,
@@ -42,28 +42,29 @@ pub(super) enum Request {
     Record(Row, Option<Done>),
     /// Writes nothing; completes when everything before it is on disk.
     Barrier(Done),
-    /// Asks the writer to write a commit index when there is time.
+    /// Wakes the writer so that it writes a new commit index soon.
     Wake,
-    /// Continues in a file that was never written to. Answers with its generation, or `None` if there is no space.
-    Leave(oneshot::Sender<Option<u64>>),
+    /// Retires all used files and switches to a fresh one. The reply is its generation, or `None` if the disk has no
+    /// space.
+    RetireFiles(oneshot::Sender<Option<u64>>),
     /// Stops the writer.
     Shutdown(oneshot::Sender<()>),
 }
 
-/// An append in the queue.
+/// A request to append entries, queued for the writer.
 pub(super) struct Append {
     pub group: Arc<Group>,
     pub ticket: u64,
     pub entries: Vec<LogEntry>,
     pub done: Done,
-    /// The bytes that it takes of the queue's limit.
+    /// This append's share of the queue's byte limit, which is released once it is written.
     pub permit: OwnedSemaphorePermit,
 }
 
 /// Statistics of a WAL since it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalStats {
-    /// Rounds written, each with one sync.
+    /// Number of frames written, each with one sync.
     pub rounds: u64,
     /// Bytes written.
     pub bytes: u64,
@@ -73,19 +74,19 @@ pub struct WalStats {
     pub last_sync: Duration,
     /// Duration of the longest write and sync.
     pub longest_sync: Duration,
-    /// Time that the current round has taken so far.
+    /// How long the current write has been running, or `None` if there is none.
     pub in_flight: Option<Duration>,
-    /// Bytes waiting for the disk.
+    /// Payload bytes that are queued and not yet synced.
     pub queued_bytes: usize,
-    /// Files in use.
+    /// Number of WAL files in use.
     pub files: usize,
-    /// Files that were recycled after all groups had purged past them.
+    /// Number of files that were recycled after all groups had purged their entries from them.
     pub recycled: u64,
 }
 
-/// Measurements of the running writer.
+/// The statistics and timestamps that the writer records about its writes.
 #[derive(Debug)]
-pub(super) struct Meter<E: Env> {
+pub(super) struct WriteMeter<E: Env> {
     stats: WalStats,
     round_started: Option<InstantOf<E>>,
     last_round: InstantOf<E>,
@@ -97,7 +98,7 @@ struct Fault {
     waiters: Vec<oneshot::Sender<String>>,
 }
 
-/// The shared state.
+/// The state that a WAL's group handles, its writer task and its spare-file task share.
 pub(super) struct Shared<E: Env> {
     pub env: E,
     pub dir: PathBuf,
@@ -109,16 +110,17 @@ pub(super) struct Shared<E: Env> {
     pub lost: Mutex<Vec<Lost>>,
     /// Number of the last frame on disk.
     pub frames: AtomicU64,
-    /// Free room in the queue, in bytes.
-    pub room: Arc<Semaphore>,
-    /// True if a round follows even without a request: for an unwritten commit index, or for a watermark.
+    /// Limits the bytes in the write queue, with one permit per byte.
+    pub queue_permits: Arc<Semaphore>,
+    /// True if the writer must write a frame even without a request, to save a commit index or to prove that the last
+    /// frame was complete.
     pub is_round_due: AtomicBool,
     /// True if the writer must fail instead of waiting for space.
-    pub gives_up: AtomicBool,
-    /// The reason why the writer waits for space.
+    pub fails_when_full: AtomicBool,
+    /// The error text while the writer is waiting for disk space.
     stalled: Mutex<Option<String>>,
-    meter: Mutex<Meter<E>>,
-    /// Durations of the writes, each with its sync.
+    meter: Mutex<WriteMeter<E>>,
+    /// A histogram of how long each write took, including its sync.
     pub syncs: Durations,
     fault: Mutex<Fault>,
 }
@@ -126,7 +128,7 @@ pub(super) struct Shared<E: Env> {
 impl<E: Env> Shared<E> {
     pub fn new(env: E, dir: PathBuf, config: WalConfig, indexes: BTreeMap<GroupId, Index>) -> Self {
         let group = |(id, index)| (id, Arc::new(Group { id, index: Mutex::new(index) }));
-        let meter = Meter { stats: WalStats::default(), round_started: None, last_round: now::<E>() };
+        let meter = WriteMeter { stats: WalStats::default(), round_started: None, last_round: now::<E>() };
         Self {
             env,
             dir,
@@ -134,9 +136,9 @@ impl<E: Env> Shared<E> {
             files: Mutex::default(),
             lost: Mutex::default(),
             frames: AtomicU64::new(0),
-            room: Arc::new(Semaphore::new(config.queue_bytes)),
+            queue_permits: Arc::new(Semaphore::new(config.queue_bytes)),
             is_round_due: AtomicBool::new(false),
-            gives_up: AtomicBool::new(false),
+            fails_when_full: AtomicBool::new(false),
             stalled: Mutex::default(),
             meter: Mutex::new(meter),
             syncs: Durations::default(),
@@ -156,15 +158,15 @@ impl<E: Env> Shared<E> {
         lock(&self.groups).values().cloned().collect()
     }
 
-    /// Notes that a commit index waits. Returns true if the writer must be told.
+    /// Records that a commit index must be written. Returns true if the caller must wake the writer.
     pub fn note_committed(&self) -> bool {
         !self.is_round_due.swap(true, Ordering::AcqRel)
     }
 
-    /// Stops the WAL for good.
+    /// Stops the WAL permanently with the error `message`, and notifies everybody who waits for a fault.
     pub fn fail(&self, message: String) {
         tracing::error!(dir = %self.dir.display(), "{message}");
-        self.room.close();
+        self.queue_permits.close();
         let mut fault = lock(&self.fault);
         let message = fault.message.get_or_insert(message).clone();
         for waiter in fault.waiters.drain(..) {
@@ -201,12 +203,12 @@ impl<E: Env> Shared<E> {
         }
     }
 
-    /// The reason why writes wait for space, if they do.
+    /// Returns the error text if the writer is waiting for disk space, and `None` otherwise.
     pub fn stalled(&self) -> Option<String> {
         lock(&self.stalled).clone()
     }
 
-    /// Notes that the writer waits for space because of `why`, or no longer waits.
+    /// Records that the writer is waiting for disk space because of `why`, or with `None` that it has stopped waiting.
     pub fn stall(&self, why: Option<String>) {
         // A full disk does not count as hanging.
         lock(&self.meter).round_started = why.is_none().then(now::<E>);
@@ -215,7 +217,7 @@ impl<E: Env> Shared<E> {
 
     /// Makes the writer fail instead of waiting for space.
     pub fn give_up_waiting(&self) {
-        self.gives_up.store(true, Ordering::Release);
+        self.fails_when_full.store(true, Ordering::Release);
     }
 
     pub fn round_starts(&self) {
@@ -249,13 +251,13 @@ impl<E: Env> Shared<E> {
 
     pub fn stats(&self) -> WalStats {
         let meter = lock(&self.meter);
-        let queued_bytes = self.config.queue_bytes.saturating_sub(self.room.available_permits());
+        let queued_bytes = self.config.queue_bytes.saturating_sub(self.queue_permits.available_permits());
         let in_flight = meter.round_started.map(|started| started.elapsed());
         WalStats { queued_bytes, in_flight, files: lock(&self.files).len(), ..meter.stats.clone() }
     }
 
-    /// Drops payloads that are on disk from memory until the budget holds. The oldest ones of all groups go
-    /// first: their group may be idle, while a follower of another group still fetches what was just written.
+    /// Evicts cached payloads that are already on disk, until the cache is within its limit. The oldest payloads across
+    /// all groups go first, since their group may be idle while another group's followers still fetch recent entries.
     pub fn evict(&self, groups: &[Arc<Group>]) {
         let bytes: usize = groups.iter().map(|group| lock(&group.index).tail_bytes()).sum();
         let mut excess = bytes.saturating_sub(self.config.tail_bytes);

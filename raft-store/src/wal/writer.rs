@@ -1,5 +1,5 @@
-//! The only task that writes: takes all waiting requests, writes them as one frame with one sync, and
-//! completes them.
+//! The WAL's single writer task. It takes all queued requests, writes them as one frame with one sync, and completes
+//! them.
 
 use std::io;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use crate::mutants;
 use crate::space::is_full;
 
 /// Delay before another attempt when the disk has no space for a new file.
-const FULL_RETRY: Duration = Duration::from_millis(100);
-/// Number of frames after a large one that are padded too: another large one is likely, and starts where they
-/// end.
-const PADDED_AFTER: u64 = 8;
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Number of frames after a large frame that are also padded to a disk block. Another large frame is likely to follow,
+/// and should start on a block boundary.
+const PADDED_FRAMES_AFTER_LARGE: u64 = 8;
 
-/// The writing side of a WAL.
+/// The task that writes queued requests to the WAL's files.
 pub(super) struct Writer<E: Env> {
     pub shared: Arc<Shared<E>>,
     pub queue: mpsc::UnboundedReceiver<Request>,
@@ -34,22 +34,22 @@ pub(super) struct Writer<E: Env> {
     pub file: FileOf<E>,
     pub ledger: Ledger,
     pub end: End,
-    /// Number of the last frame that is padded.
+    /// Frames up to this frame number are padded to the end of a disk block.
     pub padded_until: u64,
 }
 
-/// The contents of one frame.
+/// A batch of requests that is written as one frame with one sync.
 #[derive(Default)]
 struct Round {
     rows: Vec<Row>,
     payload: Vec<Bytes>,
     payload_bytes: u64,
-    /// Appends, each with the offset of its payloads among those of the frame.
+    /// The appends in this batch, each with the offset of its first payload within the frame's payloads.
     appends: Vec<(Append, u64)>,
-    dones: Vec<Done>,
+    callbacks: Vec<Done>,
     shutdown: Option<oneshot::Sender<()>>,
     leave: Option<oneshot::Sender<Option<u64>>>,
-    purges: bool,
+    has_purge_or_truncation: bool,
 }
 
 impl Round {
@@ -57,13 +57,13 @@ impl Round {
         match request {
             Request::Append(append) => self.take_append(append),
             Request::Record(row, done) => {
-                self.purges |= matches!(row.record, Record::Purge(_) | Record::Truncate(_));
+                self.has_purge_or_truncation |= matches!(row.record, Record::Purge(_) | Record::Truncate(_));
                 self.rows.push(row);
-                self.dones.extend(done);
+                self.callbacks.extend(done);
             }
-            Request::Barrier(done) => self.dones.push(done),
+            Request::Barrier(done) => self.callbacks.push(done),
             Request::Wake => {}
-            Request::Leave(reply) => self.leave = Some(reply),
+            Request::RetireFiles(reply) => self.leave = Some(reply),
             Request::Shutdown(reply) => self.shutdown = Some(reply),
         }
     }
@@ -91,18 +91,18 @@ impl Round {
         self.payload.push(zeros);
     }
 
-    /// True if nobody waits for this round.
-    fn is_patient(&self) -> bool {
+    /// Returns whether the batch holds no request yet, so that nobody waits for it.
+    fn is_empty(&self) -> bool {
         let is_asked = self.shutdown.is_some() || self.leave.is_some();
-        self.rows.is_empty() && self.dones.is_empty() && self.appends.is_empty() && !is_asked
+        self.rows.is_empty() && self.callbacks.is_empty() && self.appends.is_empty() && !is_asked
     }
 
-    /// The planted bug: acknowledges requests that are not on disk.
+    /// Acknowledges the requests before they are on disk. This is only a planted bug.
     fn complete_early(&mut self) {
         for (append, _) in &mut self.appends {
             std::mem::replace(&mut append.done, Box::new(drop))(Ok(()));
         }
-        self.dones.drain(..).for_each(|done| done(Ok(())));
+        self.callbacks.drain(..).for_each(|done| done(Ok(())));
     }
 
     fn complete(&mut self, result: &io::Result<()>) {
@@ -114,7 +114,7 @@ impl Round {
             drop(permit);
             done(again());
         }
-        self.dones.drain(..).for_each(|done| done(again()));
+        self.callbacks.drain(..).for_each(|done| done(again()));
     }
 }
 
@@ -136,14 +136,15 @@ impl<E: Env> Writer<E> {
         }
     }
 
-    /// Waits for the next round. An empty one means that the last frame needs its watermark.
+    /// Waits for requests and collects them into a batch. The batch is empty if a frame is due only to save a commit
+    /// index or to prove that the last frame was complete.
     async fn next_round(&mut self) -> Option<Round> {
         if !self.end.covered {
             // The round for the watermark takes commit indexes along, so they need not wake this task.
             self.shared.is_round_due.store(true, Ordering::Release);
         }
         let mut round = Round::default();
-        while round.is_patient() {
+        while round.is_empty() {
             let first = match self.shared.is_round_due.load(Ordering::Acquire) {
                 true => timeout::<E, _>(self.shared.config.cover_after, self.queue.recv()).await,
                 false => Some(self.queue.recv().await),
@@ -164,7 +165,7 @@ impl<E: Env> Writer<E> {
     async fn write(&mut self, round: &mut Round) -> io::Result<()> {
         self.shared.round_starts();
         let groups = self.shared.all_groups();
-        let pads = self.pads(round);
+        let pads = self.should_pad(round);
         let padding = if pads { BLOCK } else { 0 };
         let frame = frame_bytes(round.rows.len() + groups.len() + 1, round.payload_bytes) + padding;
         if self.end.last_frame.1 + frame > self.end.file_bytes {
@@ -182,24 +183,25 @@ impl<E: Env> Writer<E> {
         }
         let (offset, bytes) = self.write_frame(round).await?;
         self.end.covered = covers;
-        self.place(round, offset);
+        self.record_entry_locations(round, offset);
         self.shared.round_ends(bytes, round.appends.iter().map(|(append, _)| append.entries.len()).sum());
         round.complete(&Ok(()));
         self.shared.evict(&groups);
-        if round.purges {
+        if round.has_purge_or_truncation {
             self.files.recycle(&mut self.ledger, generation).await?;
         }
         if let Some(reply) = round.leave.take() {
-            let _ = reply.send(self.leave().await?);
+            let _ = reply.send(self.retire_files().await?);
         }
         Ok(())
     }
 
-    /// Continues in a file that was never written to, and returns its generation; `None` if there is no space for it.
-    async fn leave(&mut self) -> io::Result<Option<u64>> {
+    /// Retires all used files and switches to a fresh one. Returns its generation, or `None` if the disk has no space
+    /// for it.
+    async fn retire_files(&mut self) -> io::Result<Option<u64>> {
         let generation = self.end.tag.generation + 1;
-        self.files.leave(generation);
-        let (file, end) = match self.files.advance(Some(&self.end), &self.ledger, 0).await {
+        self.files.retire_files(generation);
+        let (file, end) = match self.files.start_next_file(Some(&self.end), &self.ledger, 0).await {
             Err(error) if is_full(&error) => return Ok(None),
             advanced => advanced?,
         };
@@ -210,27 +212,27 @@ impl<E: Env> Writer<E> {
         Ok(Some(generation))
     }
 
-    /// True if the next frame, which holds `round`, is padded.
-    fn pads(&mut self, round: &Round) -> bool {
+    /// Decides whether the next frame, which holds `round`, is padded to the end of a disk block.
+    fn should_pad(&mut self, round: &Round) -> bool {
         let number = self.end.number + 1;
         if round.payload_bytes >= self.shared.config.padded_from {
-            self.padded_until = number + PADDED_AFTER;
+            self.padded_until = number + PADDED_FRAMES_AFTER_LARGE;
         }
         number <= self.padded_until
     }
 
-    /// Takes the next file into use. While the disk has no space for it, nothing is written and nothing
-    /// completes, not even votes: requests are processed in the order of the queue.
+    /// Starts the next file, with room for a frame of `frame` bytes. Waits while the disk has no space for it.
+    /// Meanwhile no request completes, not even a vote, since requests are processed in order.
     async fn next_file(&self, frame: u64) -> io::Result<(FileOf<E>, End)> {
         loop {
-            match self.files.advance(Some(&self.end), &self.ledger, frame).await {
-                Err(error) if is_full(&error) && !self.shared.gives_up.load(Ordering::Acquire) => {
+            match self.files.start_next_file(Some(&self.end), &self.ledger, frame).await {
+                Err(error) if is_full(&error) && !self.shared.fails_when_full.load(Ordering::Acquire) => {
                     let why = format!("{} has no space for a new file of the log: {error}", self.shared.dir.display());
                     if self.shared.stalled().is_none() {
                         tracing::warn!("{why}; trying again, and nothing is acknowledged until the write succeeds");
                     }
                     self.shared.stall(Some(why));
-                    sleep::<E>(FULL_RETRY).await;
+                    sleep::<E>(DISK_FULL_RETRY_DELAY).await;
                 }
                 advanced => {
                     if self.shared.stalled().is_some() {
@@ -242,7 +244,7 @@ impl<E: Env> Writer<E> {
         }
     }
 
-    /// Adds new commit indexes, as far as their entries are written.
+    /// Adds each group's unwritten commit index to `round`, provided that the committed entry is written by then.
     fn add_committed(&mut self, round: &mut Round, groups: &[Arc<Group>]) {
         self.shared.is_round_due.store(false, Ordering::Release);
         for group in groups {
@@ -282,8 +284,8 @@ impl<E: Env> Writer<E> {
         Ok((offset, bytes))
     }
 
-    /// Stores the places of the written entries in the groups' indexes.
-    fn place(&self, round: &Round, offset: u64) {
+    /// Records in each group's index where the entries of `round` were written. `offset` is the start of the frame.
+    fn record_entry_locations(&self, round: &Round, offset: u64) {
         let generation = self.end.tag.generation;
         let payload = offset + payload_offset(round.rows.len());
         for (append, start) in &round.appends {

@@ -13,7 +13,7 @@ async fn renew_under_load<E: Env>(checkpoints: &Checkpoints<E>, saved: &mut u64)
 
 async fn trees<E: Env>(env: &E, dir: &Path) -> Vec<String> {
     let names = env.disk().list(dir).await.expect("listed");
-    names.into_iter().filter(|name| name.starts_with(TREE)).collect()
+    names.into_iter().filter(|name| name.starts_with(TREE_DIR_PREFIX)).collect()
 }
 
 #[tokio::test]
@@ -83,15 +83,15 @@ async fn files_that_leaked_before_the_start_make_a_tree_worn() {
     let dir = Path::new("/group");
     let env = SpyEnv::new(1, false);
     save_to(&open(&env, dir).await.expect("blank"), 2, &mut 0).await.expect("saved");
-    assert!(!open(&env, dir).await.expect("starts").is_worn().await);
+    assert!(!open(&env, dir).await.expect("starts").needs_renewal().await);
 
     let leaked = env.disk.open(&dir.join("tree-1/leaked"), OpenMode::Create).await.expect("created");
     leaked.set_len(65 << 20).await.expect("grown");
     let checkpoints = open(&env, dir).await.expect("starts");
-    assert!(checkpoints.is_worn().await);
+    assert!(checkpoints.needs_renewal().await);
 
     renew_under_load(&checkpoints, &mut 2).await.expect("renewed");
-    assert!(!checkpoints.is_worn().await);
+    assert!(!checkpoints.needs_renewal().await);
 }
 
 #[tokio::test]
@@ -109,6 +109,6 @@ async fn large_rows_wear_a_tree_once_twice_its_size_is_written() {
     for (index, is_worn) in [(1, false), (2, true)] {
         let marker = Marker { sum, ..marker(index) };
         checkpoints.save(&mut *checkpoints.hold().await, marker, &overlay).await.expect("saved");
-        assert_eq!(checkpoints.is_worn().await, is_worn);
+        assert_eq!(checkpoints.needs_renewal().await, is_worn);
     }
 }

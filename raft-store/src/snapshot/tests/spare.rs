@@ -11,7 +11,7 @@ async fn dropped(dir: &Path) -> (Base<TestEnv>, SnapshotData) {
     let base = open(dir, None).await.expect("blank");
     snapshot(&base, 0).await;
     snapshot(&base, 1).await;
-    assert_eq!(base.snapshots.spare_bytes(&base.segments), 0);
+    assert_eq!(base.snapshots.reclaimable_bytes(&base.segments), 0);
     assert!(base.segments.drop_sealed(0));
     let newest = base.snapshots.save(manifest(&base, 2), &rows(2)).await.expect("saves");
     assert!(segment_0(dir).exists(), "the snapshot at 1 lists it");
@@ -22,10 +22,10 @@ async fn dropped(dir: &Path) -> (Base<TestEnv>, SnapshotData) {
 async fn a_dropped_segment_goes_without_another_entry() {
     let dir = tempfile::tempdir().expect("tempdir");
     let (base, newest) = dropped(dir.path()).await;
-    assert!(base.snapshots.spare_bytes(&base.segments) > 1_000);
-    assert!(base.snapshots.shed(&newest).await.expect("sheds"), "the newest is whole");
+    assert!(base.snapshots.reclaimable_bytes(&base.segments) > 1_000);
+    assert!(base.snapshots.delete_older_files(&newest).await.expect("sheds"), "the newest is whole");
     assert!(!segment_0(dir.path()).exists());
-    assert_eq!(base.snapshots.spare_bytes(&base.segments), 0);
+    assert_eq!(base.snapshots.reclaimable_bytes(&base.segments), 0);
     assert_eq!(files_with(dir.path(), "snapshot").len(), 1);
     drop((base, newest));
     let base = open(dir.path(), Some(1)).await.expect("the log goes on from what is left");
@@ -41,10 +41,10 @@ async fn the_older_one_stays_while_the_newest_is_damaged() {
     let mut bytes = fs::read(path).expect("reads");
     bytes[70_000] ^= 1;
     fs::write(path, bytes).expect("flips");
-    assert!(!base.snapshots.shed(&newest).await.expect("looks"), "it is to be written again");
+    assert!(!base.snapshots.delete_older_files(&newest).await.expect("looks"), "it is to be written again");
     assert!(segment_0(dir.path()).exists());
     let again = base.snapshots.save(manifest(&base, 2), &rows(2)).await.expect("saves");
-    assert!(base.snapshots.shed(&again).await.expect("sheds"));
+    assert!(base.snapshots.delete_older_files(&again).await.expect("sheds"));
     assert!(!segment_0(dir.path()).exists());
 }
 
@@ -53,10 +53,10 @@ async fn a_snapshot_that_is_sent_can_be_made_to_hold_nothing() {
     let dir = tempfile::tempdir().expect("tempdir");
     let (base, newest) = dropped(dir.path()).await;
     let sent = base.snapshots.kept()[0].clone();
-    assert!(base.snapshots.shed(&newest).await.expect("sheds"));
+    assert!(base.snapshots.delete_older_files(&newest).await.expect("sheds"));
     assert!(segment_0(dir.path()).exists(), "the receiver needs it");
-    base.snapshots.forget_sent();
-    assert!(base.snapshots.shed(&newest).await.expect("sheds"));
+    base.snapshots.release_transfers();
+    assert!(base.snapshots.delete_older_files(&newest).await.expect("sheds"));
     assert!(!segment_0(dir.path()).exists() && !sent.path.exists());
     assert!(newest.files().all(|(path, _)| path.exists()) && newest.path.exists());
 }

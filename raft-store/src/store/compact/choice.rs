@@ -1,70 +1,73 @@
-//! Chooses the files to rewrite. It does no I/O.
+//! Chooses which segment files compaction rewrites. This module does no I/O.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use unibus_machine::FLOORS_MAX;
 
-/// Time without deletions in a sparse file after which it is rewritten. While retention moves through a file, the rest
-/// of it would be copied only to be deleted a moment later.
-const SETTLED: Duration = Duration::from_secs(5);
-/// Longest time for which a sparse file is left alone because deletions in it go on.
-const SPARSE_MAX: Duration = Duration::from_secs(60);
+/// A sparse file (at least a third deleted) is rewritten once nothing in it has been deleted for this long. While
+/// retention is still deleting from a file, a rewrite would copy records that are about to be deleted.
+const DELETION_QUIET_PERIOD: Duration = Duration::from_secs(5);
+/// Maximum time for which ongoing deletions postpone the rewrite of a sparse file.
+const SPARSE_REWRITE_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of files that one rewrite joins.
-const FILES_MAX: usize = 64;
+const MERGED_FILES_MAX: usize = 64;
 
-/// A sealed file, as the leader sees it.
+/// The measurements of a sealed segment file by which the leader decides whether to rewrite it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct File {
+pub(super) struct FileUsage {
     pub id: u64,
     /// Bytes of all records.
     pub bytes: u64,
     /// Approximate bytes of the records that are not deleted.
     pub live_bytes: u64,
-    /// Number of rooms that have deleted records in it.
-    pub cut_rooms: usize,
-    /// Log time at which the first time to live of a message with content is over; 0 = none.
+    /// Number of rooms that have deleted records in the file.
+    pub rooms_with_deletions: usize,
+    /// Log time at which the first message in the file that still has content expires, or 0 if none does.
     pub expires_ms: u64,
-    /// Time since the last deletion in it.
+    /// Time since a record in the file was last deleted.
     pub unchanged_for: Duration,
-    /// Time since it became sparse.
+    /// Time since the file became sparse, which means that at least a third of it is deleted.
     pub sparse_for: Duration,
 }
 
-impl File {
-    /// True if a third or more is deleted. Files that are not sparse take less than 1.5 times their live bytes.
+impl FileUsage {
+    /// Returns whether at least a third of the file is deleted. Other files take less than 1.5 times their live bytes.
     pub fn is_sparse(&self) -> bool {
-        self.cut_rooms > 0 && 3 * self.live_bytes <= 2 * self.bytes
+        self.rooms_with_deletions > 0 && 3 * self.live_bytes <= 2 * self.bytes
     }
 
     fn is_due(&self) -> bool {
         let is_cheap = 16 * self.live_bytes <= self.bytes;
-        self.is_sparse() && (is_cheap || self.unchanged_for >= SETTLED || self.sparse_for >= SPARSE_MAX)
+        self.is_sparse()
+            && (is_cheap || self.unchanged_for >= DELETION_QUIET_PERIOD || self.sparse_for >= SPARSE_REWRITE_DELAY_MAX)
     }
 }
 
-/// The next files to rewrite in order to save space: a sparse one, or two small ones, with their small neighbours.
-pub(super) fn next(files: &[File], segment_bytes: u64) -> Option<Range<usize>> {
-    let sparse = files.iter().position(File::is_due).map(|at| at..at + 1);
-    let belong_together = |pair: &[File]| {
+/// Chooses the next range of `files` to rewrite in order to save space: one sparse file or two small ones, together
+/// with their small neighbours.
+pub(super) fn next(files: &[FileUsage], segment_bytes: u64) -> Option<Range<usize>> {
+    let sparse = files.iter().position(FileUsage::is_due).map(|at| at..at + 1);
+    let belong_together = |pair: &[FileUsage]| {
         pair[0].bytes <= 2 * pair[1].bytes
-            && pair[0].bytes + pair[1].bytes <= joined_max(segment_bytes)
-            && pair[0].cut_rooms + pair[1].cut_rooms <= FLOORS_MAX
+            && pair[0].bytes + pair[1].bytes <= merged_file_bytes_max(segment_bytes)
+            && pair[0].rooms_with_deletions + pair[1].rooms_with_deletions <= FLOORS_MAX
     };
     let chosen = sparse.or_else(|| files.windows(2).position(belong_together).map(|at| at..at + 2))?;
-    Some(widen(files, chosen, segment_bytes))
+    Some(add_neighbours(files, chosen, segment_bytes))
 }
 
-/// Adds the neighbours that are due themselves, or at most twice as large as what is copied anyway. A record is
-/// therefore copied only a few times on its way into a large file, and the number of small files stays low.
-pub(super) fn widen(files: &[File], mut chosen: Range<usize>, segment_bytes: u64) -> Range<usize> {
-    while chosen.len() < FILES_MAX {
+/// Extends `chosen` by neighbouring files that are due for a rewrite themselves, or at most twice as large as the data
+/// already chosen. A record is therefore copied only a few times before it reaches a large file, and few small files
+/// remain.
+pub(super) fn add_neighbours(files: &[FileUsage], mut chosen: Range<usize>, segment_bytes: u64) -> Range<usize> {
+    while chosen.len() < MERGED_FILES_MAX {
         let bytes: u64 = files[chosen.clone()].iter().map(|file| file.live_bytes).sum();
-        let rooms: usize = files[chosen.clone()].iter().map(|file| file.cut_rooms).sum();
-        let fits = |file: &File| {
+        let rooms: usize = files[chosen.clone()].iter().map(|file| file.rooms_with_deletions).sum();
+        let fits = |file: &FileUsage| {
             (file.is_due() || file.live_bytes <= 2 * bytes)
-                && bytes + file.live_bytes <= joined_max(segment_bytes)
-                && rooms + file.cut_rooms <= FLOORS_MAX
+                && bytes + file.live_bytes <= merged_file_bytes_max(segment_bytes)
+                && rooms + file.rooms_with_deletions <= FLOORS_MAX
         };
         if files[..chosen.start].last().is_some_and(fits) {
             chosen.start -= 1;
@@ -77,8 +80,8 @@ pub(super) fn widen(files: &[File], mut chosen: Range<usize>, segment_bytes: u64
     chosen
 }
 
-/// Largest size of a file that is joined from several, in bytes.
-fn joined_max(segment_bytes: u64) -> u64 {
+/// Returns the maximum size in bytes of a file that a rewrite merges from several files.
+fn merged_file_bytes_max(segment_bytes: u64) -> u64 {
     segment_bytes / 2
 }
 
@@ -88,17 +91,20 @@ mod tests {
 
     const SEGMENT: u64 = 64_000;
 
-    fn file(bytes: u64, live_bytes: u64) -> File {
-        File { bytes, live_bytes, cut_rooms: usize::from(live_bytes < bytes), ..File::default() }
+    fn file(bytes: u64, live_bytes: u64) -> FileUsage {
+        FileUsage { bytes, live_bytes, rooms_with_deletions: usize::from(live_bytes < bytes), ..FileUsage::default() }
     }
 
     #[test]
     fn a_file_through_which_retention_moves_waits_until_it_has_settled_or_a_minute_is_over() {
         let half = file(SEGMENT, SEGMENT / 2);
         assert_eq!(next(&[half], SEGMENT), None);
-        assert_eq!(next(&[File { unchanged_for: SETTLED, ..half }], SEGMENT), Some(0..1));
-        assert_eq!(next(&[File { sparse_for: SPARSE_MAX, ..half }], SEGMENT), Some(0..1));
-        assert_eq!(next(&[File { unchanged_for: SETTLED, ..file(SEGMENT, SEGMENT * 3 / 4) }], SEGMENT), None);
+        assert_eq!(next(&[FileUsage { unchanged_for: DELETION_QUIET_PERIOD, ..half }], SEGMENT), Some(0..1));
+        assert_eq!(next(&[FileUsage { sparse_for: SPARSE_REWRITE_DELAY_MAX, ..half }], SEGMENT), Some(0..1));
+        assert_eq!(
+            next(&[FileUsage { unchanged_for: DELETION_QUIET_PERIOD, ..file(SEGMENT, SEGMENT * 3 / 4) }], SEGMENT),
+            None
+        );
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Compaction: the leader of a shard decides which segment files are rewritten, and proposes each rewrite.
 //!
-//! It rewrites sparse files to free their space, joins small files, and during a wipe rewrites every file that has
-//! deleted bytes. It first computes the new file without writing it, so that the log can state its hash. It keeps no
-//! state that matters: the next leader continues from the rows.
+//! The leader rewrites sparse files to free their space, and merges small files. During a wipe, it rewrites every file
+//! that contains deleted bytes. It first computes the new file without writing it, so that the log entry can state the
+//! file's hash. Compaction keeps no essential state of its own: the next leader continues from the rows.
 
 mod choice;
 mod survey;
@@ -23,24 +23,24 @@ use unibus_proto::stored::segment::{last_segment, rewritten_id};
 use crate::env::{Env, InstantOf, WatchReceiver, now, pause, timeout};
 use crate::error::StoreError;
 use crate::group::Group;
-use crate::replica::Copier;
+use crate::replica::RewriteLimiter;
 use crate::segment::{CopyError, TimelineError};
 use crate::watched::WatchReceiverOf;
-use choice::File;
+use choice::FileUsage;
 use survey::Survey;
 
 /// Interval at which the leader checks whether a wipe has begun.
-const PERIOD: Duration = Duration::from_secs(1);
-/// Shortest interval at which it looks for sparse files.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval at which the leader looks for sparse files.
 const SURVEY_PERIOD: Duration = Duration::from_secs(2);
-/// Time that each file adds to that interval, so that a large shard is not surveyed all the time.
+/// Time that each segment file adds to the interval between surveys, so that a large shard is not surveyed constantly.
 const SURVEY_PERIOD_PER_FILE: Duration = Duration::from_millis(2);
-/// Longest wait for the commit of a proposal. The next round plans again.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for committing a proposal. After a timeout, the next round of compaction plans again.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The reason why a round ended early. The next one tries again.
+/// The reason why a round of compaction ended early. The next round tries again.
 #[derive(Debug, thiserror::Error)]
-enum Interrupted {
+enum CompactionError {
     #[error(transparent)]
     Read(#[from] TimelineError),
     #[error(transparent)]
@@ -53,27 +53,29 @@ enum Interrupted {
 
 struct Compactor<E: Env> {
     group: Group<E>,
-    copier: Arc<Copier<E>>,
+    rewrite_limiter: Arc<RewriteLimiter<E>>,
     segment_bytes: u64,
     survey: Survey<E>,
-    /// The earliest time of the next survey.
-    survey_at: InstantOf<E>,
-    /// The applied index at the last survey, if that found no sparse file.
-    clean_at: Option<u64>,
+    /// The earliest time at which the files are next examined for compaction.
+    next_survey_at: InstantOf<E>,
+    /// The applied index when the files were last examined, if none was sparse. They are not examined again until that
+    /// index changes.
+    last_clean_index: Option<u64>,
 }
 
 /// Compacts a shard whenever this node leads it, until the store stops.
 pub(super) async fn run<E: Env>(
     group: Group<E>,
-    copier: Arc<Copier<E>>,
+    rewrite_limiter: Arc<RewriteLimiter<E>>,
     segment_bytes: u64,
     mut stop: WatchReceiverOf<E, bool>,
 ) {
     let survey = Survey::new();
-    let mut compactor = Compactor { group, copier, segment_bytes, survey, survey_at: now::<E>(), clean_at: None };
+    let mut compactor =
+        Compactor { group, rewrite_limiter, segment_bytes, survey, next_survey_at: now::<E>(), last_clean_index: None };
     let work = async {
         loop {
-            pause::<E>(PERIOD).await;
+            pause::<E>(POLL_INTERVAL).await;
             if compactor.group.is_leader()
                 && let Err(error) = Box::pin(compactor.round()).await
             {
@@ -89,27 +91,27 @@ pub(super) async fn run<E: Env>(
 }
 
 impl<E: Env> Compactor<E> {
-    async fn round(&mut self) -> Result<(), Interrupted> {
+    async fn round(&mut self) -> Result<(), CompactionError> {
         let row = self.group.view(|machine| machine.group_row());
         let wipes = row.wipes.unwrap_or_default();
         // On a full disk a wipe may have to wait for the space that this frees.
         let wiped = if wipes.asked > wipes.done { Box::pin(self.wipe(wipes)).await } else { Ok(()) };
-        let is_due = now::<E>() >= self.survey_at && self.clean_at != Some(self.group.applied_index());
+        let is_due = now::<E>() >= self.next_survey_at && self.last_clean_index != Some(self.group.applied_index());
         if row.feature_level >= WIPES_LEVEL && is_due {
             Box::pin(self.free_space()).await?;
         }
         wiped
     }
 
-    /// Rewrites the files that are sparse or small now, unless a wipe begins in between.
-    async fn free_space(&mut self) -> Result<(), Interrupted> {
+    /// Rewrites the files that are currently sparse or small. Stops early if a wipe begins.
+    async fn free_space(&mut self) -> Result<(), CompactionError> {
         let asked = self.group.view(|machine| machine.wipes()).asked;
         while self.group.view(|machine| machine.wipes()).asked == asked {
             let index = self.group.applied_index();
             let files = self.files().await?;
-            self.survey_at = now::<E>() + SURVEY_PERIOD + SURVEY_PERIOD_PER_FILE * files.len() as u32;
+            self.next_survey_at = now::<E>() + SURVEY_PERIOD + SURVEY_PERIOD_PER_FILE * files.len() as u32;
             let Some(chosen) = choice::next(&files, self.segment_bytes) else {
-                self.clean_at = Some(index).filter(|_| !files.iter().any(File::is_sparse));
+                self.last_clean_index = Some(index).filter(|_| !files.iter().any(FileUsage::is_sparse));
                 break;
             };
             self.rewrite(&files[chosen]).await?;
@@ -117,8 +119,8 @@ impl<E: Env> Compactor<E> {
         Ok(())
     }
 
-    /// Rewrites each file that has bytes which a wipe must remove, and records that the wipe is done.
-    async fn wipe(&mut self, wipes: Wipes) -> Result<(), Interrupted> {
+    /// Rewrites each file that contains bytes which the current wipe must remove, and then proposes `WipeDone`.
+    async fn wipe(&mut self, wipes: Wipes) -> Result<(), CompactionError> {
         let mut rewrites = self.group.view(|machine| machine.group_row().rewrites);
         let mut files = self.files().await?;
         let surveyed = files.last().map_or(0, |file| last_segment(file.id) + 1);
@@ -128,32 +130,34 @@ impl<E: Env> Compactor<E> {
         }
 
         // Deletions may go on for ever, so each file is chosen once.
-        let is_dirty = |file: &&File| file.cut_rooms > 0 || (1..=wipes.expired_ms).contains(&file.expires_ms);
+        let is_dirty =
+            |file: &&FileUsage| file.rooms_with_deletions > 0 || (1..=wipes.expired_ms).contains(&file.expires_ms);
         let mut todo: BTreeSet<u64> = files.iter().filter(is_dirty).map(|file| file.id).collect();
         for (room, sequence) in self.group.view(|machine| machine.erasing(None)) {
             todo.extend(self.group.0.replica.segments.file_of(room, Sequence(sequence)).await?);
         }
         while let Some(at) = files.iter().position(|file| todo.contains(&file.id)) {
-            let chosen = choice::widen(&files, at..at + 1, self.segment_bytes);
+            let chosen = choice::add_neighbours(&files, at..at + 1, self.segment_bytes);
             todo.extend(self.rewrite(&files[chosen]).await?);
             rewrites += 1;
             files = self.files().await?;
         }
-        // A rewrite that was proposed before the wipe, and committed late, may have carried deleted bytes to a new file.
+        // A rewrite that was proposed before the wipe, and committed late, may have carried deleted bytes to a new
+        // file.
         if self.group.view(|machine| machine.group_row().rewrites) != rewrites {
             return Ok(());
         }
         self.propose(Command::WipeDone(WipeDone { number: wipes.asked })).await
     }
 
-    async fn files(&mut self) -> Result<Vec<File>, Interrupted> {
-        self.group.0.replica.rewritten().await?;
+    async fn files(&mut self) -> Result<Vec<FileUsage>, CompactionError> {
+        self.group.0.replica.wait_for_rewrites().await?;
         Ok(self.survey.files(&self.group).await?)
     }
 
-    /// Proposes a rewrite of adjacent files. Returns the id of the new file if it still has deleted records, because
-    /// they belong to more rooms than one rewrite may name.
-    async fn rewrite(&self, files: &[File]) -> Result<Option<u64>, Interrupted> {
+    /// Proposes a rewrite of adjacent files. Returns the new file's id if it needs another rewrite, because more rooms
+    /// have deleted records than one rewrite can name.
+    async fn rewrite(&self, files: &[FileUsage]) -> Result<Option<u64>, CompactionError> {
         let segments = &self.group.0.replica.segments;
         let row = self.group.view(|machine| machine.group_row());
         let number = row.rewrites.saturating_add(1);
@@ -166,8 +170,9 @@ impl<E: Env> Compactor<E> {
         space
             .check("a rewritten segment file, in addition to the reserve", needed)
             .await
-            .map_err(Interrupted::Other)?;
-        let new = Box::pin(segments.rehearse(&sources, (id, &omissions), &self.copier.pace)).await?;
+            .map_err(CompactionError::Other)?;
+        let new =
+            Box::pin(segments.dry_run_rewrite(&sources, (id, &omissions), &self.rewrite_limiter.rate_limiter)).await?;
 
         let place = |(room, sequence): (RoomId, u64)| RoomSequence { room_id: room.to_bytes(), sequence };
         let rewrite = SegmentRewrite {
@@ -186,8 +191,8 @@ impl<E: Env> Compactor<E> {
         Ok((!is_complete).then_some(id))
     }
 
-    /// The deleted parts of files, and whether these are all of them.
-    async fn omissions(&self, sources: &[u64], wipes: Wipes) -> Result<(Omissions, bool), Interrupted> {
+    /// Returns what a rewrite of `sources` should leave out, and whether that covers all of their deleted records.
+    async fn omissions(&self, sources: &[u64], wipes: Wipes) -> Result<(Omissions, bool), CompactionError> {
         let mut omissions = Omissions { expired_ms: wipes.expired_ms, ..Omissions::default() };
         let erasing: BTreeSet<_> = self.group.view(|machine| machine.erasing(None)).into_iter().collect();
         for id in sources {
@@ -199,23 +204,25 @@ impl<E: Env> Compactor<E> {
         }
         let is_complete = omissions.floors.len() <= FLOORS_MAX;
         if !is_complete && sources.len() > 1 {
-            return Err(Interrupted::Other("more rooms have deleted entries than when the files were chosen".into()));
+            return Err(CompactionError::Other(
+                "more rooms have deleted entries than when the files were chosen".into(),
+            ));
         }
         omissions.floors = omissions.floors.into_iter().take(FLOORS_MAX).collect();
         Ok((omissions, is_complete))
     }
 
-    async fn propose(&self, command: Command) -> Result<(), Interrupted> {
+    async fn propose(&self, command: Command) -> Result<(), CompactionError> {
         // Log time stays as it is.
         let proposal = Proposal { at_ms: 0, command: Some(command) }.encode_to_vec().into();
-        let why = match timeout::<E, _>(PATIENCE, self.group.propose(proposal)).await {
+        let why = match timeout::<E, _>(PROPOSAL_TIMEOUT, self.group.propose(proposal)).await {
             Some(Ok(committed)) => match committed.reply.reply {
                 Some(Reply::Rejected(reject)) => reject.message,
                 _ => return Ok(()),
             },
             Some(Err(error)) => error.to_string(),
-            None => format!("not committed within {PATIENCE:?}"),
+            None => format!("not committed within {PROPOSAL_TIMEOUT:?}"),
         };
-        Err(Interrupted::Other(why))
+        Err(CompactionError::Other(why))
     }
 }

@@ -1,5 +1,5 @@
-//! Measures how much of each sealed file is deleted. The rows count a file's live entries, so only a file whose count
-//! has changed is measured again.
+//! Measures how much of each sealed file is deleted. The state machine counts each file's live entries, so a file is
+//! measured again only if its count has changed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,21 +10,21 @@ use unibus_proto::row::SegmentRow;
 use unibus_proto::stored::footer::RoomRuns;
 use unibus_proto::stored::segment::rewritten_id;
 
-use super::choice::File;
+use super::choice::FileUsage;
 use crate::env::{Env, Instant, InstantOf, go_last, now};
 use crate::group::Group;
 use crate::segment::TimelineError;
 
-/// Rows that are read at a time, while `apply` waits.
+/// Number of rows read from the state machine at a time. Each read blocks `apply`.
 const PAGE_ROWS: usize = 256;
 
-/// The measurements of a shard's files, by id.
-pub(super) struct Survey<E: Env>(BTreeMap<u64, Measured<E>>);
+/// Cached measurements of how much of each segment file in a shard is deleted, keyed by file id.
+pub(super) struct Survey<E: Env>(BTreeMap<u64, FileMeasurement<E>>);
 
-struct Measured<E: Env> {
-    file: File,
+struct FileMeasurement<E: Env> {
+    file: FileUsage,
     records: u64,
-    /// The number of live entries that `file` was measured for.
+    /// The file's number of live entries when it was last measured.
     live: u64,
     changed_at: InstantOf<E>,
     sparse_at: Option<InstantOf<E>>,
@@ -35,8 +35,8 @@ impl<E: Env> Survey<E> {
         Self(BTreeMap::new())
     }
 
-    /// The files that the log has sealed, ascending.
-    pub async fn files(&mut self, group: &Group<E>) -> Result<Vec<File>, TimelineError> {
+    /// Returns up-to-date measurements of the files whose sealing is recorded in the log, in ascending order.
+    pub async fn files(&mut self, group: &Group<E>) -> Result<Vec<FileUsage>, TimelineError> {
         let mut files = Vec::new();
         let mut from = 0;
         loop {
@@ -55,34 +55,35 @@ impl<E: Env> Survey<E> {
         Ok(files)
     }
 
-    async fn measure(&mut self, group: &Group<E>, id: u64, row: &SegmentRow) -> Result<File, TimelineError> {
+    async fn measure(&mut self, group: &Group<E>, id: u64, row: &SegmentRow) -> Result<FileUsage, TimelineError> {
         let segments = &group.0.replica.segments;
         let mut known = match self.0.remove(&id) {
             Some(known) => known,
             None => {
                 let (records, bytes) = segments.size_of(id).await?;
-                let file = File { id, bytes, live_bytes: bytes, expires_ms: row.expires_ms, ..File::default() };
-                Measured { file, records, live: records, changed_at: now::<E>(), sparse_at: None }
+                let file =
+                    FileUsage { id, bytes, live_bytes: bytes, expires_ms: row.expires_ms, ..FileUsage::default() };
+                FileMeasurement { file, records, live: records, changed_at: now::<E>(), sparse_at: None }
             }
         };
         if row.live != known.live && row.live < known.records {
             let rooms = segments.rooms_of(id).await?;
             let floors = floors(group, &rooms).await;
-            let live_bytes = |(room, runs): &(RoomId, RoomRuns)| bytes_from(runs, floors.get(room).copied());
+            let live_bytes = |(room, runs): &(RoomId, RoomRuns)| live_bytes_from_floor(runs, floors.get(room).copied());
             known.file.live_bytes = rooms.iter().map(live_bytes).sum();
-            known.file.cut_rooms = floors.len();
+            known.file.rooms_with_deletions = floors.len();
             known.live = row.live;
             known.changed_at = now::<E>();
             known.sparse_at = known.sparse_at.or(known.file.is_sparse().then(now::<E>));
         }
         let sparse_for = known.sparse_at.map_or(Duration::ZERO, |at| at.elapsed());
-        let file = File { unchanged_for: known.changed_at.elapsed(), sparse_for, ..known.file };
+        let file = FileUsage { unchanged_for: known.changed_at.elapsed(), sparse_for, ..known.file };
         self.0.insert(id, known);
         Ok(file)
     }
 }
 
-/// The floors of those rooms of a file that have deleted records in it.
+/// Returns the retention floor of each of a file's `rooms` that has deleted records in that file.
 pub(super) async fn floors<E: Env>(group: &Group<E>, rooms: &[(RoomId, RoomRuns)]) -> BTreeMap<RoomId, u64> {
     let mut floors = BTreeMap::new();
     for page in rooms.chunks(PAGE_ROWS) {
@@ -95,8 +96,9 @@ pub(super) async fn floors<E: Env>(group: &Group<E>, rooms: &[(RoomId, RoomRuns)
     floors
 }
 
-/// Bytes of a room's records from a floor on. The records of the run that the floor cuts count with their mean size.
-fn bytes_from(runs: &RoomRuns, floor: Option<u64>) -> u64 {
+/// Estimates the bytes of a room's records at or above `floor`. In the run that contains the floor, each record counts
+/// with the run's mean size.
+fn live_bytes_from_floor(runs: &RoomRuns, floor: Option<u64>) -> u64 {
     let floor = floor.unwrap_or(0);
     let kept = runs.from(0, Sequence(floor)).map(|(first, run)| {
         let count = u64::from(run.count);

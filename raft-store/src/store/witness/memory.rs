@@ -1,6 +1,6 @@
-//! The stored memory of other nodes' logs, and of the leaders who wrote this one. It is written into two
-//! files in turn, so that one is always whole; earlier versions ignore them. If both are damaged, nothing is
-//! known, which keeps no node out.
+//! Stores the reported lengths of the peers' logs, and which leaders wrote this node's log. Writes alternate between
+//! two files, so that one is always intact. Older versions ignore the files. If both are damaged, the node remembers
+//! nothing, which bars no node from the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,27 +15,27 @@ use crate::codec::{decode_log_id, encode_log_id};
 use crate::env::{Disk, DiskFile, Env, OpenMode};
 use crate::wal::Lineage;
 
-const FILES: [&str; 2] = ["known-logs.0", "known-logs.1"];
-/// Length and checksum.
-const HEAD_BYTES: usize = 8;
+const FILE_NAMES: [&str; 2] = ["known-logs.0", "known-logs.1"];
+/// Size of a file's header, which holds the length and the checksum of the body.
+const HEADER_BYTES: usize = 8;
 
 #[derive(Debug, Default)]
-pub(super) struct Memory {
-    /// Frames that other nodes reported to have on disk, with their directories.
+pub(super) struct KnownLogStore {
+    /// For each peer, the id of its data directory and the number of log frames that it last reported to have on disk.
     frames: BTreeMap<NodeId, (DirectoryId, u64)>,
     /// The leaders who wrote the committed entries of each group.
     lineages: BTreeMap<GroupId, Lineage>,
-    /// Peers that have said what they know of this node's log since the process began.
-    pub met: BTreeSet<NodeId>,
-    /// Number of the newest file; the next one overwrites the other file.
+    /// The peers that have told this node what they remember about its log, since this process started.
+    pub answered_peers: BTreeSet<NodeId>,
+    /// Serial number of the last write. Its parity selects which of the two files is overwritten.
     number: u64,
-    is_news: bool,
+    has_unsaved_changes: bool,
 }
 
-impl Memory {
-    /// Loads the newest whole file.
+impl KnownLogStore {
+    /// Loads the newer of the two files that is intact. Starts empty if neither is.
     pub async fn load<E: Env>(env: &E, dir: &Path) -> Self {
-        let read = FILES.map(|name| read(env, dir, name));
+        let read = FILE_NAMES.map(|name| read(env, dir, name));
         let found = futures::future::join_all(read).await.into_iter().flatten();
         found.max_by_key(|known| known.number).map(Self::of).unwrap_or_default()
     }
@@ -55,13 +55,13 @@ impl Memory {
         }
     }
 
-    /// Stores the number of frames that a node reports, unless it is 0. Returns the number from before, which
-    /// is 0 for another directory.
-    pub fn hear(&mut self, node: NodeId, directory: DirectoryId, frames: u64) -> u64 {
+    /// Records the number of log frames that `node` reports, unless it is 0. Returns the previously recorded number, or
+    /// 0 if that was recorded for another directory.
+    pub fn record_frames(&mut self, node: NodeId, directory: DirectoryId, frames: u64) -> u64 {
         let known = self.frames.get(&node).filter(|(of, _)| *of == directory).map_or(0, |(_, frames)| *frames);
         if frames != 0 && frames != known {
             self.frames.insert(node, (directory, frames));
-            self.is_news = true;
+            self.has_unsaved_changes = true;
         }
         known
     }
@@ -71,16 +71,16 @@ impl Memory {
         self.lineages.get(&group).cloned().unwrap_or_default()
     }
 
-    /// Extends a group's lineage with that of this node's log.
+    /// Extends the stored history of a group's leaders with `later`, which comes from this node's log.
     pub fn extend(&mut self, group: GroupId, later: Lineage) {
         let lineage = self.lineages.entry(group).or_default();
         let before = (lineage.leaders().len(), lineage.first());
         lineage.extend(later);
         // The last leader's newest index is written with the next change of another kind.
-        self.is_news |= before != (lineage.leaders().len(), lineage.first());
+        self.has_unsaved_changes |= before != (lineage.leaders().len(), lineage.first());
     }
 
-    /// Takes over a leader's lineage, when this node is about to skip entries.
+    /// Takes over a leader's history of who wrote the log, before this node skips entries by installing a snapshot.
     pub fn adopt(&mut self, group: GroupId, theirs: Lineage) {
         let Some(first) = theirs.first() else { return };
         let lineage = self.lineages.entry(group).or_default();
@@ -88,12 +88,12 @@ impl Memory {
             Some(ours) if ours < first => lineage.extend(theirs),
             _ => *lineage = theirs,
         }
-        self.is_news = true;
+        self.has_unsaved_changes = true;
     }
 
-    /// The name and contents of the next file, if anything has changed.
+    /// Returns the name and contents of the file to write next, or `None` if nothing has changed since the last call.
     pub fn next_file(&mut self) -> Option<(&'static str, Bytes)> {
-        if !std::mem::take(&mut self.is_news) {
+        if !std::mem::take(&mut self.has_unsaved_changes) {
             return None;
         }
         self.number += 1;
@@ -113,20 +113,20 @@ impl Memory {
             lineages: self.lineages.iter().map(lineage).collect(),
         };
         let body = known.encode_to_vec();
-        let mut bytes = BytesMut::with_capacity(HEAD_BYTES + body.len());
+        let mut bytes = BytesMut::with_capacity(HEADER_BYTES + body.len());
         bytes.put_u32_le(body.len() as u32);
         bytes.put_u32_le(crc32c::crc32c(&body));
         bytes.put_slice(&body);
-        Some((FILES[(self.number % 2) as usize], bytes.freeze()))
+        Some((FILE_NAMES[(self.number % 2) as usize], bytes.freeze()))
     }
 
     /// Marks the changes as unwritten again, after a failed write.
-    pub fn keep_news(&mut self) {
-        self.is_news = true;
+    pub fn mark_unsaved(&mut self) {
+        self.has_unsaved_changes = true;
     }
 }
 
-/// Overwrites a file; durable when this returns.
+/// Overwrites the file `name` in `dir` with `bytes`, and syncs it.
 pub(super) async fn write<E: Env>(env: &E, dir: &Path, (name, bytes): (&str, Bytes)) -> io::Result<()> {
     let (disk, path) = (env.disk(), dir.join(name));
     let is_new = !disk.exists(&path).await?;
@@ -137,9 +137,9 @@ pub(super) async fn write<E: Env>(env: &E, dir: &Path, (name, bytes): (&str, Byt
 async fn read<E: Env>(env: &E, dir: &Path, name: &str) -> Option<KnownLogs> {
     let file = env.disk().open(&dir.join(name), OpenMode::Read).await.ok()?;
     let bytes = file.read_at(0, file.len().await.ok()? as usize).await.ok()?;
-    let (length, crc) = (bytes.get(..4)?, bytes.get(4..HEAD_BYTES)?);
+    let (length, crc) = (bytes.get(..4)?, bytes.get(4..HEADER_BYTES)?);
     let number = |bytes: &[u8]| bytes.try_into().map(u32::from_le_bytes).ok();
-    let body = bytes.get(HEAD_BYTES..HEAD_BYTES + number(length)? as usize)?;
+    let body = bytes.get(HEADER_BYTES..HEADER_BYTES + number(length)? as usize)?;
     (crc32c::crc32c(body) == number(crc)?).then(|| KnownLogs::decode(body).ok())?
 }
 
@@ -151,7 +151,7 @@ mod tests {
 
     const DIRECTORY: DirectoryId = DirectoryId([4; 16]);
 
-    async fn written(memory: &mut Memory, dir: &Path) -> &'static str {
+    async fn written(memory: &mut KnownLogStore, dir: &Path) -> &'static str {
         let (name, bytes) = memory.next_file().expect("there is news");
         write(&TestEnv::new(1), dir, (name, bytes)).await.expect("is written");
         name
@@ -160,21 +160,21 @@ mod tests {
     #[tokio::test]
     async fn what_was_told_last_survives_a_restart_and_damage_to_the_newest_file() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let mut memory = Memory::load(&TestEnv::new(1), dir.path()).await;
-        assert_eq!(memory.hear(NodeId(2), DIRECTORY, 100), 0);
+        let mut memory = KnownLogStore::load(&TestEnv::new(1), dir.path()).await;
+        assert_eq!(memory.record_frames(NodeId(2), DIRECTORY, 100), 0);
         memory.extend(GroupId(1), Lineage::new(vec![log_id(3, NodeId(2), 7)], 9));
         written(&mut memory, dir.path()).await;
         assert!(memory.next_file().is_none(), "nothing is new");
-        assert_eq!(memory.hear(NodeId(2), DIRECTORY, 200), 100);
+        assert_eq!(memory.record_frames(NodeId(2), DIRECTORY, 200), 100);
         let newest = written(&mut memory, dir.path()).await;
 
-        let mut again = Memory::load(&TestEnv::new(1), dir.path()).await;
-        assert_eq!(again.hear(NodeId(2), DIRECTORY, 0), 200);
-        assert_eq!(again.hear(NodeId(2), DirectoryId([5; 16]), 0), 0, "another disk has another log");
+        let mut again = KnownLogStore::load(&TestEnv::new(1), dir.path()).await;
+        assert_eq!(again.record_frames(NodeId(2), DIRECTORY, 0), 200);
+        assert_eq!(again.record_frames(NodeId(2), DirectoryId([5; 16]), 0), 0, "another disk has another log");
         assert_eq!(again.lineage(GroupId(1)).first(), Some(7));
 
         std::fs::write(dir.path().join(newest), b"damaged").expect("writes");
-        let mut older = Memory::load(&TestEnv::new(1), dir.path()).await;
-        assert_eq!(older.hear(NodeId(2), DIRECTORY, 0), 100);
+        let mut older = KnownLogStore::load(&TestEnv::new(1), dir.path()).await;
+        assert_eq!(older.record_frames(NodeId(2), DIRECTORY, 0), 100);
     }
 }

@@ -1,4 +1,4 @@
-//! The files of a crash disk: written bytes, synced bytes, and the part that survives.
+//! The in-memory files of a crash disk, which track what is synced and what survives a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use super::SeededRng;
 
-/// Size of the units that a disk writes as a whole.
-const SECTOR: usize = 512;
+/// Size in bytes of a sector, the unit that survives a crash completely or not at all.
+const SECTOR_BYTES: usize = 512;
 
-/// The bytes of a file.
+/// The contents of a simulated file: its current bytes, its synced bytes, and the unsynced sectors.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Content {
     pub(super) current: Vec<u8>,
@@ -25,14 +25,14 @@ impl Content {
         }
         self.current[offset..end].copy_from_slice(bytes);
         if !bytes.is_empty() {
-            self.dirty.extend(offset / SECTOR..=(end - 1) / SECTOR);
+            self.dirty.extend(offset / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES);
         }
     }
 
     pub(super) fn sync(&mut self) {
         self.synced.resize(self.current.len(), 0);
         for sector in std::mem::take(&mut self.dirty) {
-            let range = sector * SECTOR..((sector + 1) * SECTOR).min(self.current.len());
+            let range = sector * SECTOR_BYTES..((sector + 1) * SECTOR_BYTES).min(self.current.len());
             if !range.is_empty() {
                 self.synced[range.clone()].copy_from_slice(&self.current[range]);
             }
@@ -44,7 +44,8 @@ impl Content {
             self.synced.resize(self.current.len(), 0);
         }
         for sector in std::mem::take(&mut self.dirty) {
-            let range = sector * SECTOR..((sector + 1) * SECTOR).min(self.current.len()).min(self.synced.len());
+            let range =
+                sector * SECTOR_BYTES..((sector + 1) * SECTOR_BYTES).min(self.current.len()).min(self.synced.len());
             if coin() && !range.is_empty() {
                 self.synced[range.clone()].copy_from_slice(&self.current[range]);
             }
@@ -53,27 +54,27 @@ impl Content {
     }
 }
 
-/// The file behind each path.
+/// Maps each path to the id of its file.
 pub(super) type Names = BTreeMap<PathBuf, u64>;
 
-/// All files, and the planned failures.
+/// The files of a crash disk, and the failures that a test has scheduled.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) rng: SeededRng,
     pub(super) contents: BTreeMap<u64, Content>,
     pub(super) names: Names,
     pub(super) synced_names: Names,
-    /// The names after each change since the last sync of a directory.
+    /// A copy of all file names after each change since the last directory sync. A crash may restore any of them.
     pub(super) unsynced_names: Vec<Names>,
-    pub(super) next: u64,
-    /// Operations until the power fails.
-    pub(super) left: Option<u64>,
+    pub(super) last_file_id: u64,
+    /// Number of operations that remain until the power fails.
+    pub(super) operations_until_power_cut: Option<u64>,
     pub(super) operations: u64,
-    /// No space for new files whose path contains this; if it is empty, for any write.
+    /// Creating a file fails as on a full disk if its path contains this text. An empty text makes every write fail.
     pub(super) full: Option<String>,
     /// Limit on the total size of all files, in bytes.
     pub(super) capacity: Option<u64>,
-    /// Operations until one fails, and its error.
+    /// Number of operations that remain until one fails, and the error with which it fails.
     pub(super) fault: Option<(u64, io::ErrorKind)>,
 }
 
@@ -85,8 +86,8 @@ impl State {
             names: Names::new(),
             synced_names: Names::new(),
             unsynced_names: vec![],
-            next: 0,
-            left: None,
+            last_file_id: 0,
+            operations_until_power_cut: None,
             operations: 0,
             full: None,
             capacity: None,
@@ -100,18 +101,18 @@ impl State {
     }
 
     /// Checks that there is space for a file to grow to `len` bytes.
-    pub(super) fn grow(&mut self, id: u64, len: u64) -> io::Result<()> {
+    pub(super) fn check_space_to_grow(&mut self, id: u64, len: u64) -> io::Result<()> {
         let growth = len.saturating_sub(self.content(id).current.len() as u64);
         if growth > self.free() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
-    pub(super) fn space_for(&self, path: &str) -> io::Result<()> {
+    pub(super) fn check_not_full(&self, path: &str) -> io::Result<()> {
         let full = self.full.as_ref().is_some_and(|full| path.contains(full.as_str()));
         if full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     /// Counts an operation that changes something. Returns an error if the power is gone or a failure is due.
-    pub(super) fn operation(&mut self) -> io::Result<()> {
+    pub(super) fn count_operation(&mut self) -> io::Result<()> {
         self.operations += 1;
         match &mut self.fault {
             Some((0, kind)) => {
@@ -122,7 +123,7 @@ impl State {
             Some((left, _)) => *left -= 1,
             None => {}
         }
-        match &mut self.left {
+        match &mut self.operations_until_power_cut {
             Some(0) => Err(io::Error::other("the power is gone")),
             Some(left) => {
                 *left -= 1;
@@ -132,11 +133,11 @@ impl State {
         }
     }
 
-    pub(super) fn named(&self, path: &Path) -> io::Result<u64> {
+    pub(super) fn file_id_of(&self, path: &Path) -> io::Result<u64> {
         self.names.get(path).copied().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("{path:?}")))
     }
 
-    pub(super) fn rename_change(&mut self) {
+    pub(super) fn record_name_change(&mut self) {
         self.unsynced_names.push(self.names.clone());
     }
 
