@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use unibus_proto::code::ErrorCode;
 use unibus_raft_store::durations::Durations;
 
-/// Monotonic counters.
+/// The node's monotonic counters and latency histograms, for `/metrics`.
 #[derive(Debug, Default)]
 pub struct Counters {
     published: AtomicU64,
@@ -19,20 +19,20 @@ pub struct Counters {
     ephemeral_delivered: AtomicU64,
     ephemeral_dropped: AtomicU64,
     rejected: Mutex<BTreeMap<ErrorCode, u64>>,
-    /// From the proposal of an entry on this node, which leads its group, until it is committed and applied here.
+    /// Commit latency: the time from when this node, as the leader, proposes an entry until it has applied the entry.
     pub(crate) commits: Durations,
-    /// From the commit of entries, as this node learns of it, until a subscriber gets them.
+    /// Delivery latency: the time from when this node learns of a commit until a subscriber gets the entries.
     pub(crate) deliveries: Durations,
 }
 
-/// The counters at one moment.
+/// A snapshot of the node's counters.
 #[derive(Clone, Debug, Default)]
 pub struct Counted {
     /// Messages that were stored for clients of this node.
     pub published: u64,
-    /// Timeline entries that were handed to clients of this node.
+    /// Number of timeline entries that were delivered to clients of this node.
     pub delivered: u64,
-    /// Sign-ins that got a token.
+    /// Number of successful sign-ins.
     pub sign_ins: u64,
     /// Sign-ins that were refused.
     pub sign_ins_failed: u64,
@@ -40,15 +40,15 @@ pub struct Counted {
     pub forwarded: u64,
     /// Messages of ephemeral rooms that clients of this node sent.
     pub ephemeral_sent: u64,
-    /// Messages of ephemeral rooms that were handed to clients of this node.
+    /// Number of ephemeral messages that were delivered to clients of this node.
     pub ephemeral_delivered: u64,
     /// Messages of ephemeral rooms that were dropped by a full queue or a lost connection, counted once per queue.
     pub ephemeral_dropped: u64,
-    /// Refused requests and messages, by reason.
+    /// Number of refused requests and messages, by error code.
     pub rejected: BTreeMap<ErrorCode, u64>,
     /// Time from a proposal to its commit, on the leader.
     pub commits: Durations,
-    /// Time from a commit to a subscriber that is up to date.
+    /// Time from a commit until its entries reach a subscriber that is up to date.
     pub deliveries: Durations,
 }
 
@@ -58,7 +58,7 @@ impl Counters {
         self.published.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Counts entries handed out.
+    /// Counts timeline entries that were delivered to clients.
     pub(crate) fn delivered(&self, count: usize) {
         self.delivered.fetch_add(count as u64, Ordering::Relaxed);
     }
@@ -74,17 +74,17 @@ impl Counters {
         self.forwarded.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts ephemeral messages sent.
+    /// Counts ephemeral messages that clients of this node have sent.
     pub(crate) fn ephemeral_sent(&self, count: u64) {
         self.ephemeral_sent.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Counts ephemeral messages handed out.
+    /// Counts ephemeral messages that were delivered to clients.
     pub(crate) fn ephemeral_delivered(&self, count: u64) {
         self.ephemeral_delivered.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Counts ephemeral messages dropped.
+    /// Counts ephemeral messages that were dropped.
     pub(crate) fn ephemeral_dropped(&self, count: u64) {
         self.ephemeral_dropped.fetch_add(count, Ordering::Relaxed);
     }
@@ -94,7 +94,7 @@ impl Counters {
         *self.rejected.lock().entry(code).or_default() += 1;
     }
 
-    /// The current values.
+    /// Returns a snapshot of all counters.
     pub fn now(&self) -> Counted {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Counted {

@@ -12,11 +12,11 @@ use unibus_proto::v1::{self, Reject};
 pub struct Failure {
     /// The error code; tells whether the request had an effect and whether to retry.
     pub code: ErrorCode,
-    /// The explanation for people.
+    /// The human-readable explanation.
     pub message: String,
-    /// Time to wait before a retry, where that helps.
+    /// Time to wait before a retry; `None` if there is no recommended delay.
     pub retry_after: Option<Duration>,
-    /// Facts for programs: `cause`, `expected`, `floor`, `head`, `leader`.
+    /// Machine-readable details as name and value. The names are `cause`, `expected`, `floor`, `head` and `leader`.
     pub facts: Vec<(&'static str, String)>,
 }
 
@@ -24,22 +24,22 @@ pub struct Failure {
 pub type Outcome<T> = Result<T, Failure>;
 
 impl Failure {
-    /// Creates a failure without a hint or facts.
+    /// Creates a failure without a retry delay or machine-readable details.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), retry_after: None, facts: Vec::new() }
     }
 
-    /// A malformed request.
+    /// Creates an `Invalid` failure, for a malformed request.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Invalid, message)
     }
 
-    /// No valid sign-in.
+    /// Creates an `Unauthenticated` failure, for a caller without a valid sign-in.
     pub fn unauthenticated(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Unauthenticated, message)
     }
 
-    /// The caller may not do this.
+    /// Creates a `Forbidden` failure, for a caller who lacks the necessary right.
     pub fn forbidden(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Forbidden, message)
     }
@@ -51,21 +51,22 @@ impl Failure {
         self
     }
 
-    /// Adds a fact for programs.
+    /// Adds a machine-readable detail to the failure.
     #[must_use]
     pub fn fact(mut self, name: &'static str, value: impl ToString) -> Self {
         self.facts.push((name, value.to_string()));
         self
     }
 
-    /// Names the cause for programs. The message must contain its phrase as well, which released clients match.
+    /// Adds the machine-readable name of the failure's cause. The message must also contain the fixed phrase of
+    /// `reason`, because released clients match that phrase.
     #[must_use]
-    pub(crate) fn because(self, reason: Reason) -> Self {
+    pub(crate) fn with_cause(self, reason: Reason) -> Self {
         debug_assert!(reason.is_in(&self.message), "{self} lacks the phrase of {reason:?}");
         self.fact(METADATA_KEY, reason.name())
     }
 
-    /// Converts the failure to an element of a publish stream.
+    /// Converts the failure to the protobuf message that reports it on a publish stream.
     pub fn to_message(&self) -> v1::Failure {
         let cause = self.facts.iter().find(|(name, _)| *name == METADATA_KEY);
         v1::Failure {
@@ -83,7 +84,7 @@ impl From<Reject> for Failure {
     fn from(reject: Reject) -> Self {
         let code = reject.error_code();
         let failure = match reject.reason() {
-            Some(reason) => Self::new(code, reject.message).because(reason),
+            Some(reason) => Self::new(code, reject.message).with_cause(reason),
             None => Self::new(code, reject.message),
         };
         match code {

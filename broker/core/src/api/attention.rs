@@ -1,4 +1,4 @@
-//! `AttentionService`.
+//! Implements the gRPC service `AttentionService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::attention_service_server::AttentionService;

@@ -1,4 +1,4 @@
-//! `AuthService`.
+//! Implements the gRPC service `AuthService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::auth_service_server::AuthService;

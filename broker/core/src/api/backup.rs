@@ -1,4 +1,4 @@
-//! `BackupService`.
+//! Implements the gRPC service `BackupService` by passing each call to the service layer.
 
 use std::future::ready;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! `ClusterService`.
+//! Implements the gRPC service `ClusterService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::cluster_service_server::ClusterService;

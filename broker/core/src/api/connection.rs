@@ -1,5 +1,6 @@
-//! Accounting of client connections: their total, those of each user, those of each source that has not signed in,
-//! and the open requests on each connection. No sockets and no clock here; the client port and the gate call it.
+//! Counts and limits client connections: in total, per user, and per source address before the sign-in. Also limits the
+//! open requests on each connection. This module uses no sockets and no clock; the client port and the request
+//! middleware call it.
 //!
 //! A connection belongs to nobody until its first request with a valid token. Until then it counts towards its
 //! source, so that one host that never signs in cannot keep the others out; from then on it counts towards the user.
@@ -22,20 +23,20 @@ use unibus_proto::reason::phrase::TOO_MANY_CONNECTIONS;
 
 use crate::service::{Failure, Outcome, Presence};
 
-/// Most connections of one source (an IPv4 address, an IPv6 /64) that have not signed in: many clients start at once
-/// on one host, and each signs in within milliseconds.
+/// Maximum number of connections from one source (an IPv4 address or an IPv6 /64) that have not signed in. Many clients
+/// may start at once on one host, but each signs in within milliseconds.
 pub const NOT_SIGNED_IN_MAX: usize = 128;
-/// Most users of one connection: a gateway may speak for several.
-const USERS_MAX: usize = 64;
-/// Most concurrent sign-ins on one connection: each may be as large as a device list.
-const SIGN_INS_MAX: usize = 4;
-/// Most open requests of one connection that need no sign-in: health and reflection.
-const PUBLIC_MAX: usize = 64;
+/// Maximum number of users per connection. A gateway may act for several users.
+const USERS_PER_CONNECTION_MAX: usize = 64;
+/// Maximum number of concurrent sign-ins per connection. Each request may be as large as a device list.
+const CONCURRENT_SIGN_INS_MAX: usize = 4;
+/// Maximum number of open health and reflection requests per connection. These requests need no sign-in.
+const PUBLIC_REQUESTS_MAX: usize = 64;
 /// Retry hint when a connection has too many concurrent sign-ins.
-const SIGN_IN_HINT: Duration = Duration::from_millis(200);
+const SIGN_IN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The source of an address: an IPv4 address itself, or the /64 around an IPv6 address, as one host may have all of
-/// it.
+/// Returns the address under which connection limits count a client: an IPv4 address itself, or the /64 prefix of an
+/// IPv6 address, because one host may own that whole prefix.
 #[doc(hidden)]
 pub fn source(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -44,11 +45,11 @@ pub fn source(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The connections of a port.
+/// Counts and limits the open client connections of one port.
 pub struct Connections {
     total_max: usize,
     per_user_max: usize,
-    state: Mutex<State>,
+    state: Mutex<ConnectionCounts>,
 }
 
 impl Default for Connections {
@@ -58,26 +59,27 @@ impl Default for Connections {
 }
 
 #[derive(Default)]
-struct State {
+struct ConnectionCounts {
     open: usize,
     not_signed_in: BTreeMap<IpAddr, usize>,
     by_user: BTreeMap<Handle, usize>,
 }
 
-/// One connection, in the extensions of its requests. Counted until its last clone is dropped.
+/// The accounting state of one client connection, which each of its requests carries as an extension. The connection is
+/// counted until the last clone is dropped.
 #[derive(Clone)]
-pub struct Connection(Arc<Inner>);
+pub struct Connection(Arc<ConnectionInner>);
 
-struct Inner {
+struct ConnectionInner {
     table: Arc<Connections>,
     source: IpAddr,
     is_signed_in: AtomicBool,
     users: Mutex<Vec<Handle>>,
     sign_ins: AtomicUsize,
-    public: Arc<Semaphore>,
-    long_streams: Arc<Semaphore>,
-    reads: Arc<Semaphore>,
-    first_feed_at: OnceLock<Duration>,
+    public_request_permits: Arc<Semaphore>,
+    long_stream_permits: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
+    first_server_stream_at: OnceLock<Duration>,
     presence: Arc<Presence>,
 }
 
@@ -110,16 +112,16 @@ impl Connections {
         }
         *waiting += 1;
         state.open += 1;
-        Ok(Connection(Arc::new(Inner {
+        Ok(Connection(Arc::new(ConnectionInner {
             table: Arc::clone(self),
             source,
             is_signed_in: AtomicBool::new(false),
             users: Mutex::default(),
             sign_ins: AtomicUsize::new(0),
-            public: Arc::new(Semaphore::new(PUBLIC_MAX)),
-            long_streams: Arc::new(Semaphore::new(LONG_STREAMS_PER_CONNECTION_MAX)),
-            reads: Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX)),
-            first_feed_at: OnceLock::new(),
+            public_request_permits: Arc::new(Semaphore::new(PUBLIC_REQUESTS_MAX)),
+            long_stream_permits: Arc::new(Semaphore::new(LONG_STREAMS_PER_CONNECTION_MAX)),
+            read_permits: Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX)),
+            first_server_stream_at: OnceLock::new(),
             presence: Arc::default(),
         })))
     }
@@ -129,34 +131,35 @@ impl Connections {
         self.state().open
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ConnectionCounts> {
         self.state.lock()
     }
 }
 
-impl State {
-    fn no_longer_waits(&mut self, source: IpAddr) {
+impl ConnectionCounts {
+    fn decrement_not_signed_in(&mut self, source: IpAddr) {
         decrement(&mut self.not_signed_in, &source);
     }
 }
 
 impl Connection {
-    /// The source: an IPv4 address, or an IPv6 /64.
+    /// Returns the client's IPv4 address, or the /64 prefix of its IPv6 address.
     pub fn source(&self) -> IpAddr {
         self.0.source
     }
 
-    /// Notes that a stream which the node feeds begins at `now`, and returns the time since the first one began.
-    pub(super) fn note_feed(&self, now: Duration) -> Duration {
-        now.saturating_sub(*self.0.first_feed_at.get_or_init(|| now))
+    /// Records that a server stream, such as a subscription, begins at `now`. Returns the time since the connection's
+    /// first such stream began.
+    pub(super) fn record_server_stream(&self, now: Duration) -> Duration {
+        now.saturating_sub(*self.0.first_server_stream_at.get_or_init(|| now))
     }
 
-    /// The consumers that the connection works for.
+    /// Returns the record of the consumers for which this connection has requested jobs.
     pub(super) fn presence(&self) -> &Arc<Presence> {
         &self.0.presence
     }
 
-    /// The users who have signed in at the same port, with their numbers of connections.
+    /// Returns the number of connections of each user who is signed in at this connection's port.
     pub fn users_of_port(&self) -> BTreeMap<Handle, usize> {
         self.0.table.state().by_user.clone()
     }
@@ -172,9 +175,10 @@ impl Connection {
         if users.contains(user) {
             return Ok(());
         }
-        if users.len() >= USERS_MAX {
-            let message =
-                format!("this connection has reached its limit of {USERS_MAX} users; open another connection");
+        if users.len() >= USERS_PER_CONNECTION_MAX {
+            let message = format!(
+                "this connection has reached its limit of {USERS_PER_CONNECTION_MAX} users; open another connection"
+            );
             return Err(Failure::new(ErrorCode::QuotaExceeded, message));
         }
         let mut state = self.0.table.state();
@@ -184,20 +188,20 @@ impl Connection {
                 "user {user} has {count} {TOO_MANY_CONNECTIONS}; \
                  use another node, close some connections, or raise limits.user_connections in the node's configuration"
             );
-            return Err(Failure::new(ErrorCode::Draining, message).because(Reason::TooManyConnections));
+            return Err(Failure::new(ErrorCode::Draining, message).with_cause(Reason::TooManyConnections));
         }
         *count += 1;
         users.push(user.clone());
         if !self.0.is_signed_in.swap(true, Ordering::AcqRel) {
-            state.no_longer_waits(self.0.source);
+            state.decrement_not_signed_in(self.0.source);
         }
         Ok(())
     }
 
-    /// Admits a stream that lives as long as the caller wants. Some of the streams that HTTP/2 announces are reserved
-    /// for calls.
+    /// Admits a long-lived stream, or fails if the connection has too many. The limit is below that of HTTP/2, so that
+    /// some streams remain for unary calls.
     pub fn begin_stream(&self) -> Outcome<OwnedSemaphorePermit> {
-        self.0.long_streams.clone().try_acquire_owned().map_err(|_| {
+        self.0.long_stream_permits.clone().try_acquire_owned().map_err(|_| {
             let message = format!(
                 "{LONG_STREAMS_PER_CONNECTION_MAX} subscriptions and publish streams are open on this connection, \
                  which is its limit; open another connection, or close some"
@@ -206,12 +210,12 @@ impl Connection {
         })
     }
 
-    /// Admits a request that needs no sign-in.
+    /// Admits a health or reflection request, which needs no sign-in. Fails if the connection has too many open.
     pub fn begin_public(&self) -> Outcome<OwnedSemaphorePermit> {
-        self.0.public.clone().try_acquire_owned().map_err(|_| {
+        self.0.public_request_permits.clone().try_acquire_owned().map_err(|_| {
             let message = format!(
-                "this connection has reached its limit of {PUBLIC_MAX} open health and reflection requests; close \
-                 some of them"
+                "this connection has reached its limit of {PUBLIC_REQUESTS_MAX} open health and reflection requests; \
+                 close some of them"
             );
             Failure::new(ErrorCode::QuotaExceeded, message)
         })
@@ -220,24 +224,24 @@ impl Connection {
     /// Waits until the message of a request may be read. A message takes memory from its first byte on, so only a few
     /// are read at a time; the requests that were read may all wait for their answers.
     pub async fn begin_reading(&self) -> Option<OwnedSemaphorePermit> {
-        self.0.reads.clone().acquire_owned().await.ok()
+        self.0.read_permits.clone().acquire_owned().await.ok()
     }
 
-    /// Admits a request that needs no token, unless too many are under way.
+    /// Admits a sign-in request, which needs no token. Fails if the connection has too many in progress.
     pub fn begin_sign_in(&self) -> Outcome<SignInPermit> {
         let permit = SignInPermit(self.clone());
-        if self.0.sign_ins.fetch_add(1, Ordering::AcqRel) < SIGN_INS_MAX {
+        if self.0.sign_ins.fetch_add(1, Ordering::AcqRel) < CONCURRENT_SIGN_INS_MAX {
             return Ok(permit);
         }
         let message = format!(
-            "sign-in: this connection has reached its limit of {SIGN_INS_MAX} concurrent sign-ins; \
+            "sign-in: this connection has reached its limit of {CONCURRENT_SIGN_INS_MAX} concurrent sign-ins; \
                                wait for them to finish"
         );
-        Err(Failure::new(ErrorCode::Overloaded, message).after(SIGN_IN_HINT))
+        Err(Failure::new(ErrorCode::Overloaded, message).after(SIGN_IN_RETRY_DELAY))
     }
 }
 
-/// A sign-in that is under way; ends on drop.
+/// A permit for one sign-in in progress. Dropping it frees the slot on its connection.
 pub struct SignInPermit(Connection);
 
 impl Drop for SignInPermit {
@@ -246,12 +250,12 @@ impl Drop for SignInPermit {
     }
 }
 
-impl Drop for Inner {
+impl Drop for ConnectionInner {
     fn drop(&mut self) {
         let mut state = self.table.state();
         state.open -= 1;
         if !*self.is_signed_in.get_mut() {
-            state.no_longer_waits(self.source);
+            state.decrement_not_signed_in(self.source);
         }
         for user in self.users.get_mut().drain(..) {
             decrement(&mut state.by_user, &user);
@@ -348,7 +352,8 @@ mod tests {
     #[test]
     fn few_sign_ins_of_a_connection_are_under_way() {
         let connection = Arc::new(Connections::default()).open(address("10.0.0.1")).expect("room");
-        let mut permits: Vec<_> = (0..SIGN_INS_MAX).map(|_| connection.begin_sign_in().expect("room")).collect();
+        let mut permits: Vec<_> =
+            (0..CONCURRENT_SIGN_INS_MAX).map(|_| connection.begin_sign_in().expect("room")).collect();
         assert_eq!(connection.begin_sign_in().err().expect("full").code, ErrorCode::Overloaded);
         permits.pop();
         connection.begin_sign_in().expect("one ended");

@@ -1,4 +1,4 @@
-//! `ConsumerService`.
+//! Implements the gRPC service `ConsumerService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::consumer_service_server::ConsumerService;

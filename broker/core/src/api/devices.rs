@@ -1,4 +1,4 @@
-//! `DeviceService`.
+//! Implements the gRPC service `DeviceService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::device_service_server::DeviceService;

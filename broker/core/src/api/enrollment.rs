@@ -1,4 +1,4 @@
-//! `EnrollmentService`.
+//! Implements the gRPC service `EnrollmentService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::enrollment_service_server::EnrollmentService;

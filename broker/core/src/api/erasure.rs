@@ -1,4 +1,4 @@
-//! `ErasureService`.
+//! Implements the gRPC service `ErasureService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::erasure_service_server::ErasureService;

@@ -1,5 +1,5 @@
-//! The gate that every request passes before its message is read: it checks the caller, the deadline and the
-//! connection. New RPCs are covered automatically.
+//! The middleware that every gRPC request passes before its message is read. It authenticates the caller, and enforces
+//! the deadline and the connection's limits. New RPCs are covered automatically.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -23,58 +23,59 @@ use unibus_proto::progress::{CALL_DURATION_MAX, HEADER};
 use unibus_raft_store::env::{Env, sleep};
 
 use super::connection::{Connection, SignInPermit};
-use super::progress::{Activity, Beat, Shape, report};
-use super::status::explained;
+use super::progress::{CallActivity, ProgressSchedule, ResponseKind, with_progress_frames};
+use super::status::with_api_error_details;
 use super::{LocalCaller, to_status};
 use crate::service::{Caller, Failure, Outcome, Service};
 use crate::spans;
 
-/// Largest `authorization` entry in bytes: a token of 4 KiB in base64.
+/// Maximum size of the `authorization` header in bytes: a token of 4 KiB in base64.
 const AUTHORIZATION_BYTES_MAX: usize = 6 << 10;
-/// The scheme before the token.
-const SCHEME: &str = "Unibus ";
-/// Time without a byte of an incomplete request after which a unary call fails: several retransmissions on a bad line.
-/// The steps of a call that was received have limits of their own.
-const UPLOAD_SILENCE: Duration = Duration::from_secs(15);
-/// Deadline of calls before the sign-in, which get less time.
-const SIGN_IN_PATIENCE: Duration = Duration::from_secs(10);
+/// The authentication scheme that precedes the token in the `authorization` header.
+const AUTHORIZATION_SCHEME: &str = "Unibus ";
+/// A unary call fails if its request is incomplete and no byte has arrived for this long, which allows for several
+/// retransmissions on a bad link. The handling of a complete request has timeouts of its own.
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for calls that need no token. It is shorter than that of authenticated calls.
+const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Classes of RPCs with different rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rpc {
-    /// Needs no token.
+enum RpcKind {
+    /// A call that needs no token, such as the sign-in itself.
     SignIn,
-    /// Has no deadline: it lives as long as the caller wants.
-    Stream(Shape),
+    /// A streaming call. It has no deadline, and stays open for as long as the caller wants.
+    Stream(ResponseKind),
     Unary,
 }
 
-impl Rpc {
+impl RpcKind {
     fn of(path: &str) -> Self {
         match path {
             "/unibus.v1.AuthService/Challenge"
             | "/unibus.v1.AuthService/SignIn"
             | "/unibus.v1.InvitationService/AcceptInvitation"
             | "/unibus.v1.EnrollmentService/Enroll" => Self::SignIn,
-            "/unibus.v1.MessageService/PublishStream" => Self::Stream(Shape::Answers),
+            "/unibus.v1.MessageService/PublishStream" => Self::Stream(ResponseKind::AnswerStream),
             "/unibus.v1.MessageService/Subscribe" | "/unibus.v1.BackupService/CreateBackup" => {
-                Self::Stream(Shape::Feed)
+                Self::Stream(ResponseKind::ServerStream)
             }
             _ => Self::Unary,
         }
     }
 
-    fn patience(self) -> Option<Duration> {
+    fn default_timeout(self) -> Option<Duration> {
         match self {
-            Self::SignIn => Some(SIGN_IN_PATIENCE),
+            Self::SignIn => Some(SIGN_IN_TIMEOUT),
             Self::Stream(_) => None,
             Self::Unary => Some(CALL_DURATION_MAX),
         }
     }
 
-    /// The deadline of a request: the caller may shorten the server's, but not extend it.
+    /// Returns the timeout of a request; `None` for a stream. The header `grpc-timeout` can shorten the server's
+    /// timeout, but not extend it.
     fn deadline(self, headers: &HeaderMap) -> Outcome<Option<Duration>> {
-        let Some(patience) = self.patience() else { return Ok(None) };
+        let Some(patience) = self.default_timeout() else { return Ok(None) };
         let Some(asked) = headers.get("grpc-timeout") else { return Ok(Some(patience)) };
         let asked = asked.to_str().ok().and_then(parse_timeout).ok_or_else(|| {
             Failure::invalid(
@@ -111,38 +112,46 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// Lets a request through, with its [`Caller`] in the extensions, or answers it.
-pub(super) async fn pass<E: Env>(State(service): State<Service<E>>, request: Request<Body>, next: Next) -> Response {
-    let rpc = Rpc::of(request.uri().path());
+/// The middleware of the API: passes a request on with its [`Caller`] in the extensions, or refuses it.
+pub(super) async fn admit_request<E: Env>(
+    State(service): State<Service<E>>,
+    request: Request<Body>,
+    next: Next,
+) -> Response {
+    let rpc = RpcKind::of(request.uri().path());
     let wants_progress = request.headers().contains_key(HEADER);
-    let activity = Activity::default();
+    let activity = CallActivity::default();
     let mut request = request.map(|body| activity.observe(body));
     request.extensions_mut().insert(activity.clone());
-    let connection = request.extensions().get::<Connection>().filter(|_| rpc == Rpc::Stream(Shape::Feed));
-    let beat = connection.map(|connection| Beat::of_age(connection.note_feed(service.shards().since_boot())));
+    let connection =
+        request.extensions().get::<Connection>().filter(|_| rpc == RpcKind::Stream(ResponseKind::ServerStream));
+    let beat = connection
+        .map(|connection| ProgressSchedule::with_age(connection.record_server_stream(service.shards().since_boot())));
 
     let response = Box::pin(respond(service, rpc, activity.clone(), request, next));
     match rpc {
         _ if !wants_progress => response.await,
-        Rpc::Stream(shape) => report::<E>(shape, beat, activity, response).await,
-        Rpc::SignIn | Rpc::Unary => report::<E>(Shape::Unary, None, activity, response).await,
+        RpcKind::Stream(shape) => with_progress_frames::<E>(shape, beat, activity, response).await,
+        RpcKind::SignIn | RpcKind::Unary => {
+            with_progress_frames::<E>(ResponseKind::Unary, None, activity, response).await
+        }
     }
 }
 
 async fn respond<E: Env>(
     service: Service<E>,
-    rpc: Rpc,
-    activity: Activity,
+    rpc: RpcKind,
+    activity: CallActivity,
     request: Request<Body>,
     next: Next,
 ) -> Response {
     let response = match rpc.deadline(request.headers()) {
         Ok(Some(deadline)) => tokio::select! {
             biased;
-            answered = answer(&service, rpc, request, next) => answered,
-            failure = time_out::<E>(deadline, &activity) => Err(failure),
+            answered = authenticate_and_run(&service, rpc, request, next) => answered,
+            failure = wait_for_timeout::<E>(deadline, &activity) => Err(failure),
         },
-        Ok(None) => answer(&service, rpc, request, next).await,
+        Ok(None) => authenticate_and_run(&service, rpc, request, next).await,
         Err(failure) => Err(failure),
     };
     let response = response.unwrap_or_else(|failure| to_status(failure).into_http());
@@ -153,9 +162,14 @@ async fn respond<E: Env>(
     response
 }
 
-async fn answer<E: Env>(service: &Service<E>, rpc: Rpc, mut request: Request<Body>, next: Next) -> Outcome<Response> {
+async fn authenticate_and_run<E: Env>(
+    service: &Service<E>,
+    rpc: RpcKind,
+    mut request: Request<Body>,
+    next: Next,
+) -> Outcome<Response> {
     let connection = request.extensions().get::<Connection>().cloned();
-    if rpc == Rpc::SignIn {
+    if rpc == RpcKind::SignIn {
         let _permit = begin_sign_in(connection)?;
         return Ok(next.run(request).await);
     }
@@ -163,27 +177,27 @@ async fn answer<E: Env>(service: &Service<E>, rpc: Rpc, mut request: Request<Bod
     let caller = match is_local {
         true => Caller::Local,
         false => {
-            let token = token(request.headers())?;
-            signed_in(service, &token, connection.clone()).await?
+            let token = token_from_headers(request.headers())?;
+            authenticate_on_connection(service, &token, connection.clone()).await?
         }
     };
     request.extensions_mut().insert(caller);
     match (rpc, connection) {
-        (Rpc::Stream(_), None) => Ok(next.run(request).await),
-        (_, None) => Ok(traced(request, next).await),
-        (Rpc::Stream(_), Some(connection)) => {
+        (RpcKind::Stream(_), None) => Ok(next.run(request).await),
+        (_, None) => Ok(run_traced(request, next).await),
+        (RpcKind::Stream(_), Some(connection)) => {
             let permit = connection.begin_stream()?;
-            Ok(next.run(request).await.map(|answers| holding(permit, answers)))
+            Ok(next.run(request).await.map(|answers| guarded_body(permit, answers)))
         }
         (_, Some(connection)) => {
             let permit = connection.begin_reading().await;
-            Ok(traced(request.map(|message| holding(permit, message)), next).await)
+            Ok(run_traced(request.map(|message| guarded_body(permit, message)), next).await)
         }
     }
 }
 
-/// Answers a call within the trace that its metadata names.
-async fn traced(request: Request<Body>, next: Next) -> Response {
+/// Runs the handler of a call, in a span of the trace that its `traceparent` header names, if it has that header.
+async fn run_traced(request: Request<Body>, next: Next) -> Response {
     let traceparent = request.headers().get("traceparent").and_then(|value| value.to_str().ok());
     let Some(traceparent) = traceparent else { return next.run(request).await };
     let call = tracing::debug_span!(
@@ -197,36 +211,36 @@ async fn traced(request: Request<Body>, next: Next) -> Response {
     response
 }
 
-/// Adds the details of this API's errors to a refusal of the gRPC library, which may be in the headers alone.
+/// Adds this API's error details to an error response from tonic, whose status may be only in the response headers.
 fn with_details(response: Response) -> Response {
     let status = response.extensions().get::<Status>().cloned();
     match status.or_else(|| Status::from_header_map(response.headers())) {
-        Some(status) if status.get_details_error_info().is_none() => explained(status).into_http(),
+        Some(status) if status.get_details_error_info().is_none() => with_api_error_details(status).into_http(),
         _ => response,
     }
 }
 
 /// Limits the open requests of a connection that need no sign-in: health and reflection.
-pub(super) async fn pass_public(request: Request<Body>, next: Next) -> Response {
+pub(super) async fn admit_public_request(request: Request<Body>, next: Next) -> Response {
     let connection = request.extensions().get::<Connection>().filter(|_| request.uri().path().starts_with("/grpc."));
     match connection.map(Connection::begin_public) {
         None => next.run(request).await,
-        Some(Ok(permit)) => next.run(request).await.map(|answers| holding(permit, answers)),
+        Some(Ok(permit)) => next.run(request).await.map(|answers| guarded_body(permit, answers)),
         Some(Err(failure)) => to_status(failure).into_http(),
     }
 }
 
-/// A body that keeps a value until it ends.
-struct Holding<T> {
+/// An HTTP body that keeps a value, such as a permit, alive until the body ends.
+struct GuardedBody<T> {
     held: Option<T>,
     body: Body,
 }
 
-fn holding<T: Send + Unpin + 'static>(held: T, body: Body) -> Body {
-    Body::new(Holding { held: Some(held), body })
+fn guarded_body<T: Send + Unpin + 'static>(held: T, body: Body) -> Body {
+    Body::new(GuardedBody { held: Some(held), body })
 }
 
-impl<T: Unpin> http_body::Body for Holding<T> {
+impl<T: Unpin> http_body::Body for GuardedBody<T> {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -248,12 +262,16 @@ impl<T: Unpin> http_body::Body for Holding<T> {
     }
 }
 
-/// In-process requests have no connection.
+/// Takes a sign-in permit from the request's connection. An in-process request has no connection, and needs no permit.
 fn begin_sign_in(connection: Option<Connection>) -> Outcome<Option<SignInPermit>> {
     connection.map(|connection| connection.begin_sign_in()).transpose()
 }
 
-async fn signed_in<E: Env>(service: &Service<E>, token: &[u8], connection: Option<Connection>) -> Outcome<Caller> {
+async fn authenticate_on_connection<E: Env>(
+    service: &Service<E>,
+    token: &[u8],
+    connection: Option<Connection>,
+) -> Outcome<Caller> {
     let caller = service.authenticate(token).await?;
     if let (Some(connection), Caller::User { handle, .. }) = (connection, &caller) {
         connection.used_by(handle)?;
@@ -262,15 +280,15 @@ async fn signed_in<E: Env>(service: &Service<E>, token: &[u8], connection: Optio
 }
 
 /// Resolves at the deadline of a call, or when its request has stopped arriving.
-async fn time_out<E: Env>(deadline: Duration, activity: &Activity) -> Failure {
+async fn wait_for_timeout<E: Env>(deadline: Duration, activity: &CallActivity) -> Failure {
     let mut remaining = deadline;
     let mut seen = 0;
-    while remaining > UPLOAD_SILENCE {
-        sleep::<E>(UPLOAD_SILENCE).await;
-        remaining -= UPLOAD_SILENCE;
+    while remaining > UPLOAD_IDLE_TIMEOUT {
+        sleep::<E>(UPLOAD_IDLE_TIMEOUT).await;
+        remaining -= UPLOAD_IDLE_TIMEOUT;
         if !activity.is_progressing(&mut seen) {
             let message =
-                format!("the request is incomplete, and no byte arrived for {UPLOAD_SILENCE:?}; send it again");
+                format!("the request is incomplete, and no byte arrived for {UPLOAD_IDLE_TIMEOUT:?}; send it again");
             return Failure::new(ErrorCode::Unreachable, message);
         }
     }
@@ -287,8 +305,8 @@ fn code_of(status: &Status) -> Option<ErrorCode> {
     status.get_details_error_info()?.reason.parse().ok()
 }
 
-/// The encoded token of a request.
-fn token(headers: &HeaderMap) -> Outcome<Vec<u8>> {
+/// Extracts the protobuf-encoded sign-in token from a request's `authorization` header.
+fn token_from_headers(headers: &HeaderMap) -> Outcome<Vec<u8>> {
     let entry = headers.get("authorization").and_then(|value| value.to_str().ok());
     let entry = entry.ok_or_else(|| {
         Failure::unauthenticated(
@@ -303,7 +321,7 @@ fn token(headers: &HeaderMap) -> Outcome<Vec<u8>> {
              send only the token that you received when you signed in"
         )));
     }
-    let encoded = entry.strip_prefix(SCHEME).and_then(|encoded| STANDARD.decode(encoded.trim()).ok());
+    let encoded = entry.strip_prefix(AUTHORIZATION_SCHEME).and_then(|encoded| STANDARD.decode(encoded.trim()).ok());
     encoded.ok_or_else(|| {
         Failure::unauthenticated(
             "authorization: malformed header, expected \"Unibus <base64 of a token>\"; sign in to get a token, \
@@ -322,24 +340,24 @@ mod tests {
 
     #[test]
     fn the_token_is_taken_from_the_metadata() {
-        let with = |value: &str| token(&headers("authorization", value));
+        let with = |value: &str| token_from_headers(&headers("authorization", value));
         assert_eq!(with("Unibus AQID"), Ok(vec![1, 2, 3]));
         for wrong in ["Bearer AQID", "Unibus !", "", &"a".repeat(AUTHORIZATION_BYTES_MAX + 1)] {
             assert_eq!(with(wrong).expect_err("malformed").code, ErrorCode::Unauthenticated);
         }
-        assert_eq!(token(&HeaderMap::new()).expect_err("missing").code, ErrorCode::Unauthenticated);
+        assert_eq!(token_from_headers(&HeaderMap::new()).expect_err("missing").code, ErrorCode::Unauthenticated);
     }
 
     #[test]
     fn the_caller_may_shorten_the_deadline_and_not_lengthen_it() {
-        let with = |value| Rpc::Unary.deadline(&headers("grpc-timeout", value));
-        assert_eq!(Rpc::Unary.deadline(&HeaderMap::new()), Ok(Some(CALL_DURATION_MAX)));
+        let with = |value| RpcKind::Unary.deadline(&headers("grpc-timeout", value));
+        assert_eq!(RpcKind::Unary.deadline(&HeaderMap::new()), Ok(Some(CALL_DURATION_MAX)));
         assert_eq!(with("1S"), Ok(Some(Duration::from_millis(950))));
         assert_eq!(with("200m"), Ok(Some(Duration::from_millis(190))));
         assert_eq!(with("99999999H"), Ok(Some(CALL_DURATION_MAX)));
         for wrong in ["", "S", "1", "1s", "-1S", "+1S", "123456789S", "0S"] {
             assert_eq!(with(wrong).expect_err("refused").code, ErrorCode::Invalid, "{wrong:?}");
         }
-        assert_eq!(Rpc::Stream(Shape::Feed).deadline(&headers("grpc-timeout", "1S")), Ok(None));
+        assert_eq!(RpcKind::Stream(ResponseKind::ServerStream).deadline(&headers("grpc-timeout", "1S")), Ok(None));
     }
 }

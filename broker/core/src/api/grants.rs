@@ -1,4 +1,4 @@
-//! `GrantService`.
+//! Implements the gRPC service `GrantService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::grant_service_server::GrantService;

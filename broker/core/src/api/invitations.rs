@@ -1,4 +1,4 @@
-//! `InvitationService`.
+//! Implements the gRPC service `InvitationService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::invitation_service_server::InvitationService;

@@ -1,4 +1,4 @@
-//! `KeyringService`.
+//! Implements the gRPC service `KeyringService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::keyring_service_server::KeyringService;

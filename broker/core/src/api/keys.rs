@@ -1,4 +1,4 @@
-//! `KeyService`.
+//! Implements the gRPC service `KeyService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::key_service_server::KeyService;

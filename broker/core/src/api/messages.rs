@@ -1,4 +1,4 @@
-//! `MessageService`.
+//! Implements the gRPC service `MessageService` by passing each call to the service layer.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -16,21 +16,21 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::order::{Order, Sent};
-use super::progress::Activity;
-use super::status::explained;
+use super::order::{ProducerOrder, UnansweredRequest};
+use super::progress::CallActivity;
+use super::status::with_api_error_details;
 use super::{Api, answer, caller, to_status};
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Most unanswered requests of a publish stream; beyond it the stream is not read.
-const UNANSWERED_MAX: usize = 256;
+/// Maximum number of unanswered requests on a publish stream. At the limit, the node stops reading the stream.
+const UNANSWERED_REQUESTS_MAX: usize = 256;
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[async_trait]
 impl<E: Env> MessageService for Api<E> {
-    type PublishStreamStream = Answers<PublishResponse>;
-    type SubscribeStream = Answers<SubscribeResponse>;
+    type PublishStreamStream = ResponseStream<PublishResponse>;
+    type SubscribeStream = ResponseStream<SubscribeResponse>;
 
     async fn publish(&self, request: Request<PublishRequest>) -> Result<Response<PublishResponse>, Status> {
         let caller = caller(&request)?;
@@ -42,7 +42,7 @@ impl<E: Env> MessageService for Api<E> {
         request: Request<Streaming<PublishRequest>>,
     ) -> Result<Response<Self::PublishStreamStream>, Status> {
         let caller = caller(&request)?;
-        let activity = request.extensions().get::<Activity>().cloned().unwrap_or_default();
+        let activity = request.extensions().get::<CallActivity>().cloned().unwrap_or_default();
         let publishing = PublishStream::new(self.service.clone(), caller, activity, request.into_inner());
         let answers =
             stream::unfold(publishing, |mut publishing| async { Some((publishing.next().await?, publishing)) });
@@ -64,13 +64,13 @@ impl<E: Env> MessageService for Api<E> {
     }
 }
 
-/// A request that was checked and queued, or refused.
-struct Admitted {
+/// A publish request after admission: it was either checked and queued, or refused.
+struct AdmittedRequest {
     tag: u64,
     room: Option<RoomId>,
-    sent: Sent,
-    /// The caller from now on, if the request brought a new sign-in.
-    renewed: Option<Caller>,
+    sent: UnansweredRequest,
+    /// The stream's caller from now on, if the request carried a new sign-in token.
+    renewed_caller: Option<Caller>,
     /// The future of the answer, or the refusal.
     outcome: Outcome<BoxFuture<'static, Outcome<PublishResponse>>>,
 }
@@ -79,24 +79,24 @@ struct Admitted {
 struct PublishStream<E: Env> {
     service: Service<E>,
     caller: Caller,
-    activity: Activity,
+    activity: CallActivity,
     requests: Streaming<PublishRequest>,
     ended: bool,
-    /// The reason why no more requests are read; sent after the answers to the earlier ones.
-    fault: Option<Status>,
+    /// The error that ended the stream of requests. It is sent after the answers to the earlier requests.
+    request_error: Option<Status>,
     /// Resolves when the node stops: the client then continues elsewhere.
     stopped: BoxFuture<'static, ()>,
-    /// The request that is being admitted: later ones wait for it, answers do not.
-    admitting: Option<BoxFuture<'static, Admitted>>,
-    unanswered: FuturesUnordered<BoxFuture<'static, (Sent, PublishResponse)>>,
-    order: Order,
+    /// The request that is being admitted. Later requests wait for it, while answers to earlier ones are still sent.
+    admitting: Option<BoxFuture<'static, AdmittedRequest>>,
+    unanswered: FuturesUnordered<BoxFuture<'static, (UnansweredRequest, PublishResponse)>>,
+    order: ProducerOrder,
     /// Per room, resolves when its last admitted request is answered.
-    last_of_room: BTreeMap<RoomId, oneshot::Receiver<()>>,
+    last_answer_by_room: BTreeMap<RoomId, oneshot::Receiver<()>>,
 }
 
 impl<E: Env> PublishStream<E> {
-    fn new(service: Service<E>, caller: Caller, activity: Activity, requests: Streaming<PublishRequest>) -> Self {
-        let (unanswered, last_of_room) = (FuturesUnordered::new(), BTreeMap::new());
+    fn new(service: Service<E>, caller: Caller, activity: CallActivity, requests: Streaming<PublishRequest>) -> Self {
+        let (unanswered, last_answer_by_room) = (FuturesUnordered::new(), BTreeMap::new());
         let stops = service.clone();
         let stopped = async move { stops.stopped().await }.boxed();
         Self {
@@ -105,21 +105,21 @@ impl<E: Env> PublishStream<E> {
             activity,
             requests,
             ended: false,
-            fault: None,
+            request_error: None,
             stopped,
             admitting: None,
             unanswered,
-            order: Order::default(),
-            last_of_room,
+            order: ProducerOrder::default(),
+            last_answer_by_room,
         }
     }
 
     async fn next(&mut self) -> Option<Result<PublishResponse, Status>> {
         loop {
             if self.unanswered.is_empty() && self.admitting.is_none() {
-                self.last_of_room.clear();
+                self.last_answer_by_room.clear();
                 if self.ended {
-                    return self.fault.take().map(Err);
+                    return self.request_error.take().map(Err);
                 }
             }
             self.activity.set_unanswered(!self.unanswered.is_empty() || self.admitting.is_some());
@@ -131,20 +131,22 @@ impl<E: Env> PublishStream<E> {
                 }
                 Some(admitted) = OptionFuture::from(self.admitting.as_mut()), if self.admitting.is_some() => {
                     self.admitting = None;
-                    self.wait_for(admitted);
+                    self.queue_answer(admitted);
                 }
-                () = &mut self.stopped, if self.reads() && self.unanswered.is_empty() => {
+                () = &mut self.stopped, if self.may_read_request() && self.unanswered.is_empty() => {
                     let draining = self.service.check_running().map_err(to_status);
                     return draining.err().map(|status| Err(self.end(status)));
                 }
-                request = self.requests.next(), if self.reads() => {
+                request = self.requests.next(), if self.may_read_request() => {
                     match request {
                         Some(Ok(request)) => {
                             let sent = self.order.sent(&request);
                             let admitted = admit(self.service.clone(), self.caller.clone(), sent, request);
                             self.admitting = Some(admitted.boxed());
                         }
-                        Some(Err(status)) => (self.ended, self.fault) = (true, Some(explained(status))),
+                        Some(Err(status)) => {
+                            (self.ended, self.request_error) = (true, Some(with_api_error_details(status)));
+                        }
                         None => self.ended = true,
                     }
                 }
@@ -152,8 +154,8 @@ impl<E: Env> PublishStream<E> {
         }
     }
 
-    fn reads(&self) -> bool {
-        !self.ended && self.admitting.is_none() && self.unanswered.len() < UNANSWERED_MAX
+    fn may_read_request(&self) -> bool {
+        !self.ended && self.admitting.is_none() && self.unanswered.len() < UNANSWERED_REQUESTS_MAX
     }
 
     fn end(&mut self, status: Status) -> Status {
@@ -163,24 +165,24 @@ impl<E: Env> PublishStream<E> {
         status
     }
 
-    fn wait_for(&mut self, admitted: Admitted) {
-        let Admitted { tag, room, sent, renewed, outcome } = admitted;
-        self.caller = renewed.unwrap_or(self.caller.clone());
+    fn queue_answer(&mut self, admitted: AdmittedRequest) {
+        let AdmittedRequest { tag, room, sent, renewed_caller, outcome } = admitted;
+        self.caller = renewed_caller.unwrap_or(self.caller.clone());
         let token_expires_ms = self.caller.expires_ms();
         let (done, answered) = oneshot::channel();
-        forget_answered(&mut self.last_of_room);
-        let before = room.and_then(|room| self.last_of_room.insert(room, answered));
-        let answer = in_turn(self.service.clone(), outcome, before, done);
+        forget_answered(&mut self.last_answer_by_room);
+        let before = room.and_then(|room| self.last_answer_by_room.insert(room, answered));
+        let answer = answer_in_room_order(self.service.clone(), outcome, before, done);
         let answer = answer.map(move |answer| (sent, PublishResponse { request: tag, token_expires_ms, ..answer }));
         self.unanswered.push(answer.boxed());
     }
 }
 
 impl<E: Env> Drop for PublishStream<E> {
-    /// Queues the release of a producer that arrived together with the end of the connection: a program that exits does
-    /// not wait for the answer.
+    /// If a request that releases a producer arrived together with the end of the connection, queues it anyway. A
+    /// program that exits does not wait for the answer.
     fn drop(&mut self) {
-        if self.reads()
+        if self.may_read_request()
             && let Some(Some(Ok(request))) = self.requests.next().now_or_never()
             && request.first_number == PRODUCER_QUESTION
         {
@@ -190,36 +192,42 @@ impl<E: Env> Drop for PublishStream<E> {
     }
 }
 
-/// Admits a request, which may take a read barrier.
-async fn admit<E: Env>(service: Service<E>, caller: Caller, sent: Sent, request: PublishRequest) -> Admitted {
+/// Authenticates, checks and queues a publish request. This may wait for a read barrier.
+async fn admit<E: Env>(
+    service: Service<E>,
+    caller: Caller,
+    sent: UnansweredRequest,
+    request: PublishRequest,
+) -> AdmittedRequest {
     let (tag, room) = (request.request, RoomId::from_bytes(&request.room_id).ok());
-    let renewed = match &request.token[..] {
+    let renewed_caller = match &request.token[..] {
         [] => service.reauthenticate(&caller).await.map(|()| None),
         token => service.renewed(&caller, token).await.map(Some),
     };
-    let (renewed, outcome) = match renewed {
+    let (renewed_caller, outcome) = match renewed_caller {
         Err(failure) => (None, Err(failure)),
-        Ok(Some(renewed)) if request.messages.is_empty() => {
-            (Some(renewed), Ok(std::future::ready(Ok(PublishResponse::default())).boxed()))
+        Ok(Some(renewed_caller)) if request.messages.is_empty() => {
+            (Some(renewed_caller), Ok(std::future::ready(Ok(PublishResponse::default())).boxed()))
         }
-        Ok(renewed) => {
-            let published = service.admit_publish(renewed.as_ref().unwrap_or(&caller), request).await;
-            (renewed, published.map(FutureExt::boxed))
+        Ok(renewed_caller) => {
+            let published = service.admit_publish(renewed_caller.as_ref().unwrap_or(&caller), request).await;
+            (renewed_caller, published.map(FutureExt::boxed))
         }
     };
-    Admitted { tag, room, sent, renewed, outcome }
+    AdmittedRequest { tag, room, sent, renewed_caller, outcome }
 }
 
 /// Forgets rooms without open requests. Otherwise a client that names a new room in each request would fill the
 /// memory.
-fn forget_answered(last_of_room: &mut BTreeMap<RoomId, oneshot::Receiver<()>>) {
-    if last_of_room.len() > 2 * UNANSWERED_MAX {
-        last_of_room.retain(|_, answered| answered.try_recv() == Err(TryRecvError::Empty));
+fn forget_answered(last_answer_by_room: &mut BTreeMap<RoomId, oneshot::Receiver<()>>) {
+    if last_answer_by_room.len() > 2 * UNANSWERED_REQUESTS_MAX {
+        last_answer_by_room.retain(|_, answered| answered.try_recv() == Err(TryRecvError::Empty));
     }
 }
 
-/// Answers a request after the previous one in its room.
-async fn in_turn<E: Env>(
+/// Waits for the outcome of a publish request, and returns its response once the previous request to the same room was
+/// answered.
+async fn answer_in_room_order<E: Env>(
     service: Service<E>,
     outcome: Outcome<BoxFuture<'static, Outcome<PublishResponse>>>,
     before: Option<oneshot::Receiver<()>>,
@@ -249,24 +257,28 @@ mod tests {
 
     #[test]
     fn rooms_whose_requests_were_answered_are_forgotten() {
-        let mut last_of_room = BTreeMap::new();
+        let mut last_answer_by_room = BTreeMap::new();
         let mut open = Vec::new();
         for n in 0..100_000_u32 {
             let (done, answered) = oneshot::channel();
             let mut room = RoomId([0; 16]);
             room.0[..4].copy_from_slice(&n.to_le_bytes());
-            forget_answered(&mut last_of_room);
-            last_of_room.insert(room, answered);
+            forget_answered(&mut last_answer_by_room);
+            last_answer_by_room.insert(room, answered);
             match n {
                 0..UNANSWERED => open.push(done),
                 n if n % 2 == 0 => done.send(()).expect("it is remembered"),
                 _ => drop(done),
             }
         }
-        assert!(last_of_room.len() <= 2 * UNANSWERED_MAX + 1, "{} rooms are remembered", last_of_room.len());
-        let open_rooms = last_of_room.values_mut().filter_map(|answered| answered.try_recv().err());
+        assert!(
+            last_answer_by_room.len() <= 2 * UNANSWERED_REQUESTS_MAX + 1,
+            "{} rooms are remembered",
+            last_answer_by_room.len()
+        );
+        let open_rooms = last_answer_by_room.values_mut().filter_map(|answered| answered.try_recv().err());
         assert_eq!(open_rooms.filter(|error| *error == TryRecvError::Empty).count(), open.len(), "those still count");
     }
 
-    const UNANSWERED: u32 = UNANSWERED_MAX as u32;
+    const UNANSWERED: u32 = UNANSWERED_REQUESTS_MAX as u32;
 }

@@ -67,14 +67,15 @@ use crate::service::{Caller, Failure, Outcome, Service};
 pub use reflection::with_reflection;
 pub use status::to_status;
 
-/// Largest message before the sign-in, in bytes: a first device list with the bundles of all devices fits.
+/// Maximum size in bytes of a request to the services that have calls without a token. A user's first device list fits,
+/// with the bundles of all devices.
 const SIGN_IN_BYTES_MAX: usize = 512 << 10;
 
 /// Marks a request that came through the node's Unix socket.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalCaller;
 
-/// All services of `unibus.v1`.
+/// Builds the gRPC routes for all services of `unibus.v1`, behind the middleware that authenticates requests.
 pub fn routes<E: Env>(service: Service<E>) -> Routes {
     macro_rules! limited {
         ($server:ident) => {
@@ -106,10 +107,10 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
         .add_service(limited!(ConsumerServiceServer))
         .add_service(limited!(ClusterServiceServer))
         .add_service(limited!(BackupServiceServer));
-    routes.into_axum_router().layer(from_fn_with_state(service, gate::pass::<E>)).into()
+    routes.into_axum_router().layer(from_fn_with_state(service, gate::admit_request::<E>)).into()
 }
 
-/// Implements the generated traits.
+/// Implements the generated gRPC service traits by calling the node's [`Service`].
 struct Api<E: Env> {
     service: Service<E>,
 }
@@ -125,7 +126,7 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     request.extensions().get::<Caller>().cloned().ok_or_else(|| to_status(unknown()))
 }
 
-/// Converts the service's answer to that of gRPC.
+/// Converts a result of the service layer to a gRPC response or status.
 fn answer<T>(outcome: Outcome<T>) -> Result<Response<T>, Status> {
     outcome.map(Response::new).map_err(to_status)
 }

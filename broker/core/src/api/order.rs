@@ -1,4 +1,4 @@
-//! Corrects what the answers of a publish stream say about the order of a producer's messages.
+//! Corrects the ordering errors in the responses of a publish stream.
 //!
 //! Consecutive requests may overtake each other on their way into the log, mostly while a leadership moves. The later
 //! one is then refused because a number is missing, and the earlier one is stored before that refusal is sent. No
@@ -11,75 +11,77 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::{PublishRequest, PublishResponse, Reject};
 
-/// The producers with unanswered requests, by room and id.
+/// Tracks the producers that have unanswered requests on one publish stream, by room id and producer id.
 #[derive(Default)]
-pub(super) struct Order(BTreeMap<(Bytes, Bytes), Progress>);
+pub(super) struct ProducerOrder(BTreeMap<(Bytes, Bytes), ProducerProgress>);
 
 #[derive(Default)]
-struct Progress {
+struct ProducerProgress {
     unanswered: usize,
-    /// Number of unanswered requests that open the producer.
-    openings: usize,
+    /// Number of unanswered requests that open the producer, that is, that start at message number 1.
+    unanswered_openings: usize,
     /// Set when the producer could not be opened.
     is_refused: bool,
-    /// The number after the last acknowledged one; 0 when there is none.
-    next: u64,
+    /// The message number after the producer's last acknowledged one; 0 if none was acknowledged.
+    next_number: u64,
 }
 
-/// An unanswered request.
-pub(super) struct Sent {
+/// A publish request that was read from the stream, but has not been answered yet.
+pub(super) struct UnansweredRequest {
     producer: (Bytes, Bytes),
     opens: bool,
     /// True if the request that opens the producer was unanswered when this one was read.
     follows_opening: bool,
 }
 
-impl Order {
-    /// Records a request that was read.
-    pub fn sent(&mut self, request: &PublishRequest) -> Sent {
+impl ProducerOrder {
+    /// Records a publish request that was read from the stream. Pass the result to `answered` with the response.
+    pub fn sent(&mut self, request: &PublishRequest) -> UnansweredRequest {
         let producer = (request.room_id.clone(), request.producer_id.clone());
         let progress = self.0.entry(producer.clone()).or_default();
         let opens = request.first_number == 1;
-        let follows_opening = !opens && progress.openings > 0;
+        let follows_opening = !opens && progress.unanswered_openings > 0;
         progress.unanswered += 1;
-        progress.openings += usize::from(opens);
-        Sent { producer, opens, follows_opening }
+        progress.unanswered_openings += usize::from(opens);
+        UnansweredRequest { producer, opens, follows_opening }
     }
 
-    /// Corrects the order in the answer to a request. Answers come in the order of the requests.
-    pub fn answered(&mut self, sent: &Sent, answer: &mut PublishResponse) {
+    /// Rewrites the rejections in a response whose request has overtaken an earlier one, so that they name the right
+    /// message number to resend from. A producer's responses must be passed in the order of their requests.
+    pub fn answered(&mut self, sent: &UnansweredRequest, answer: &mut PublishResponse) {
         let Some(progress) = self.0.get_mut(&sent.producer) else { return };
         for became in &mut answer.outcomes {
             match &mut became.outcome {
                 Some(Outcome::Stored(_) | Outcome::Duplicate(_)) => {
-                    progress.next = progress.next.max(became.first_number.saturating_add(became.count.into()));
+                    progress.next_number =
+                        progress.next_number.max(became.first_number.saturating_add(became.count.into()));
                     progress.is_refused = false;
                 }
-                Some(Outcome::Reject(reject)) => progress.correct(sent, became.first_number, reject),
+                Some(Outcome::Reject(reject)) => progress.correct_rejection(sent, became.first_number, reject),
                 Some(Outcome::Accepted(_)) | None => {}
             }
         }
         progress.unanswered -= 1;
-        progress.openings -= usize::from(sent.opens);
+        progress.unanswered_openings -= usize::from(sent.opens);
         if progress.unanswered == 0 {
             self.0.remove(&sent.producer);
         }
     }
 }
 
-impl Progress {
-    fn correct(&mut self, sent: &Sent, number: u64, reject: &mut Reject) {
+impl ProducerProgress {
+    fn correct_rejection(&mut self, sent: &UnansweredRequest, number: u64, reject: &mut Reject) {
         let is_overtaken = match reject.error_code() {
             ErrorCode::UnknownProducer if sent.opens => {
                 self.is_refused = true;
                 false
             }
             ErrorCode::UnknownProducer => sent.follows_opening && !self.is_refused,
-            ErrorCode::OutOfOrder => reject.expected < self.next,
+            ErrorCode::OutOfOrder => reject.expected < self.next_number,
             _ => false,
         };
         if is_overtaken {
-            let expected = self.next.max(1);
+            let expected = self.next_number.max(1);
             let message = format!(
                 "this producer's message number {number} was not stored, because it reached the log before number \
                  {expected}, which must come first; send the messages again in order, starting with number {expected}"
@@ -114,7 +116,7 @@ mod tests {
 
     /// Code and expected number of a refusal after its correction.
     #[track_caller]
-    fn told(order: &mut Order, sent: &Sent, mut answer: PublishResponse) -> (ErrorCode, u64) {
+    fn told(order: &mut ProducerOrder, sent: &UnansweredRequest, mut answer: PublishResponse) -> (ErrorCode, u64) {
         order.answered(sent, &mut answer);
         match &answer.outcomes[0].outcome {
             Some(Outcome::Reject(reject)) => (reject.error_code(), reject.expected),
@@ -124,7 +126,7 @@ mod tests {
 
     #[test]
     fn nobody_is_sent_back_behind_what_was_acknowledged() {
-        let mut order = Order::default();
+        let mut order = ProducerOrder::default();
         let [first, second, third] = [11, 21, 31].map(|number| order.sent(&request(number)));
         order.answered(&first, &mut stored(11));
         assert_eq!(told(&mut order, &second, refused(21, ErrorCode::OutOfOrder, 11)), (ErrorCode::OutOfOrder, 21));
@@ -134,7 +136,7 @@ mod tests {
 
     #[test]
     fn what_overtakes_the_opening_of_its_producer_is_out_of_order() {
-        let mut order = Order::default();
+        let mut order = ProducerOrder::default();
         let [first, second] = [1, 11].map(|number| order.sent(&request(number)));
         order.answered(&first, &mut stored(1));
         assert_eq!(told(&mut order, &second, refused(11, ErrorCode::UnknownProducer, 0)), (ErrorCode::OutOfOrder, 11));

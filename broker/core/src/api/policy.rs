@@ -1,4 +1,4 @@
-//! `PolicyService`.
+//! Implements the gRPC service `PolicyService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::policy_service_server::PolicyService;

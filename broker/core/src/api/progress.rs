@@ -1,4 +1,5 @@
-//! Tracks whether a call makes progress, and sends [progress frames](unibus_proto::progress) to callers that ask for them.
+//! Tracks whether a call makes progress, and sends [progress frames](unibus_proto::progress) to callers that ask for
+//! them.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,48 +18,50 @@ use http_body::{Frame, SizeHint};
 use unibus_proto::progress::{EARLY, FRAME, HEADER, INTERVAL, ON, STREAM_INTERVAL};
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep, timeout};
 
-type Polled = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
+type FramePoll = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 
-/// What a call is doing. It is in the extensions of the request; clones share it.
+/// Tracks whether a call is receiving its request or working on it. It is stored in the request's extensions, and
+/// clones share the state.
 #[derive(Clone, Default)]
-pub(super) struct Activity(Arc<State>);
+pub(super) struct CallActivity(Arc<ActivityState>);
 
 #[derive(Default)]
-struct State {
+struct ActivityState {
     frames_received: AtomicU64,
     awaits_bytes: AtomicBool,
     has_unanswered: AtomicBool,
 }
 
-impl Activity {
-    /// Wraps the body of the request, to record its arrival.
+impl CallActivity {
+    /// Wraps a request body, so that the arrival of its frames is recorded.
     pub fn observe(&self, body: Body) -> Body {
-        Body::new(Observed { body, activity: self.clone() })
+        Body::new(ObservedBody { body, activity: self.clone() })
     }
 
-    /// Records whether a stream works on earlier requests while it waits for the next one.
+    /// Records whether a streaming call still has unanswered requests while it waits for the next one.
     pub fn set_unanswered(&self, has_unanswered: bool) {
         self.0.has_unanswered.store(has_unanswered, Relaxed);
     }
 
-    /// Returns whether the node is at work, or has received more than the `seen` frames, which it updates.
-    pub fn is_progressing(&self, seen: &mut u64) -> bool {
+    /// Returns true if the node is working on the call, or has received frames since the last check. `frames_seen`
+    /// holds the number of frames at that check, and is updated.
+    pub fn is_progressing(&self, frames_seen: &mut u64) -> bool {
         let received = self.0.frames_received.load(Relaxed);
-        let has_received = std::mem::replace(seen, received) != received;
+        let has_received = std::mem::replace(frames_seen, received) != received;
         has_received || !self.0.awaits_bytes.load(Relaxed) || self.0.has_unanswered.load(Relaxed)
     }
 }
 
-struct Observed {
+struct ObservedBody {
     body: Body,
-    activity: Activity,
+    activity: CallActivity,
 }
 
-impl http_body::Body for Observed {
+impl http_body::Body for ObservedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         self.activity.0.awaits_bytes.store(polled.is_pending(), Relaxed);
         self.activity.0.frames_received.fetch_add(polled.is_ready().into(), Relaxed);
@@ -74,50 +77,54 @@ impl http_body::Body for Observed {
     }
 }
 
-/// The kind of a response, which decides when it has progress frames.
+/// The kind of a gRPC response, which decides when progress frames are sent in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shape {
-    /// One message: frames precede it.
+pub(super) enum ResponseKind {
+    /// A response with a single message. Progress frames are sent until that message is ready.
     Unary,
-    /// Answers to a stream of requests: frames while one is received or unanswered. The headers are never early, as no
-    /// first message would tell the caller that the stream is open.
-    Answers,
-    /// A stream that the node feeds: frames for as long as it is open.
-    Feed,
+    /// A stream of responses to a stream of requests. Progress frames are sent while a request is arriving or
+    /// unanswered. The headers are never sent early, because no first message would tell the caller that the stream is
+    /// open.
+    AnswerStream,
+    /// A server stream, such as a subscription. Progress frames are sent for as long as it is open.
+    ServerStream,
 }
 
-/// The moments at which all feeds of a connection send their frames, so that they share one wake-up and one packet.
-pub(super) struct Beat<E: Env> {
-    noted: InstantOf<E>,
-    /// Time from the first beat until `noted`.
+/// The schedule on which all server streams of a connection send their progress frames, so that they share one wake-up
+/// and one packet.
+pub(super) struct ProgressSchedule<E: Env> {
+    measured_at: InstantOf<E>,
+    /// The age that the schedule had at the instant `measured_at`.
     age: Duration,
 }
 
-impl<E: Env> Beat<E> {
-    /// A beat that began `age` ago.
-    pub fn of_age(age: Duration) -> Self {
-        Self { noted: now::<E>(), age }
+impl<E: Env> ProgressSchedule<E> {
+    /// Creates a schedule for progress frames that began `age` ago.
+    pub fn with_age(age: Duration) -> Self {
+        Self { measured_at: now::<E>(), age }
     }
 
     fn until_next(&self) -> Duration {
-        let since_last = (self.age + self.noted.elapsed()).as_nanos() % STREAM_INTERVAL.as_nanos();
+        let since_last = (self.age + self.measured_at.elapsed()).as_nanos() % STREAM_INTERVAL.as_nanos();
         STREAM_INTERVAL - Duration::from_nanos_u128(since_last)
     }
 }
 
-/// The response of `answer` with progress frames. If `answer` is slow, the headers are sent before it.
-pub(super) async fn report<E: Env>(
-    shape: Shape,
-    beat: Option<Beat<E>>,
-    activity: Activity,
+/// Returns the response of `answer` with progress frames added. If `answer` is slow, the response headers are sent
+/// before it completes.
+pub(super) async fn with_progress_frames<E: Env>(
+    kind: ResponseKind,
+    schedule: Option<ProgressSchedule<E>>,
+    activity: CallActivity,
     mut answer: BoxFuture<'static, Response>,
 ) -> Response {
-    let answered = match shape {
-        Shape::Answers => Some((&mut answer).await),
-        Shape::Unary | Shape::Feed => timeout::<E, _>(INTERVAL, &mut answer).await,
+    let answered = match kind {
+        ResponseKind::AnswerStream => Some((&mut answer).await),
+        ResponseKind::Unary | ResponseKind::ServerStream => timeout::<E, _>(INTERVAL, &mut answer).await,
     };
-    let reporting =
-        |answer, body| Body::new(Reporting::<E> { answer, body, shape, beat, activity, seen: 0, timer: None });
+    let reporting = |answer, body| {
+        Body::new(ProgressBody::<E> { answer, body, kind, schedule, activity, frames_seen: 0, timer: None })
+    };
     let Some(mut response) = answered else {
         let mut response = Response::new(reporting(Some(answer), Body::empty()));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -125,7 +132,11 @@ pub(super) async fn report<E: Env>(
         return response;
     };
     response.headers_mut().insert(HEADER, HeaderValue::from_static(ON));
-    if shape == Shape::Unary || is_refusal(&response) { response } else { response.map(|body| reporting(None, body)) }
+    if kind == ResponseKind::Unary || is_refusal(&response) {
+        response
+    } else {
+        response.map(|body| reporting(None, body))
+    }
 }
 
 /// Returns whether a response consists of its status alone.
@@ -134,19 +145,19 @@ fn is_refusal(response: &Response) -> bool {
 }
 
 /// A response body with progress frames. They fall between messages, as tonic puts whole messages into each frame.
-struct Reporting<E: Env> {
-    /// The call, until it has returned the body.
+struct ProgressBody<E: Env> {
+    /// The future of the call's response, until it has completed.
     answer: Option<BoxFuture<'static, Response>>,
     body: Body,
-    shape: Shape,
-    beat: Option<Beat<E>>,
-    activity: Activity,
-    seen: u64,
+    kind: ResponseKind,
+    schedule: Option<ProgressSchedule<E>>,
+    activity: CallActivity,
+    frames_seen: u64,
     timer: Option<BoxFuture<'static, ()>>,
 }
 
-impl<E: Env> Reporting<E> {
-    fn poll_answer(&mut self, cx: &mut Context<'_>) -> Polled {
+impl<E: Env> ProgressBody<E> {
+    fn poll_answer(&mut self, cx: &mut Context<'_>) -> FramePoll {
         if let Some(answer) = &mut self.answer {
             let response = ready!(answer.poll_unpin(cx));
             self.answer = None;
@@ -162,26 +173,26 @@ impl<E: Env> Reporting<E> {
     }
 
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let interval = if self.shape == Shape::Feed { STREAM_INTERVAL } else { INTERVAL };
-        let start = || sleep::<E>(self.beat.as_ref().map_or(interval, Beat::until_next)).boxed();
+        let interval = if self.kind == ResponseKind::ServerStream { STREAM_INTERVAL } else { INTERVAL };
+        let start = || sleep::<E>(self.schedule.as_ref().map_or(interval, ProgressSchedule::until_next)).boxed();
         ready!(self.timer.get_or_insert_with(start).poll_unpin(cx));
         self.timer = None;
         Poll::Ready(())
     }
 }
 
-impl<E: Env> http_body::Body for Reporting<E> {
+impl<E: Env> http_body::Body for ProgressBody<E> {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
         let this = self.get_mut();
         if let Poll::Ready(frame) = this.poll_answer(cx) {
             return Poll::Ready(frame);
         }
         loop {
             ready!(this.poll_timer(cx));
-            if this.shape == Shape::Feed || this.activity.is_progressing(&mut this.seen) {
+            if this.kind == ResponseKind::ServerStream || this.activity.is_progressing(&mut this.frames_seen) {
                 return Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(FRAME)))));
             }
         }
@@ -204,9 +215,15 @@ mod tests {
         let start = now::<TestEnv>();
         let frames_of_feed_from = async |begins_ms| {
             sleep::<TestEnv>(Duration::from_millis(begins_ms)).await;
-            let beat = Beat::<TestEnv>::of_age(connection.note_feed(start.elapsed()));
+            let schedule = ProgressSchedule::<TestEnv>::with_age(connection.record_server_stream(start.elapsed()));
             let silent = Response::new(Body::from_stream(stream::pending::<std::io::Result<Bytes>>()));
-            let response = report(Shape::Feed, Some(beat), Activity::default(), async { silent }.boxed()).await;
+            let response = with_progress_frames(
+                ResponseKind::ServerStream,
+                Some(schedule),
+                CallActivity::default(),
+                async { silent }.boxed(),
+            )
+            .await;
             let frames = response.into_body().into_data_stream().take(2);
             frames.map(|_| start.elapsed().as_millis()).collect::<Vec<_>>().await
         };

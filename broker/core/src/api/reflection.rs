@@ -8,8 +8,8 @@ use unibus_proto::API_DESCRIPTORS;
 
 use super::gate;
 
-/// Adds both versions of the reflection service, which describe the API and the health service. `routes` must have
-/// both.
+/// Adds both versions of the gRPC reflection service to `routes`. They describe the API and the health service, which
+/// `routes` must already contain.
 pub fn with_reflection(routes: Routes) -> Routes {
     let builder = || {
         Builder::configure()
@@ -19,5 +19,5 @@ pub fn with_reflection(routes: Routes) -> Routes {
     let newest = builder().build_v1().expect("descriptors of this build");
     let widespread = builder().build_v1alpha().expect("descriptors of this build");
     let routes = routes.add_service(newest).add_service(widespread);
-    routes.into_axum_router().layer(from_fn(gate::pass_public)).into()
+    routes.into_axum_router().layer(from_fn(gate::admit_public_request)).into()
 }

@@ -1,4 +1,4 @@
-//! `RestoreService`.
+//! Implements the gRPC service `RestoreService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::restore_service_server::RestoreService;

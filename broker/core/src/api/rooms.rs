@@ -1,4 +1,4 @@
-//! `RoomService`.
+//! Implements the gRPC service `RoomService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::room_service_server::RoomService;

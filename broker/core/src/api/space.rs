@@ -1,4 +1,4 @@
-//! `SpaceService`.
+//! Implements the gRPC service `SpaceService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::space_service_server::SpaceService;

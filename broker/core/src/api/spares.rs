@@ -1,4 +1,4 @@
-//! `SpareService`.
+//! Implements the gRPC service `SpareService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::spare_service_server::SpareService;

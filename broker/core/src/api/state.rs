@@ -1,4 +1,4 @@
-//! `StateService`.
+//! Implements the gRPC service `StateService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::state_service_server::StateService;

@@ -6,12 +6,12 @@ use unibus_proto::code::ErrorCode;
 
 use crate::service::Failure;
 
-/// The type that `tonic_types` requires; nothing here depends on its order.
+/// The map type that `tonic_types` requires for error metadata. No code here depends on its iteration order.
 #[allow(clippy::disallowed_types, reason = "the type of a field of ErrorInfo")]
 type Metadata = std::collections::HashMap<String, String>;
 
-/// The error domain of the reasons.
-const DOMAIN: &str = "unibus";
+/// The `domain` in the `ErrorInfo` of every error of this API.
+const ERROR_DOMAIN: &str = "unibus";
 
 /// Converts a failure to a status with an `ErrorInfo` (reason, domain, metadata `outcome`, `retry` and facts) and,
 /// where waiting helps, a `RetryInfo`.
@@ -21,15 +21,15 @@ pub fn to_status(failure: Failure) -> Status {
     let retry = ("retry".to_string(), failure.code.retry().as_str().to_string());
     let metadata = facts.chain([outcome, retry]).collect::<Metadata>();
     let mut details = ErrorDetails::new();
-    details.set_error_info(failure.code.as_str(), DOMAIN, metadata);
+    details.set_error_info(failure.code.as_str(), ERROR_DOMAIN, metadata);
     if let Some(wait) = failure.retry_after {
         details.set_retry_info(Some(wait));
     }
     Status::with_error_details(Code::from(failure.code.grpc() as i32), failure.message, details)
 }
 
-/// Converts a refusal of the gRPC library, which has no details, to one with the details of this API.
-pub(super) fn explained(status: Status) -> Status {
+/// Converts an error status from tonic, which has no details, to a status with this API's error details.
+pub(super) fn with_api_error_details(status: Status) -> Status {
     let message = status.message();
     let is_too_large = message.contains("length too large");
     match status.code() {

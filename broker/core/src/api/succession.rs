@@ -1,4 +1,4 @@
-//! `SuccessionService`.
+//! Implements the gRPC service `SuccessionService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::succession_service_server::SuccessionService;

@@ -1,4 +1,4 @@
-//! `TrustService`.
+//! Implements the gRPC service `TrustService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::trust_service_server::TrustService;

@@ -1,4 +1,4 @@
-//! `UserService`.
+//! Implements the gRPC service `UserService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::user_service_server::UserService;

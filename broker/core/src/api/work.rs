@@ -1,4 +1,4 @@
-//! `WorkService`.
+//! Implements the gRPC service `WorkService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::work_service_server::WorkService;

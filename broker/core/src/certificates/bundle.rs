@@ -20,14 +20,14 @@ use zeroize::{Zeroize, Zeroizing};
 
 /// Path of the list of all nodes, in a plan and in a bundle.
 pub const LEDGER: &str = "ca/nodes.toml";
-/// The beginning of a bundle of any version.
-const FAMILY: &str = "unibus.nodes.";
-const PREFIX: &str = "unibus.nodes.v1.";
+/// The prefix that bundles of all format versions share.
+const ANY_VERSION_PREFIX: &str = "unibus.nodes.";
+const V1_PREFIX: &str = "unibus.nodes.v1.";
 /// Length of the checksum. It detects accidents, such as a line that was cut off, and is no signature.
 const CHECKSUM_BYTES: usize = 4;
-/// The error for a line that begins like a bundle, and cannot be decoded.
-const DAMAGED: &str = "the bundle is cut off or altered: its checksum does not match; copy it again, or write it \
-                       again from the newest plan with `unibus-node plan --out plan/ --bundle FILE`";
+/// The error message for text that begins like a bundle but cannot be decoded.
+const DAMAGED_MESSAGE: &str = "the bundle is cut off or altered: its checksum does not match; copy it again, or write \
+    it again from the newest plan with `unibus-node plan --out plan/ --bundle FILE`";
 
 /// The files of a bundle, by their paths in the plan.
 #[derive(Default)]
@@ -40,7 +40,7 @@ impl Drop for Bundle {
 }
 
 impl Bundle {
-    /// Reads a bundle, which may be in quotes or wrapped. Errors never quote its text.
+    /// Reads and decodes a bundle file, ignoring quotes and line breaks in it. Errors never include the secret text.
     pub fn load(path: &Path) -> io::Result<Self> {
         Self::parse(&read_text(path)?).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
     }
@@ -48,20 +48,20 @@ impl Bundle {
     fn parse(text: &str) -> Result<Self, String> {
         let mut line = Zeroizing::new(text.to_owned());
         line.retain(|character| !character.is_whitespace() && !matches!(character, '"' | '\''));
-        let Some(encoded) = line.strip_prefix(PREFIX) else {
+        let Some(encoded) = line.strip_prefix(V1_PREFIX) else {
             let found = match line.as_str() {
                 "" => "nothing",
-                _ if line.starts_with(FAMILY) => "a node bundle of another version",
-                _ if line.contains(PREFIX) => "other text before the bundle",
+                _ if line.starts_with(ANY_VERSION_PREFIX) => "a node bundle of another version",
+                _ if line.contains(V1_PREFIX) => "other text before the bundle",
                 _ if line.contains("ENC[") => "a file that is still encrypted",
                 _ if holds_secret(text) => "the credentials of a user",
                 _ => "other text",
             };
             return Err(format!(
-                "found {found}, expected a line that begins with {PREFIX:?}, from `unibus-node plan --bundle FILE`"
+                "found {found}, expected a line that begins with {V1_PREFIX:?}, from `unibus-node plan --bundle FILE`"
             ));
         };
-        Self::decode(encoded).ok_or_else(|| DAMAGED.into())
+        Self::decode(encoded).ok_or_else(|| DAMAGED_MESSAGE.into())
     }
 
     fn decode(encoded: &str) -> Option<Self> {
@@ -83,31 +83,32 @@ impl Bundle {
         self.0.keys().filter_map(|path| path.to_str()?.strip_suffix("/node.toml")).collect()
     }
 
-    /// The content of the bundle's file.
+    /// Encodes the bundle as the single line of text that a bundle file contains.
     pub fn to_line(&self) -> Zeroizing<String> {
         let json = Zeroizing::new(serde_json::to_vec(&self.0).expect("paths from TOML are UTF-8"));
         let bytes = Zeroizing::new([&json[..], &sha256(&json)[..CHECKSUM_BYTES]].concat());
         let encoded = Zeroizing::new(URL_SAFE_NO_PAD.encode(&*bytes));
-        Zeroizing::new([PREFIX, &encoded, "\n"].concat())
+        Zeroizing::new([V1_PREFIX, &encoded, "\n"].concat())
     }
 }
 
 /// Returns true if the file at `path` begins like a bundle, but is cut off or altered.
 pub fn is_damaged(path: &Path) -> bool {
     let Ok(text) = read_text(path) else { return false };
-    Bundle::parse(&text).is_err_and(|why| why == DAMAGED)
+    Bundle::parse(&text).is_err_and(|why| why == DAMAGED_MESSAGE)
 }
 
 fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
     Ok(text::decode(&Zeroizing::new(fs::read(path)?))?)
 }
 
-/// The bundle that `path` leads into, if any.
+/// Returns the bundle file that contains `path`, such as `nodes.bundle` for `nodes.bundle/n1/peer.key`; `None` for an
+/// ordinary path.
 pub fn containing(path: &Path) -> Option<&Path> {
     path.ancestors().skip(1).find(|above| above.is_file())
 }
 
-/// The file whose owner and mode protect `path`: its bundle, or else itself.
+/// Returns the real file whose owner and mode protect `path`: the bundle that contains `path`, or else `path` itself.
 pub fn on_disk(path: &Path) -> &Path {
     containing(path).unwrap_or(path)
 }

@@ -18,14 +18,15 @@ use unibus_proto::signed::sha256;
 use x509_parser::extensions::GeneralName;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// Ten years: a cluster's authorities outlive its hosts.
+/// Validity period of a certificate authority: ten years, so that it outlives the cluster's hosts.
 const AUTHORITY_LIFETIME: Duration = DAY.saturating_mul(3650);
-/// Two years: certificates are renewed by hand while the nodes run, and `/metrics` shows when they expire.
+/// Validity period of a node's certificate: two years. Operators renew certificates while the nodes run, and `/metrics`
+/// shows when they expire.
 const LEAF_LIFETIME: Duration = DAY.saturating_mul(730);
-/// Start of validity before the time of issue, so that hosts whose clocks are behind accept a fresh certificate.
-const BACKDATED: Duration = Duration::from_secs(3600);
+/// A certificate is valid from this long before its issue, so that hosts whose clocks are behind accept it.
+const BACKDATE_MARGIN: Duration = Duration::from_secs(3600);
 
-/// A certificate that could not be made or parsed.
+/// An error in creating or parsing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum CertError {
     /// The certificate could not be made.
@@ -33,13 +34,13 @@ pub enum CertError {
     Make {
         /// The subject of the certificate.
         what: String,
-        /// The error of the library.
+        /// The error from the certificate library `rcgen`.
         cause: rcgen::Error,
     },
-    /// The certificate is not that of the authority.
+    /// The certificate does not belong to the expected certificate authority.
     #[error("authority certificate: found {found}, expected {expected}")]
     NotTheAuthority {
-        /// The expected authority.
+        /// The name of the expected certificate authority.
         expected: String,
         /// Description of the certificate found.
         found: String,
@@ -50,14 +51,14 @@ pub enum CertError {
          subject alternative names; use the peer.crt that `unibus-node plan` created for the node"
     )]
     NotAPeer {
-        /// The names found.
+        /// Description of the names that the certificate has instead.
         found: String,
     },
 }
 
 /// A certificate with its key, both in PEM.
 pub struct Issued {
-    /// The certificate.
+    /// The certificate in PEM.
     pub cert_pem: String,
     /// The private key (PKCS #8).
     pub key_pem: zeroize::Zeroizing<String>,
@@ -73,16 +74,16 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// The usual period of a leaf certificate issued at `now`.
+    /// Returns the default validity period for a leaf certificate that is issued at `now`.
     pub fn leaf(now: SystemTime) -> Self {
-        Self { not_before: now - BACKDATED, not_after: now + LEAF_LIFETIME }
+        Self { not_before: now - BACKDATE_MARGIN, not_after: now + LEAF_LIFETIME }
     }
 
     fn authority(now: SystemTime) -> Self {
-        Self { not_before: now - BACKDATED, not_after: now + AUTHORITY_LIFETIME }
+        Self { not_before: now - BACKDATE_MARGIN, not_after: now + AUTHORITY_LIFETIME }
     }
 
-    fn apply(self, params: &mut CertificateParams) {
+    fn write_to_params(self, params: &mut CertificateParams) {
         let epoch = date_time_ymd(1970, 1, 1);
         let since = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         params.not_before = epoch + since(self.not_before);
@@ -99,12 +100,13 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Mints an authority; `purpose` is part of its name ("peer" or "client").
+    /// Creates a self-signed certificate authority. `purpose` ("peer" or "client") becomes part of its name.
     pub fn mint(cluster: ClusterId, purpose: &str, now: SystemTime) -> Result<Self, CertError> {
         Self::mint_marked(cluster, purpose, now, &[])
     }
 
-    /// Like [`mint`](Self::mint), with the [mark](unibus_proto::restore::mark) of these restores if there are any.
+    /// Like [`mint`](Self::mint), but also records `restores`, if there are any, as a
+    /// [mark](unibus_proto::restore::mark) in the authority's certificate.
     #[doc(hidden)]
     pub fn mint_marked(
         cluster: ClusterId,
@@ -113,7 +115,7 @@ impl Authority {
         restores: &[u64],
     ) -> Result<Self, CertError> {
         let mut params = Self::params(cluster, purpose);
-        Validity::authority(now).apply(&mut params);
+        Validity::authority(now).write_to_params(&mut params);
         let make = || {
             if !restores.is_empty() {
                 params.subject_alt_names = vec![SanType::URI(unibus_proto::restore::mark(restores).try_into()?)];
@@ -154,7 +156,7 @@ impl Authority {
         params
     }
 
-    /// Sets the certificates to trust. While one authority replaces another, `pem` has both.
+    /// Sets the certificates of the trusted authorities. While one authority replaces another, `pem` contains both.
     #[must_use]
     pub fn trusted_with(self, pem: String) -> Self {
         Self { trusted_pem: pem, ..self }
@@ -165,7 +167,7 @@ impl Authority {
         &self.trusted_pem
     }
 
-    /// The restores in the mark of the authority's certificate.
+    /// Returns the ids of the cluster restores that are recorded in the authority's certificate.
     #[doc(hidden)]
     pub fn restores(&self) -> Vec<u64> {
         let certificate = CertificateDer::from_pem_slice(self.cert_pem.as_bytes());
@@ -177,7 +179,8 @@ impl Authority {
         Issued { cert_pem: self.cert_pem.clone(), key_pem: self.issuer.key().serialize_pem().into() }
     }
 
-    /// Signs the notice of a restore. Returns `None` if the authority's key is of another kind than those minted here.
+    /// Signs the notice of a cluster restore with the authority's key. Returns `None` if the key is not a P-256 key,
+    /// the type that [`mint`](Self::mint) generates.
     pub fn sign(&self, notice: &[u8]) -> Option<Vec<u8>> {
         unibus_proto::restore::sign(self.issuer.key().serialized_der(), notice)
     }
@@ -189,8 +192,8 @@ impl Authority {
         Ok(Issued { cert_pem, key_pem: key.serialize_pem().into() })
     }
 
-    /// Issues a certificate, in PEM, for the key of a node's peer port, valid in both directions. `trust` is the
-    /// [`trust_name`] of the authorities that the node is to trust from now on.
+    /// Issues a certificate, in PEM, for the key of a node's peer port. It is valid for both TLS client and server
+    /// authentication. `trust` is the [`trust_name`] of the authorities that the node must trust from now on.
     pub fn certify_peer(
         &self,
         cluster: ClusterId,
@@ -244,25 +247,25 @@ impl Authority {
             params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
             params.extended_key_usages = usages.to_vec();
             params.use_authority_key_identifier_extension = true;
-            validity.apply(&mut params);
+            validity.write_to_params(&mut params);
             Ok(params.signed_by(key, &self.issuer)?.pem())
         };
         make().map_err(|cause| CertError::Make { what: what.into(), cause })
     }
 }
 
-/// Makes a key for a certificate.
+/// Generates a key pair for a certificate.
 pub fn new_key() -> Result<KeyPair, CertError> {
     KeyPair::generate().map_err(|cause| CertError::Make { what: "a new key".into(), cause })
 }
 
-/// Makes a request (PKCS #10, DER) to certify a key. It names no subject, which the authority decides.
+/// Creates a certificate signing request (PKCS #10, DER) for `key`. The authority chooses the subject, not the request.
 pub fn request(key: &KeyPair) -> Result<Vec<u8>, CertError> {
     let request = CertificateParams::default().serialize_request(key);
     Ok(request.map_err(|cause| CertError::Make { what: "a request".into(), cause })?.der().to_vec())
 }
 
-/// Returns the key of a request, after checking that the requester holds it.
+/// Returns the public key of a certificate signing request, after verifying that the requester has the private key.
 pub fn requested_key(request: &[u8]) -> Result<impl PublicKeyData, CertError> {
     let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request));
     Ok(request.map_err(|cause| CertError::Make { what: "the key of a request".into(), cause })?.public_key)
@@ -277,9 +280,9 @@ fn common_name(name: &str) -> DistinguishedName {
 /// The node that a peer certificate identifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerName {
-    /// The cluster.
+    /// The id of the node's cluster.
     pub cluster: ClusterId,
-    /// The node.
+    /// The id of the node.
     pub node: NodeId,
 }
 
@@ -293,14 +296,15 @@ pub fn peer_server_name(cluster: ClusterId, node: NodeId) -> String {
     format!("node-{node}.{cluster}.unibus")
 }
 
-/// The DNS name by which a peer certificate vouches for the authorities of both ports (PEM). A node accepts new
-/// authorities only from those that it already trusts.
+/// Returns a DNS name that contains a hash of the peer and client CA files (PEM). A peer certificate with this name
+/// vouches for those files: a node accepts new authorities only if an authority that it already trusts vouches for
+/// them.
 pub fn trust_name(cluster: ClusterId, peer_ca: &[u8], client_ca: &[u8]) -> String {
     let hash = sha256(&[sha256(peer_ca), sha256(client_ca)].concat());
     format!("trust-{}.{cluster}.unibus", hex::encode(&hash[..16]))
 }
 
-/// Returns true if a certificate has the DNS name.
+/// Returns true if `wanted` is one of the DNS names among the certificate's subject alternative names.
 pub fn has_dns_name(certificate: &CertificateDer<'_>, wanted: &str) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
     let Ok(Some(names)) = parsed.subject_alternative_name() else { return false };

@@ -1,5 +1,5 @@
-//! A node's certificates, which the API reports and renews: their authorities, their files, and the TLS settings that
-//! are made of them. Simulated nodes have none.
+//! A node's certificates: their authorities, their files, their renewal, and the TLS configurations that use them.
+//! Simulated nodes have no certificates.
 
 pub mod bundle;
 pub mod certs;

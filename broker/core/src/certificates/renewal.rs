@@ -1,6 +1,6 @@
-//! The certificates of a node's ports, loaded at its start and whenever their files change. New connections use the
-//! new ones; open connections stay, except those between nodes when an authority is retired. If new files cannot be
-//! used, the log tells why and the old certificates stay in use.
+//! Loads the certificates of a node's ports, at the node's start and whenever their files change. New connections use
+//! the new certificates. Open connections stay, except connections between nodes when an authority is retired. If the
+//! new files are unusable, the node logs the reason and keeps the old certificates.
 //!
 //! Authorities are replaced with overlap: a file may hold several, all of which are trusted.
 #![allow(clippy::disallowed_methods)] // Production only: the date and files.
@@ -25,50 +25,50 @@ use super::certs::{self, PeerName};
 use super::files::TlsFiles;
 use super::tls::{self, Material};
 
-/// Certificates and keys of both ports.
+/// The loaded certificates and keys of a node's peer port and client port.
 pub struct Certificates {
-    /// For the peer port.
+    /// The certificate chain, key and trusted authorities of the peer port.
     pub peer: Material,
-    /// For the client port.
+    /// The TLS configuration of the client port.
     pub client: rustls::ServerConfig,
-    /// Their dates and fingerprints, for operators.
+    /// The expiry dates and fingerprints of both certificates, as shown to operators.
     pub told: Vec<NodeCertificate>,
 }
 
 impl Certificates {
-    /// The key for countersigning tokens that belongs to the key of the peer port.
+    /// Derives the key that countersigns sign-in tokens from the private key of the peer port.
     fn sign_key(&self) -> SigningKey {
         let input = Zeroizing::new([&b"unibus/node-sign-key/v1\0"[..], self.peer.key.secret_der()].concat());
         SigningKey::from_bytes(&sha256(&input))
     }
 }
 
-/// The place of a file's new content until all files are checked.
-fn staged(file: &Path) -> PathBuf {
+/// Returns the temporary path that holds the new content of `file` until all renewed files have been checked.
+fn staged_path(file: &Path) -> PathBuf {
     format!("{}.renewed", file.display()).into()
 }
 
 /// The files of a node's certificates.
 #[derive(Clone)]
 pub struct CertificateSource {
-    /// The directory of the configuration.
+    /// The directory that contains the node's configuration file.
     pub dir: PathBuf,
-    /// The files, relative to it.
+    /// The paths of the certificate and key files, relative to `dir`.
     pub files: TlsFiles,
     /// The node that the certificates must name.
     pub node: NodeId,
 }
 
 impl CertificateSource {
-    /// Loads and checks the files; returns all problems at once. Without `cluster`, the cluster in the certificate is
-    /// not compared.
+    /// Loads and checks the certificate files, and returns all problems at once. If `cluster` is `None`, the ids in the
+    /// peer certificate are not checked.
     pub fn load(&self, cluster: Option<ClusterId>) -> Result<Certificates, Vec<String>> {
         cluster.map_or(Ok(()), |cluster| self.check_bundle(cluster)).map_err(|why| vec![why])?;
         let (files, mut problems, mut told) = (&self.files, Vec::new(), Vec::new());
         let mut load = |what, cert, key, ca| {
             let [cert, key, ca] = [cert, key, ca].map(|file: &PathBuf| self.dir.join(file));
             let loaded = Material::load(&cert, &key, &ca).map_err(|error| error.to_string());
-            let checked = loaded.and_then(|material| Ok((describe(what, &material)?, material)));
+            let checked = loaded.and_then(|material| Ok((check_and_describe(what, &material)?, material)));
             checked.map_err(|why| problems.push(why)).ok()
         };
         let peer = load("peer", &files.peer_cert, &files.peer_key, &files.peer_ca);
@@ -77,7 +77,7 @@ impl CertificateSource {
             peer.map(|(about, material)| {
                 told.push(about);
                 let usable = tls::peer_server(&material).map(drop).map_err(|error| error.to_string());
-                let named = cluster.map_or(Ok(()), |cluster| self.check_name(cluster, &material));
+                let named = cluster.map_or(Ok(()), |cluster| self.check_peer_name(cluster, &material));
                 problems.extend([usable, named].into_iter().filter_map(Result::err));
                 material
             }),
@@ -92,7 +92,7 @@ impl CertificateSource {
         }
     }
 
-    /// Checks that the bundle with the files, if there is one, is that of `cluster`.
+    /// If the certificate files are in a node bundle, checks that the bundle belongs to `cluster`.
     fn check_bundle(&self, cluster: ClusterId) -> Result<(), String> {
         let Some(path) = bundle::containing(&self.dir) else { return Ok(()) };
         match bundle::cluster_id(path) {
@@ -105,7 +105,7 @@ impl CertificateSource {
         }
     }
 
-    fn check_name(&self, cluster: ClusterId, material: &Material) -> Result<(), String> {
+    fn check_peer_name(&self, cluster: ClusterId, material: &Material) -> Result<(), String> {
         let found = certs::peer_name(&material.chain[0]).map_err(|error| format!("tls.peer_cert: {error}"))?;
         let expected = PeerName { cluster, node: self.node };
         if found == expected {
@@ -118,7 +118,7 @@ impl CertificateSource {
         ))
     }
 
-    /// Requests to certify the keys of the peer port and the client port.
+    /// Creates certificate signing requests for the current keys of the peer port and the client port, in that order.
     pub fn requests(&self) -> Result<[Vec<u8>; 2], String> {
         let request = |file: &PathBuf| {
             let path = self.dir.join(file);
@@ -130,8 +130,8 @@ impl CertificateSource {
         Ok([request(&self.files.peer_key)?, request(&self.files.client_key)?])
     }
 
-    /// Replaces the certificates and trusted authorities, for the same keys. If anything is wrong with the files,
-    /// nothing is changed. The node then loads them like files that an operator copied.
+    /// Replaces the files of the certificates and trusted authorities, and keeps the keys. Changes nothing if any of
+    /// `files` is invalid. The node then reloads the files as if an operator had copied them.
     pub fn install(&self, cluster: ClusterId, files: &[FolderFile]) -> Result<(), String> {
         self.install_with(cluster, files, None).map(drop)
     }
@@ -150,7 +150,8 @@ impl CertificateSource {
         Ok(certificates)
     }
 
-    /// The files in the order in which they are staged and replaced. The replacement of the first commits a renewal.
+    /// Returns the paths of the certificate and key files, in the order in which a renewal stages and replaces them.
+    /// Replacing the first file commits the renewal.
     fn paths(&self) -> [PathBuf; 6] {
         let TlsFiles { peer_cert, peer_key, peer_ca, client_cert, client_key, client_ca, .. } = &self.files;
         [peer_ca, client_ca, peer_cert, client_cert, peer_key, client_key].map(|file| self.dir.join(file))
@@ -170,15 +171,15 @@ impl CertificateSource {
         }
         contents.extend(keys.into_iter().flatten().map(|key| Zeroizing::new(key.serialize_pem().into_bytes())));
         for (path, content) in self.paths().iter().zip(&contents) {
-            rewrite(&staged(path), content, PRIVATE_MODE).map_err(|error| {
+            rewrite(&staged_path(path), content, PRIVATE_MODE).map_err(|error| {
                 format!(
                     "write {}: {error}; if the node runs under systemd, let it write its certificates by adding \
                      ReadWritePaths={} to its unit. If only its keys are read-only, pass --keep-keys",
-                    staged(path).display(),
+                    staged_path(path).display(),
                     self.dir.display()
                 )
             })?;
-            let inherited = fs::File::open(staged(path)).and_then(|fresh| inherit_access(&fresh, path));
+            let inherited = fs::File::open(staged_path(path)).and_then(|fresh| inherit_access(&fresh, path));
             inherited.map_err(|error| format!("{}: {error}", path.display()))?;
         }
 
@@ -186,21 +187,22 @@ impl CertificateSource {
         let TlsFiles { peer_cert, peer_key, peer_ca, client_cert, client_key, client_ca, .. } = &mut trial.files;
         for file in [peer_ca, client_ca, peer_cert, client_cert, peer_key, client_key].into_iter().take(contents.len())
         {
-            *file = staged(file);
+            *file = staged_path(file);
         }
         let renewed = trial.load(Some(cluster)).map_err(|found| found.join("; "))?;
-        self.check_vouched(cluster, &renewed.peer, &trial)?;
+        self.check_trusted_issuer(cluster, &renewed.peer, &trial)?;
         Ok(renewed)
     }
 
     fn discard_staged(&self) {
-        self.paths().iter().rev().for_each(|path| drop(fs::remove_file(staged(path))));
+        self.paths().iter().rev().for_each(|path| drop(fs::remove_file(staged_path(path))));
     }
 
-    /// Moves the staged files into their places. The first move commits the renewal, so each is durable before the next.
+    /// Renames the staged files over the old ones. The first rename commits the renewal, so each rename is made durable
+    /// before the next.
     fn move_staged(&self) -> Result<(), String> {
-        for path in self.paths().iter().filter(|path| staged(path).exists()) {
-            let moved = match fs::rename(staged(path), path) {
+        for path in self.paths().iter().filter(|path| staged_path(path).exists()) {
+            let moved = match fs::rename(staged_path(path), path) {
                 // `check-config` completes renewals too.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
                 moved => moved,
@@ -214,12 +216,12 @@ impl CertificateSource {
     /// Completes a renewal that a crash has interrupted, which may have left a certificate without its key.
     #[doc(hidden)]
     pub fn finish_interrupted(&self) -> Result<(), String> {
-        if staged(&self.paths()[0]).exists() { Ok(()) } else { self.move_staged() }
+        if staged_path(&self.paths()[0]).exists() { Ok(()) } else { self.move_staged() }
     }
 
     /// Checks that an authority that the node already trusts has signed the new certificate, as the right to renew
     /// certificates does not include the choice of authorities.
-    fn check_vouched(&self, cluster: ClusterId, peer: &Material, renewed: &Self) -> Result<(), String> {
+    fn check_trusted_issuer(&self, cluster: ClusterId, peer: &Material, renewed: &Self) -> Result<(), String> {
         let trusted = tls::load_chain(&self.dir.join(&self.files.peer_ca)).map_err(|error| error.to_string())?;
         tls::check_peer(peer, &trusted).map_err(|error| {
             format!(
@@ -238,7 +240,7 @@ impl CertificateSource {
         }
     }
 
-    /// A hash that changes with the content of any of the files, also behind symbolic links.
+    /// Returns a hash of the contents of all certificate and key files, for detecting changes. Follows symbolic links.
     #[doc(hidden)]
     pub fn fingerprint(&self) -> [u8; 32] {
         let hash = |path: PathBuf| sha256(&Zeroizing::new(fs::read(bundle::on_disk(&path)).unwrap_or_default()));
@@ -246,8 +248,8 @@ impl CertificateSource {
     }
 }
 
-/// Checks the dates of a certificate, and describes it.
-fn describe(what: &str, Material { chain, authorities, .. }: &Material) -> Result<NodeCertificate, String> {
+/// Checks that a certificate is valid now, and returns its expiry dates and fingerprint. `what` names the port.
+fn check_and_describe(what: &str, Material { chain, authorities, .. }: &Material) -> Result<NodeCertificate, String> {
     let Some((leaf, Ok((_, parsed)))) = chain.first().map(|leaf| (leaf, x509_parser::parse_x509_certificate(leaf)))
     else {
         return Err(format!("tls.{what}_cert: the certificate cannot be parsed"));
@@ -273,21 +275,22 @@ fn describe(what: &str, Material { chain, authorities, .. }: &Material) -> Resul
     })
 }
 
-/// The certificates in use and their files, for the API. Clones share all state.
+/// The certificates that the node currently uses, and their files, for the API to report and renew. Clones share all
+/// state.
 #[derive(Clone, Default)]
 pub struct InUse {
-    told: Arc<RwLock<Vec<NodeCertificate>>>,
+    descriptions: Arc<RwLock<Vec<NodeCertificate>>>,
     source: Arc<OnceLock<CertificateSource>>,
     is_bundled: Arc<OnceLock<bool>>,
     sign_key: Arc<RwLock<Option<SigningKey>>>,
-    /// The new keys of both ports that were last offered for certification. The lock also keeps renewals apart.
-    offered: Arc<Mutex<Option<[KeyPair; 2]>>>,
+    /// The new keys of both ports for which signing requests were last returned. The lock also serializes renewals.
+    offered_keys: Arc<Mutex<Option<[KeyPair; 2]>>>,
 }
 
 impl InUse {
-    /// The certificates in use.
+    /// Returns the expiry dates and fingerprints of the certificates in use.
     pub fn get(&self) -> Vec<NodeCertificate> {
-        self.told.read().clone()
+        self.descriptions.read().clone()
     }
 
     /// The files through which the certificates can be renewed; simulated nodes have none.
@@ -301,18 +304,18 @@ impl InUse {
         self.is_bundled.get() == Some(&true)
     }
 
-    /// Sets the files; only the first call counts.
+    /// Sets the location of the certificate files. Later calls are ignored.
     pub fn set_source(&self, source: CertificateSource) {
         self.is_bundled.set(bundle::containing(&source.dir).is_some()).ok();
         self.source.set(source).ok();
     }
 
-    /// Sets the certificates in use.
+    /// Sets the expiry dates and fingerprints that the node reports for its certificates.
     pub fn set(&self, told: Vec<NodeCertificate>) {
-        *self.told.write() = told;
+        *self.descriptions.write() = told;
     }
 
-    /// The key for countersigning tokens that is derived from the node's files.
+    /// Returns the token countersigning key that was derived from the peer port's key; `None` if none was derived.
     pub(crate) fn sign_key(&self) -> Option<SigningKey> {
         self.sign_key.read().clone()
     }
@@ -323,13 +326,14 @@ impl InUse {
         *self.sign_key.write() = Some(certificates.sign_key());
     }
 
-    /// Keeps renewals through the API from changing the files until the result is dropped.
+    /// Returns a guard that blocks certificate renewals through the API until it is dropped.
     #[doc(hidden)]
     pub fn block_renewals(&self) -> impl Sized + '_ {
-        self.offered.lock()
+        self.offered_keys.lock()
     }
 
-    /// Carries out one of the two calls of a renewal, and returns the requests to certify the keys of both ports.
+    /// Handles either call of a certificate renewal: the first asks for signing requests, and the second brings the
+    /// files to install. Returns the signing requests for the keys of the peer port and the client port.
     pub(crate) fn renew(&self, cluster: ClusterId, request: &RenewCertificatesRequest) -> Result<[Vec<u8>; 2], String> {
         let source = self.source().ok_or("the node has no certificate files")?;
         if self.is_bundled() {
@@ -339,16 +343,16 @@ impl InUse {
                     .into(),
             );
         }
-        let mut offered = self.offered.lock();
+        let mut offered_keys = self.offered_keys.lock();
         if !request.files.is_empty() {
-            let keys = offered.as_ref().filter(|_| request.new_keys);
+            let keys = offered_keys.as_ref().filter(|_| request.new_keys);
             if request.new_keys && keys.is_none() {
                 return Err("the node has restarted since it made its new keys; run the command again".into());
             }
             self.derive_sign_key(&source.install_with(cluster, &request.files, keys)?);
         } else if request.new_keys {
             let mut offer = || -> Result<_, certs::CertError> {
-                let [peer, client] = offered.insert([certs::new_key()?, certs::new_key()?]);
+                let [peer, client] = offered_keys.insert([certs::new_key()?, certs::new_key()?]);
                 Ok([certs::request(peer)?, certs::request(client)?])
             };
             return offer().map_err(|error| error.to_string());

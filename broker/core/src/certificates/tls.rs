@@ -1,4 +1,5 @@
-//! TLS settings of all ports: only version 1.3 and ring, no early data, no resumption.
+//! The TLS configurations of all ports. They use only TLS 1.3 with the `ring` provider, without early data or session
+//! resumption.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,13 +17,13 @@ use unibus_proto::input::text;
 
 use super::bundle;
 
-/// The application protocol of the peer port.
+/// The ALPN name of the first revision of the protocol between nodes.
 pub const PEER_ALPN: &[u8] = b"unibus-peer/1";
-/// Its second revision, which nodes prefer: compressed frames, shared heartbeats, progress reports, and requests
-/// that are sent with the opening of a stream.
+/// The ALPN name of the second revision of the protocol between nodes, which nodes prefer. It adds compressed frames,
+/// shared heartbeats, progress reports, and requests that are sent when a stream is opened.
 pub const PEER_ALPN_2: &[u8] = b"unibus-peer/2";
 /// TLS 1.3 is the only version.
-const VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
+const TLS_VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
 /// A certificate or key that cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -30,35 +31,35 @@ pub enum TlsError {
     /// A file cannot be read.
     #[error("read {}: {cause}", path.display())]
     Read {
-        /// The file.
+        /// The path of the file that cannot be read.
         path: PathBuf,
         /// The error of the operating system.
         cause: std::io::Error,
     },
-    /// A private key that other users may read.
+    /// A private key file is accessible to other users.
     #[error("private key {}: mode is {mode:o}, expected 600 or stricter: run chmod 600 on it", path.display())]
     Mode {
-        /// The file.
+        /// The path of the key file.
         path: PathBuf,
-        /// Its permission bits.
+        /// The file's permission bits.
         mode: u32,
     },
     /// The file does not have the expected content.
     #[error("{}: expected {expected} in PEM: {cause}", path.display())]
     Pem {
-        /// The file.
+        /// The path of the invalid file.
         path: PathBuf,
-        /// The expected kind.
+        /// What the file should contain, such as "a certificate".
         expected: &'static str,
-        /// The reason.
+        /// The reason why the file could not be parsed.
         cause: String,
     },
     /// Certificate, key and authorities do not fit together.
     #[error("TLS configuration of the {port} port: {cause}: check that certificate and key belong together")]
     Config {
-        /// The port.
+        /// The name of the port: "peer", "client" or "admin".
         port: &'static str,
-        /// The reason.
+        /// The reason why the TLS configuration was rejected.
         cause: String,
     },
 }
@@ -67,14 +68,14 @@ pub enum TlsError {
 pub struct Material {
     /// The chain, leaf first.
     pub chain: Vec<CertificateDer<'static>>,
-    /// The leaf's key.
+    /// The private key of the leaf certificate.
     pub key: PrivateKeyDer<'static>,
     /// The trusted authorities: one, or two while one replaces the other.
     pub authorities: Vec<CertificateDer<'static>>,
 }
 
 impl Material {
-    /// Loads the three files.
+    /// Loads the certificate chain, its private key and the trusted authorities from PEM files.
     pub fn load(cert: &Path, key: &Path, ca: &Path) -> Result<Self, TlsError> {
         Ok(Self { chain: load_chain(cert)?, key: load_key(key)?, authorities: load_chain(ca)? })
     }
@@ -87,7 +88,7 @@ impl Material {
     }
 }
 
-/// Reads a secret file, and fails if its [`Exposure`] is refused.
+/// Reads a file that contains a secret. Fails if its permissions give other users too much access (see [`Exposure`]).
 pub fn read_private(path: &Path) -> Result<zeroize::Zeroizing<Vec<u8>>, TlsError> {
     let file = bundle::on_disk(path);
     if let Some(exposure) = Exposure::of(file).filter(Exposure::is_refused) {
@@ -97,12 +98,12 @@ pub fn read_private(path: &Path) -> Result<zeroize::Zeroizing<Vec<u8>>, TlsError
     bundle::read(path).map_err(|cause| TlsError::Read { path: path.into(), cause })
 }
 
-/// Like [`read_private`], for text.
+/// Like [`read_private`], but decodes the content as text.
 pub fn read_private_text(path: &Path) -> Result<zeroize::Zeroizing<String>, TlsError> {
     text::decode(&read_private(path)?).map_err(|error| TlsError::Read { path: path.into(), cause: error.into() })
 }
 
-/// Loads certificates, at least one.
+/// Loads the certificates of a PEM file. Fails if the file contains none.
 pub fn load_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let bytes = bundle::read(path).map_err(|cause| TlsError::Read { path: path.into(), cause })?;
     let pem = |cause: String| TlsError::Pem { path: path.into(), expected: "a certificate", cause };
@@ -122,11 +123,11 @@ pub fn load_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     })
 }
 
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn roots(authorities: &[CertificateDer<'static>], port: &'static str) -> Result<Arc<RootCertStore>, TlsError> {
+fn root_store(authorities: &[CertificateDer<'static>], port: &'static str) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     for authority in authorities {
         roots.add(authority.clone()).map_err(|error| TlsError::Config { port, cause: error.to_string() })?;
@@ -137,11 +138,12 @@ fn roots(authorities: &[CertificateDer<'static>], port: &'static str) -> Result<
 /// The configuration that accepts peers; it requires a certificate of the peer authority.
 pub fn peer_server(material: &Material) -> Result<ServerConfig, TlsError> {
     let wrong = |cause: String| TlsError::Config { port: "peer", cause };
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots(&material.authorities, "peer")?, provider())
-        .build()
-        .map_err(|error| wrong(error.to_string()))?;
-    let config = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(VERSIONS)
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(root_store(&material.authorities, "peer")?, crypto_provider())
+            .build()
+            .map_err(|error| wrong(error.to_string()))?;
+    let config = ServerConfig::builder_with_provider(crypto_provider())
+        .with_protocol_versions(TLS_VERSIONS)
         .map_err(|error| wrong(error.to_string()))?
         .with_client_cert_verifier(verifier)
         .with_single_cert(material.chain.clone(), material.key.clone_key())
@@ -154,7 +156,8 @@ pub fn peer_server(material: &Material) -> Result<ServerConfig, TlsError> {
 /// Checks that a peer's certificate comes from one of the authorities and is valid now.
 pub fn check_peer(material: &Material, authorities: &[CertificateDer<'static>]) -> Result<(), TlsError> {
     let wrong = |cause: String| TlsError::Config { port: "peer", cause };
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots(authorities, "peer")?, provider()).build();
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(root_store(authorities, "peer")?, crypto_provider()).build();
     let [leaf, between @ ..] = &material.chain[..] else { return Err(wrong("no certificate".into())) };
     let checked =
         verifier.map_err(|error| wrong(error.to_string()))?.verify_client_cert(leaf, between, UnixTime::now());
@@ -164,10 +167,10 @@ pub fn check_peer(material: &Material, authorities: &[CertificateDer<'static>]) 
 /// The configuration for connections to peers.
 pub fn peer_client(material: &Material) -> Result<ClientConfig, TlsError> {
     let wrong = |cause: rustls::Error| TlsError::Config { port: "peer", cause: cause.to_string() };
-    let mut config = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(VERSIONS)
+    let mut config = ClientConfig::builder_with_provider(crypto_provider())
+        .with_protocol_versions(TLS_VERSIONS)
         .map_err(wrong)?
-        .with_root_certificates(roots(&material.authorities, "peer")?)
+        .with_root_certificates(root_store(&material.authorities, "peer")?)
         .with_client_auth_cert(material.chain.clone(), material.key.clone_key())
         .map_err(wrong)?;
     config.alpn_protocols = vec![PEER_ALPN_2.into(), PEER_ALPN.into()];
@@ -180,8 +183,8 @@ pub fn peer_client(material: &Material) -> Result<ClientConfig, TlsError> {
 /// sign-in.
 pub fn client_server(material: &Material) -> Result<ServerConfig, TlsError> {
     let wrong = |cause: rustls::Error| TlsError::Config { port: "client", cause: cause.to_string() };
-    let config = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(VERSIONS)
+    let config = ServerConfig::builder_with_provider(crypto_provider())
+        .with_protocol_versions(TLS_VERSIONS)
         .map_err(wrong)?
         .with_no_client_auth()
         .with_single_cert(material.chain.clone(), material.key.clone_key())
@@ -189,35 +192,37 @@ pub fn client_server(material: &Material) -> Result<ServerConfig, TlsError> {
     Ok(without_resumption(config, b"h2"))
 }
 
-/// The configuration of the admin port for other hosts: the certificate of the client port, and a demand for one of
-/// these authorities, if there are any.
+/// Builds the TLS configuration of the admin port for other hosts. It presents the certificate of the client port. If
+/// `authorities` is given, callers must present a client certificate from one of them.
 pub fn admin_server(
     client: &TlsAcceptor,
     authorities: Option<&[CertificateDer<'static>]>,
 ) -> Result<ServerConfig, TlsError> {
     let wrong = |cause: String| TlsError::Config { port: "admin", cause };
     let verifier = match authorities {
-        Some(authorities) => WebPkiClientVerifier::builder_with_provider(roots(authorities, "admin")?, provider())
-            .build()
-            .map_err(|error| wrong(error.to_string()))?,
+        Some(authorities) => {
+            WebPkiClientVerifier::builder_with_provider(root_store(authorities, "admin")?, crypto_provider())
+                .build()
+                .map_err(|error| wrong(error.to_string()))?
+        }
         None => WebPkiClientVerifier::no_client_auth(),
     };
-    let config = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(VERSIONS)
+    let config = ServerConfig::builder_with_provider(crypto_provider())
+        .with_protocol_versions(TLS_VERSIONS)
         .map_err(|error| wrong(error.to_string()))?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(client.config().cert_resolver.clone());
     Ok(without_resumption(config, b"http/1.1"))
 }
 
-/// The configuration for questions to the admin port of the same node: it trusts these authorities, and shows the
-/// node's own certificate if there is one.
+/// Builds the TLS client configuration for requests to this node's own admin port. It trusts `authorities`, and
+/// presents `own` as the client certificate if that is given.
 pub fn admin_client(authorities: &[CertificateDer<'static>], own: Option<&Material>) -> Result<ClientConfig, TlsError> {
     let wrong = |cause: rustls::Error| TlsError::Config { port: "admin", cause: cause.to_string() };
-    let config = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(VERSIONS)
+    let config = ClientConfig::builder_with_provider(crypto_provider())
+        .with_protocol_versions(TLS_VERSIONS)
         .map_err(wrong)?
-        .with_root_certificates(roots(authorities, "admin")?);
+        .with_root_certificates(root_store(authorities, "admin")?);
     match own {
         Some(own) => config.with_client_auth_cert(own.chain.clone(), own.key.clone_key()).map_err(wrong),
         None => Ok(config.with_no_client_auth()),
@@ -237,7 +242,7 @@ fn without_resumption(mut config: ServerConfig, alpn: &[u8]) -> ServerConfig {
 pub struct ClientTls(Arc<RwLock<TlsAcceptor>>);
 
 impl ClientTls {
-    /// Starts with this configuration.
+    /// Creates the shared holder with its initial TLS configuration.
     pub fn new(tls: ServerConfig) -> Self {
         Self(Arc::new(RwLock::new(TlsAcceptor::from(Arc::new(tls)))))
     }

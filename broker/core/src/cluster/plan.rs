@@ -13,22 +13,22 @@ pub struct Plan {
     pub cluster: ClusterId,
     /// Number of shard groups.
     pub shards: u32,
-    /// The nodes, by id.
+    /// The planned nodes, ordered by id.
     pub nodes: Vec<PlanNode>,
 }
 
 /// A node of the plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanNode {
-    /// Its id.
+    /// The node's id.
     pub id: NodeId,
-    /// Its name.
+    /// The node's name, such as `n1`.
     pub name: String,
-    /// host:port of its QUIC listener.
+    /// The `host:port` at which other nodes reach this node over QUIC.
     pub peer_address: String,
-    /// host:port of its gRPC listener.
+    /// The `host:port` at which clients reach this node over gRPC.
     pub client_address: String,
-    /// Public half of its token countersigning key.
+    /// The public half of the key with which the node countersigns sign-in tokens.
     pub sign_key: [u8; 32],
 }
 
@@ -53,7 +53,7 @@ impl Plan {
         self.nodes.iter().map(planned).collect()
     }
 
-    /// The node that initializes: the one with the lowest id.
+    /// Returns the node that initializes a new cluster, which is the planned node with the lowest id.
     pub fn initializer(&self) -> NodeId {
         self.nodes.iter().map(|node| node.id).min().unwrap_or_default()
     }

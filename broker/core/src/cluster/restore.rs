@@ -1,4 +1,4 @@
-//! The data directories of new nodes on which a cluster continues from a backup.
+//! Fills the data directories of new nodes from a backup, so that the cluster continues on those nodes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,25 +13,26 @@ use unibus_raft_store::{Identity, StoreConfig};
 
 use crate::cluster::plan::Plan;
 
-/// The place of a new node: the environment that has its disk, and its data directory, which must be blank.
+/// Where a backup is restored for one new node: its environment and its data directory, which must be blank.
 pub struct Place<E: Env> {
-    /// The environment.
+    /// The environment that has the node's disk.
     pub env: E,
-    /// The directory.
+    /// The node's data directory, which must be blank.
     pub dir: PathBuf,
 }
 
-/// The known bounds of the part of the log that a restore loses.
+/// What is known about the changes that were made after a backup, which a restore loses.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lost {
     /// The time at which the backup began, in milliseconds since the Unix epoch.
     pub backup_ms: u64,
-    /// A revision that no lost change of a key, a lock or a schedule has exceeded; 0 if the clock is a sufficient bound.
+    /// An upper bound for the revisions of the lost changes to keys, locks and schedules; 0 if the clock is a
+    /// sufficient bound.
     pub revisions_from: u64,
 }
 
-/// Fills the directories of all nodes of `plan`, so that they start as if they had all stopped at the same moment.
-/// `sign` signs with the cluster's client authority.
+/// Fills the data directories of all nodes of `plan` from a backup's snapshots, so that the nodes start as if they had
+/// all stopped at the same moment. `sign` must sign the restore's notice with the key of the cluster's client CA.
 pub async fn fill<E: Env>(
     plan: &Plan,
     places: BTreeMap<NodeId, Place<E>>,
@@ -43,7 +44,8 @@ pub async fn fill<E: Env>(
     fill_at(None, plan, places, config, snapshots, lost, sign).await
 }
 
-/// Like [`fill`], for a caller that has already chosen the time of the restore, which identifies its history.
+/// Like [`fill`], but `history` can give the time of the restore in Unix milliseconds, which also identifies the
+/// restore.
 #[doc(hidden)]
 pub async fn fill_at<E: Env>(
     history: Option<u64>,

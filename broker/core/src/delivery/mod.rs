@@ -1,4 +1,4 @@
-//! Committed and ephemeral messages on their way to the subscribers of this node.
+//! Delivers committed and ephemeral messages to the subscribers of this node.
 
 pub mod ephemeral;
 pub mod fanout;

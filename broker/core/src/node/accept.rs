@@ -1,4 +1,5 @@
-//! Accepts the streams that peers open: each is checked, then handed to the component that it is for.
+//! Accepts the streams that other nodes open, checks that each is allowed, and passes it to the component that serves
+//! its purpose.
 
 use std::sync::Arc;
 
@@ -15,17 +16,17 @@ use crate::service::Service;
 
 /// The components that serve the streams of peers.
 pub struct Acceptor<E: Env> {
-    /// The environment, for its network.
+    /// The environment, whose network accepts the streams.
     pub env: E,
     /// The identity of this node.
     pub identity: Identity,
-    /// Raft's streams.
+    /// The store, which serves the streams of Raft.
     pub store: Store<E>,
-    /// Forwarded commands and reads.
+    /// The service, which serves the requests and the ephemeral messages of other nodes.
     pub service: Service<E>,
-    /// Formation of the cluster; decides who may open streams while there is no registry of nodes.
+    /// The cluster's formation, which decides who may open streams until there is a registry of nodes.
     pub formation: Arc<Formation<E>>,
-    /// Membership; decides who may open streams once there is a registry.
+    /// The cluster's membership, which decides who may open streams once there is a registry of nodes.
     pub members: Arc<Members<E>>,
 }
 

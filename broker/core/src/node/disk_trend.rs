@@ -6,50 +6,52 @@ use std::time::Duration;
 use unibus_raft_store::env::Instant;
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Time between two readings that are kept.
-const KEEP_EVERY: Duration = Duration::from_secs(600);
-/// Time after which there is an estimate: files of the log come and go in between.
-const WINDOW_MIN: Duration = Duration::from_secs(3_600);
-/// The estimate while nothing is used up, and the largest one: ten years.
-const DAYS_MAX: f64 = 3_650.0;
+/// Minimum time between two stored samples of the free disk space.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(600);
+/// The samples must span this long before there is an estimate, because log files are created and deleted within
+/// shorter periods.
+const SAMPLE_SPAN_MIN: Duration = Duration::from_secs(3_600);
+/// Upper limit of the estimated days until the disk is full: ten years. It is also the estimate while disk usage does
+/// not grow.
+const DAYS_LEFT_MAX: f64 = 3_650.0;
 
-/// Readings of the free space; `I` is a point in time.
+/// Samples of the free disk space from the last day. `I` is the type of an instant.
 #[derive(Debug)]
 pub struct DiskTrend<I> {
-    kept: VecDeque<(I, u64)>,
-    last: Option<(I, u64)>,
+    samples: VecDeque<(I, u64)>,
+    latest_sample: Option<(I, u64)>,
 }
 
 impl<I> Default for DiskTrend<I> {
     fn default() -> Self {
-        Self { kept: VecDeque::new(), last: None }
+        Self { samples: VecDeque::new(), latest_sample: None }
     }
 }
 
 impl<I: Instant> DiskTrend<I> {
-    /// Records the free bytes.
+    /// Records a sample of the free disk space, and drops samples that are older than a day.
     pub fn note(&mut self, now: I, free_bytes: u64) {
-        self.last = Some((now, free_bytes));
-        if self.kept.back().is_none_or(|(at, _)| now.saturating_duration_since(*at) >= KEEP_EVERY) {
-            self.kept.push_back((now, free_bytes));
+        self.latest_sample = Some((now, free_bytes));
+        if self.samples.back().is_none_or(|(at, _)| now.saturating_duration_since(*at) >= SAMPLE_INTERVAL) {
+            self.samples.push_back((now, free_bytes));
         }
-        while self.kept.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > DAY) {
-            self.kept.pop_front();
+        while self.samples.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > DAY) {
+            self.samples.pop_front();
         }
     }
 
-    /// Days until only `low_bytes` are free, if the disk fills up as it did since the oldest reading. `None` in the
-    /// first hour.
+    /// Estimates the days until only `low_bytes` are free, if disk usage keeps growing as it has since the oldest
+    /// sample. Returns `None` in the first hour.
     #[allow(clippy::cast_precision_loss)] // An estimate.
     pub fn days_left(&self, low_bytes: u64) -> Option<f64> {
-        let (&(begun, before), (now, free)) = (self.kept.front()?, self.last?);
+        let (&(begun, before), (now, free)) = (self.samples.front()?, self.latest_sample?);
         let window = now.saturating_duration_since(begun);
-        if window < WINDOW_MIN {
+        if window < SAMPLE_SPAN_MIN {
             return None;
         }
         let used_per_day = before.saturating_sub(free) as f64 / window.as_secs_f64() * DAY.as_secs_f64();
         let left = free.saturating_sub(low_bytes) as f64;
-        Some(if left == 0.0 { 0.0 } else { (left / used_per_day).min(DAYS_MAX) })
+        Some(if left == 0.0 { 0.0 } else { (left / used_per_day).min(DAYS_LEFT_MAX) })
     }
 }
 
@@ -69,7 +71,7 @@ mod tests {
         for minute in 0..=minutes {
             trend.note(begun + MINUTE * minute, 100 * GIB - used_bytes * u64::from(minute) / u64::from(minutes));
         }
-        assert!(trend.kept.len() <= 146, "{} readings are kept", trend.kept.len());
+        assert!(trend.samples.len() <= 146, "{} readings are kept", trend.samples.len());
         trend.days_left(10 * GIB)
     }
 
@@ -77,7 +79,7 @@ mod tests {
     fn the_growth_of_the_last_day_tells_when_the_disk_is_full() {
         assert_eq!(after(12, 5 * GIB).map(f64::round), Some(9.0), "10 GiB a day, and 85 are left");
         assert_eq!(after(240, 50 * GIB).map(f64::round), Some(8.0), "5 GiB a day, and 40 are left");
-        assert_eq!(after(12, 0), Some(DAYS_MAX));
+        assert_eq!(after(12, 0), Some(DAYS_LEFT_MAX));
         assert_eq!(after(12, 95 * GIB), Some(0.0), "it is below the mark already");
     }
 

@@ -1,4 +1,4 @@
-//! The composition root: a node over any environment.
+//! Assembles a node from its store, service and background tasks, on any implementation of `Env`.
 
 pub mod accept;
 pub mod disk_trend;
@@ -19,25 +19,25 @@ use unibus_raft_store::identity::{Agreed, DirectoryLock, IdentityError};
 use unibus_raft_store::{Identity, Store, StoreConfig};
 
 use crate::cluster::formation::{Formation, FormationError};
-use crate::cluster::healing::{Blank, Provisions, Search};
+use crate::cluster::healing::{BlankNode, PeerSearch, Provisions};
 use crate::cluster::members::{Members, reconcile, watch};
 use crate::cluster::plan::Plan;
 use crate::service::{Service, ServiceParts, Vitals};
 use accept::Acceptor;
 use vitals::NodeVitals;
 
-/// Time limit for handing over leaderships. They move within one election; groups that have not moved by then elect a
-/// new leader.
-const HAND_OVER_PATIENCE: Duration = Duration::from_secs(3);
-/// Pause between two checks for the first admin, for whom a new cluster waits.
-const FOUNDING_PAUSE: Duration = Duration::from_millis(100);
+/// Timeout for handing over this node's leaderships at shutdown. A hand-over takes at most as long as one election;
+/// groups that still have no new leader then elect one.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between two attempts to add the first admin to a new cluster.
+const FIRST_ADMIN_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     /// The node's id in the plan.
     pub node: NodeId,
-    /// The plan, which all nodes share.
+    /// The cluster's plan: its id, number of shards and nodes. All nodes have the same plan.
     pub plan: Plan,
     /// True if the cluster already exists and the node asks to be admitted.
     pub join: bool,
@@ -55,17 +55,17 @@ pub enum NodeError {
     /// The data directory belongs to another node.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The data cannot be used.
+    /// The store in the data directory cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The node takes no part in the cluster.
+    /// The node cannot form or join the cluster.
     #[error(transparent)]
     Formation(#[from] FormationError),
 }
 
 /// A running node. Clones share all state.
 pub struct Node<E: Env> {
-    inner: Arc<Inner<E>>,
+    inner: Arc<NodeInner<E>>,
 }
 
 impl<E: Env> Clone for Node<E> {
@@ -74,21 +74,22 @@ impl<E: Env> Clone for Node<E> {
     }
 }
 
-struct Inner<E: Env> {
+struct NodeInner<E: Env> {
     identity: Identity,
     store: Store<E>,
     service: Service<E>,
     vitals: Arc<NodeVitals<E>>,
-    report: mpsc::Sender<String>,
-    reported: Mutex<mpsc::Receiver<String>>,
+    fault_sender: mpsc::Sender<String>,
+    fault_receiver: Mutex<mpsc::Receiver<String>>,
     _lock: DirectoryLock<E>,
 }
 
-/// Returns the id under which a node from a bundle must start. `env` and `config` have the planned id.
+/// Returns the node id under which a node that runs from a bundle must start. `env` and `config` must have the id from
+/// the plan.
 ///
-/// A directory that is not blank has its id. A blank one waits, possibly for ever, until the node may form or join a
-/// cluster under the planned id, or is offered a spare; `waiting` gets each new reason. Writes nothing, and is cancel
-/// safe.
+/// If the data directory is not blank, its id is returned. Otherwise the call waits, possibly for ever, until the node
+/// may form or join a cluster under the planned id, or is offered a spare identity. `waiting` is called with each new
+/// reason for the wait. The call writes nothing, and is cancel safe.
 pub async fn choose_identity<E: Env>(
     env: &E,
     config: &NodeConfig,
@@ -102,14 +103,15 @@ pub async fn choose_identity<E: Env>(
     let agreed = Some(Agreed::of(&StoreConfig { groups: plan.groups(), ..store.clone() }));
     // No member has this directory id.
     let identity = Identity { cluster: plan.cluster, node: *node, directory: DirectoryId([0; 16]), agreed };
-    let search = Search::new(env.clone(), identity, plan, provisions);
-    let blank = Blank { search, dir: data_dir, plan, join: *join, provisions };
-    Ok(Box::pin(blank.choose(&waiting)).await)
+    let search = PeerSearch::new(env.clone(), identity, plan, provisions);
+    let blank = BlankNode { search, dir: data_dir, plan, join: *join, provisions };
+    Ok(Box::pin(blank.choose_id(&waiting)).await)
 }
 
 impl<E: Env> Node<E> {
-    /// Opens the node's directory and starts all its tasks. It returns while the node may still wait for the others:
-    /// [`not_ready`](Self::not_ready) tells for what, and [`fault`](Self::fault) when it gives up.
+    /// Opens the node's data directory and starts all its tasks. The node may still be waiting for other nodes when
+    /// this returns: [`not_ready`](Self::not_ready) says what it waits for, and [`fault`](Self::fault) resolves if it
+    /// gives up.
     pub async fn start(env: E, config: NodeConfig, sign_key: SigningKey) -> Result<Self, NodeError> {
         // Opening the store makes a large future, which callers need not hold.
         Box::pin(Self::open(env, config, sign_key, None)).await
@@ -144,14 +146,14 @@ impl<E: Env> Node<E> {
 
         let bundled = provisions.as_ref().map(|provisions| provisions.addresses(&plan, node)).unwrap_or_default();
         let search =
-            provisions.as_ref().map(|provisions| Arc::new(Search::new(env.clone(), identity, &plan, provisions)));
+            provisions.as_ref().map(|provisions| Arc::new(PeerSearch::new(env.clone(), identity, &plan, provisions)));
         if let Some(search) = &search {
             env.net().set_peers(bundled.clone());
             store.peers = search.current_ids(&plan).await;
         }
 
         let store = Store::open(env.clone(), identity, store).await?;
-        check_level(&store)?;
+        check_feature_level(&store)?;
         let is_spare = search.as_ref().is_some_and(|search| search.is_spare);
         let formation =
             Formation::load_as(env.clone(), data_dir.clone(), identity, plan.clone(), join, is_spare).await?;
@@ -170,16 +172,26 @@ impl<E: Env> Node<E> {
             members: members.clone(),
             vitals: vitals.clone(),
         });
-        let (report, reported) = mpsc::channel(1);
-        let inner = Inner { identity, store, service, vitals, report, reported: Mutex::new(reported), _lock: lock };
+        let (fault_sender, fault_receiver) = mpsc::channel(1);
+        let inner = NodeInner {
+            identity,
+            store,
+            service,
+            vitals,
+            fault_sender,
+            fault_receiver: Mutex::new(fault_receiver),
+            _lock: lock,
+        };
         let node = Self { inner: Arc::new(inner) };
         if let Some(provisions) = provisions.filter(|_| !join) {
-            node.spawn_founding(formation.clone(), provisions);
+            node.spawn_add_first_admin(formation.clone(), provisions);
         }
         if let Some(search) = search.clone() {
             let members = members.clone();
             let peers = node.service().shards().peers().clone();
-            node.spawn_until_stopped(async move { search.follow(&members, &peers, join).await });
+            node.spawn_until_stopped(
+                async move { search.refresh_registry_while_isolated(&members, &peers, join).await },
+            );
         }
         node.spawn_tasks(env.clone(), formation, members.clone(), join, search);
         node.spawn_membership(env, members);
@@ -188,17 +200,17 @@ impl<E: Env> Node<E> {
 
     /// Keeps the node unready until the cluster has a user. Every node tries to add the first admin at every start, so
     /// no crash can skip that step.
-    fn spawn_founding(&self, formation: Arc<Formation<E>>, provisions: Provisions) {
-        let spares = provisions.lists();
+    fn spawn_add_first_admin(&self, formation: Arc<Formation<E>>, provisions: Provisions) {
+        let spares = provisions.spares_by_node();
         let Some(admin) = provisions.admin else { return };
         let service = self.service();
-        formation.set_founding(Some("the cluster's first admin".into()));
+        formation.set_first_admin_wait(Some("the cluster's first admin".into()));
         self.spawn_until_stopped(async move {
-            while let Err(what) = service.found(&admin, &spares).await {
-                formation.set_founding(Some(what));
-                sleep::<E>(FOUNDING_PAUSE).await;
+            while let Err(what) = service.add_first_admin(&admin, &spares).await {
+                formation.set_first_admin_wait(Some(what));
+                sleep::<E>(FIRST_ADMIN_RETRY_PAUSE).await;
             }
-            formation.set_founding(None);
+            formation.set_first_admin_wait(None);
         });
     }
 
@@ -219,9 +231,9 @@ impl<E: Env> Node<E> {
         formation: Arc<Formation<E>>,
         members: Arc<Members<E>>,
         join: bool,
-        search: Option<Arc<Search<E>>>,
+        search: Option<Arc<PeerSearch<E>>>,
     ) {
-        let Inner { identity, store, service, vitals, report, .. } = &*self.inner;
+        let NodeInner { identity, store, service, vitals, fault_sender, .. } = &*self.inner;
         let acceptor = Arc::new(Acceptor {
             env,
             identity: *identity,
@@ -230,13 +242,13 @@ impl<E: Env> Node<E> {
             formation: formation.clone(),
             members: members.clone(),
         });
-        let accept_report = report.clone();
+        let accept_report = fault_sender.clone();
         spawn::<E>(async move {
             let error = acceptor.run().await;
             accept_report.try_send(format!("accept the peers' streams: {error}")).ok();
         });
         let (groups, shards, form_report) =
-            (store.groups().collect::<Vec<_>>(), service.shards().clone(), report.clone());
+            (store.groups().collect::<Vec<_>>(), service.shards().clone(), fault_sender.clone());
         spawn::<E>(async move {
             let ran = match join {
                 true => formation.run_join(&groups, &members, search.as_deref()).await,
@@ -246,17 +258,18 @@ impl<E: Env> Node<E> {
                 form_report.try_send(error.to_string()).ok();
             }
         });
-        let (faults, store_report) = (store.faults(), report.clone());
+        let (faults, store_report) = (store.faults(), fault_sender.clone());
         spawn::<E>(async move {
             store_report.try_send(faults.await).ok();
         });
         spawn::<E>(vitals.clone().watch(service.clone()));
     }
 
-    /// Keeps the memberships as the registry wants them, and takes this node out of service when it is removed. The
-    /// process keeps running and shows the reason on `/readyz`; after a restart it could tell no more.
+    /// Starts the tasks that make each group's membership match the registry of nodes, and that take this node out of
+    /// service when it is removed. The process then keeps running and shows the reason on `/readyz`, because a restart
+    /// would reveal nothing more.
     fn spawn_membership(&self, env: E, members: Arc<Members<E>>) {
-        let Inner { store, service, .. } = &*self.inner;
+        let NodeInner { store, service, .. } = &*self.inner;
         spawn::<E>(reconcile::run(members.clone(), service.clone()));
         let (store, service) = (store.clone(), service.clone());
         spawn::<E>(async move {
@@ -267,12 +280,12 @@ impl<E: Env> Node<E> {
         });
     }
 
-    /// The API.
+    /// Returns the service that implements the node's API.
     pub fn service(&self) -> Service<E> {
         self.inner.service.clone()
     }
 
-    /// The groups.
+    /// Returns the store that holds the node's Raft groups.
     pub fn store(&self) -> &Store<E> {
         &self.inner.store
     }
@@ -292,7 +305,7 @@ impl<E: Env> Node<E> {
         self.inner.vitals.wants_clients()
     }
 
-    /// Days until the disk is full, as it fills up now; `None` in the first hour.
+    /// Returns the estimated days until the disk is full, at the last day's growth; `None` in the first hour.
     pub fn disk_days_left(&self) -> Option<f64> {
         self.inner.vitals.disk_days_left()
     }
@@ -302,30 +315,30 @@ impl<E: Env> Node<E> {
         self.inner.vitals.looked().await;
     }
 
-    /// Resolves with the first reason for which the process must end.
+    /// Waits for a fatal error that must end the process, and returns its description.
     pub async fn fault(&self) -> String {
-        let fault = self.inner.reported.lock().await.recv().await;
+        let fault = self.inner.fault_receiver.lock().await.recv().await;
         fault.unwrap_or_else(|| "the node's tasks have ended".into())
     }
 
     /// Hands over the node's leaderships, ends the clients' streams, and stops.
     pub async fn shutdown(&self) {
-        let Inner { service, store, vitals, .. } = &*self.inner;
+        let NodeInner { service, store, vitals, .. } = &*self.inner;
         vitals.stop();
-        match timeout::<E, _>(HAND_OVER_PATIENCE + service.shards().peers().allowance(), service.hand_over()).await {
+        match timeout::<E, _>(HAND_OVER_TIMEOUT + service.shards().peers().allowance(), service.hand_over()).await {
             Some(kept) => {
                 kept.iter().for_each(|why| tracing::info!(%why, "leadership could not be handed over before shutdown"))
             }
-            None => tracing::info!("leaderships were not handed over within {HAND_OVER_PATIENCE:?}"),
+            None => tracing::info!("leaderships were not handed over within {HAND_OVER_TIMEOUT:?}"),
         }
         service.stop();
         store.shutdown().await;
     }
 }
 
-/// Refuses logs with commands that this version does not know: it would skip them, and its state would differ from
-/// the others.
-fn check_level<E: Env>(store: &Store<E>) -> Result<(), StoreError> {
+/// Fails if the cluster's feature level is newer than this version supports. The node would otherwise skip unknown
+/// commands in the log, and its state would diverge from that of the other nodes.
+fn check_feature_level<E: Env>(store: &Store<E>) -> Result<(), StoreError> {
     let cluster = store.group(GroupId::META).and_then(|meta| meta.view(|machine| machine.cluster()));
     match cluster.map_or(0, |cluster| cluster.feature_level) {
         0..=FEATURE_LEVEL => Ok(()),

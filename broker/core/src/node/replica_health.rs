@@ -1,41 +1,42 @@
 //! Judges whether this node's replica of a group is up to date, from what the node can observe. Does no I/O.
 //!
-//! A read barrier proves it: a majority follows the leader, and everything committed before is applied here. The
-//! replica then counts as up to date until there is a reason to doubt it, which takes another barrier to clear.
+//! A successful read barrier proves that a replica is up to date: a majority follows the leader, and everything
+//! committed before is applied here. The replica then counts as up to date until there is a reason for doubt. Only
+//! another barrier clears the doubt.
 
 use std::time::Duration;
 
 use unibus_proto::id::GroupId;
 use unibus_raft_store::env::Instant;
 
-/// Time without a leader after which this node is taken out of service. A dead leader is missed after up to 1.5 s,
-/// the next one is elected within 1 to 2 s, and a lost majority has to show within 5 s.
+/// Time without a leader after which this node is taken out of service. A dead leader is noticed after up to 1.5 s, the
+/// next one is elected within 1 to 2 s, and the loss of a majority must be reported within 5 s.
 const LEADERLESS_MAX: Duration = Duration::from_millis(2_500);
 /// A replica is behind when it has not applied an entry that others committed this long ago. Under load every
 /// follower lags by less.
 pub(super) const LAG_MAX: Duration = Duration::from_secs(5);
-/// Time without progress after which a replica that is behind may not be catching up.
-const STILL_MIN: Duration = Duration::from_secs(3);
+/// A replica that is behind is reported as not catching up once it has applied no entry for this long.
+const NO_PROGRESS_MIN: Duration = Duration::from_secs(3);
 
 /// A reason to doubt that a replica is up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Doubt {
-    /// No leader is known that is heard and has a majority.
+    /// This node hears no leader that has a majority.
     Leaderless,
-    /// The leader is heard, but this node cannot connect to it.
+    /// This node hears the leader, but cannot connect to it.
     Unreached,
-    /// The leader is heard, but gets no answer to its requests to this node.
+    /// This node hears the leader, but the leader's requests to this node get no answer.
     CutOff,
-    /// Committed entries are not applied here.
+    /// This node has not applied entries that are committed.
     Behind,
 }
 
 /// One observation of a replica.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen {
-    /// The last entry applied here.
+    /// Index of the last log entry that this node has applied.
     pub applied: u64,
-    /// The last entry that any node knows to be committed.
+    /// Highest log index that any reachable peer reports as committed.
     pub committed: u64,
     /// The current reason to doubt the replica.
     pub doubt: Option<Doubt>,
@@ -44,122 +45,128 @@ pub struct Seen {
 /// The reason why a replica does not count as up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// The reason; `None` while a barrier has yet to prove it.
+    /// The reason to doubt the replica; `None` if there is none, but no read barrier has succeeded yet.
     pub doubt: Option<Doubt>,
-    /// Number of entries known to be missing.
+    /// Number of committed entries that this node has not applied.
     pub missing: u64,
-    /// Time without progress while entries are missing; `None` while it catches up.
+    /// Time for which the replica has applied nothing although entries are missing; `None` while it is catching up.
     pub still: Option<Duration>,
 }
 
-/// The history of one replica; `I` is a point in time.
+/// Tracks whether one replica is up to date, from repeated observations. `I` is the type of an instant.
 #[derive(Debug)]
 pub struct ReplicaHealth<I> {
-    began: I,
+    started_at: I,
     /// Time of the last observation.
-    looked: I,
-    /// Time at which it was last up to date; `None` before the first barrier.
-    certain: Option<I>,
-    /// The reason to doubt it that has come up since.
+    observed_at: I,
+    /// Time at which the replica was last known to be up to date; `None` before the first successful read barrier.
+    up_to_date_at: Option<I>,
+    /// The reason to doubt the replica that has come up since it was last known to be up to date.
     doubt: Option<Doubt>,
-    /// True if there is a reason to doubt it right now.
+    /// True if the latest observation gave a reason to doubt the replica.
     is_doubted: bool,
-    /// An entry committed by others, and since when this node knows of it.
-    awaited: Option<(u64, I)>,
-    /// The last applied entry, and when it was first seen.
+    /// The index of a committed entry that this node has not applied, and the time at which it learned of that entry.
+    awaited_entry: Option<(u64, I)>,
+    /// The index of the last applied entry, and the last time at which the replica made progress or lacked no entry.
     applied: (u64, I),
     committed: u64,
-    /// Time that is added to the limits for the distance between the nodes.
-    allowance: Duration,
+    /// Extra time that is added to the timeouts for the network latency between the nodes.
+    latency_allowance: Duration,
 }
 
 impl<I: Instant> ReplicaHealth<I> {
-    /// Creates the history of a node that has just started.
+    /// Creates the state for a replica on a node that has just started.
     pub fn new(now: I) -> Self {
         let applied = (0, now);
         Self {
-            began: now,
-            looked: now,
-            certain: None,
+            started_at: now,
+            observed_at: now,
+            up_to_date_at: None,
             doubt: None,
             is_doubted: false,
-            awaited: None,
+            awaited_entry: None,
             applied,
             committed: 0,
-            allowance: Duration::ZERO,
+            latency_allowance: Duration::ZERO,
         }
     }
 
-    /// Adds time to the limits, for the distance between the nodes.
-    pub fn allow(&mut self, allowance: Duration) {
-        self.allowance = allowance;
+    /// Sets the extra time that is added to the timeouts for the network latency between the nodes.
+    pub fn allow(&mut self, latency_allowance: Duration) {
+        self.latency_allowance = latency_allowance;
     }
 
-    /// Records an observation.
+    /// Updates the replica's health from a new observation.
     pub fn look(&mut self, seen: &Seen, now: I) {
         if seen.applied != self.applied.0 || seen.applied >= seen.committed {
             self.applied = (seen.applied, now);
         }
         self.committed = seen.committed;
-        if self.awaited.is_some_and(|(index, _)| index <= seen.applied) {
-            self.awaited = None;
+        if self.awaited_entry.is_some_and(|(index, _)| index <= seen.applied) {
+            self.awaited_entry = None;
         }
-        if self.awaited.is_none() && seen.committed > seen.applied {
-            self.awaited = Some((seen.committed, now));
+        if self.awaited_entry.is_none() && seen.committed > seen.applied {
+            self.awaited_entry = Some((seen.committed, now));
         }
-        let lags =
-            self.awaited.is_some_and(|(_, since)| now.saturating_duration_since(since) > LAG_MAX + self.allowance);
+        let lags = self
+            .awaited_entry
+            .is_some_and(|(_, since)| now.saturating_duration_since(since) > LAG_MAX + self.latency_allowance);
         let found = seen.doubt.or(lags.then_some(Doubt::Behind));
         // A process that was paused knows nothing of that time.
-        let silence = now.saturating_duration_since(std::mem::replace(&mut self.looked, now));
-        let was_paused = self.certain.is_some() && silence > LEADERLESS_MAX;
+        let silence = now.saturating_duration_since(std::mem::replace(&mut self.observed_at, now));
+        let was_paused = self.up_to_date_at.is_some() && silence > LEADERLESS_MAX;
         self.is_doubted = found.is_some();
         self.doubt = found.or(self.doubt).or(was_paused.then_some(Doubt::Behind));
-        if self.doubt.is_none() && self.certain.is_some() {
-            self.certain = Some(now);
+        if self.doubt.is_none() && self.up_to_date_at.is_some() {
+            self.up_to_date_at = Some(now);
         }
     }
 
-    /// Returns true if a barrier should be tried: a proof is missing, and nothing currently speaks against the
-    /// replica.
+    /// Returns true if a read barrier should be tried: the replica is not proven to be up to date, and the latest
+    /// observation gave no reason for doubt.
     pub fn needs_proof(&self) -> bool {
-        !self.is_doubted && (self.doubt.is_some() || self.certain.is_none())
+        !self.is_doubted && (self.doubt.is_some() || self.up_to_date_at.is_none())
     }
 
     /// Records the success of a barrier that was requested at `since`.
     pub fn prove(&mut self, since: I) {
-        self.certain = self.certain.max(Some(since));
+        self.up_to_date_at = self.up_to_date_at.max(Some(since));
         if !self.is_doubted {
             self.doubt = None;
         }
     }
 
-    /// Time since the replica was last known to be up to date; zero while it is.
+    /// Returns the time since the replica was last known to be up to date; zero while it is up to date.
     pub fn stale(&self, now: I) -> Duration {
-        match (self.certain, self.doubt) {
+        match (self.up_to_date_at, self.doubt) {
             (Some(_), None) => Duration::ZERO,
-            (certain, _) => now.saturating_duration_since(certain.unwrap_or(self.began)),
+            (up_to_date_at, _) => now.saturating_duration_since(up_to_date_at.unwrap_or(self.started_at)),
         }
     }
 
-    /// The reason why the replica does not count as up to date, if it does not.
+    /// Returns the reason why the replica does not count as up to date; `None` if it is healthy.
     pub fn fault(&self, now: I) -> Option<Fault> {
         let tolerated = match self.doubt {
-            _ if self.certain.is_none() => Duration::ZERO,
+            _ if self.up_to_date_at.is_none() => Duration::ZERO,
             None => return None,
             // The entry has already been missing for `LAG_MAX`.
             Some(Doubt::Behind) => Duration::ZERO,
-            Some(_) => LEADERLESS_MAX + self.allowance,
+            Some(_) => LEADERLESS_MAX + self.latency_allowance,
         };
         let (applied, since) = self.applied;
         let missing = self.committed.saturating_sub(applied);
         let still = now.saturating_duration_since(since);
-        let still = (missing > 0 && still >= STILL_MIN).then_some(still);
-        (self.certain.is_none() || self.stale(now) > tolerated).then_some(Fault { doubt: self.doubt, missing, still })
+        let still = (missing > 0 && still >= NO_PROGRESS_MIN).then_some(still);
+        (self.up_to_date_at.is_none() || self.stale(now) > tolerated).then_some(Fault {
+            doubt: self.doubt,
+            missing,
+            still,
+        })
     }
 }
 
-/// Names groups in a message; `all` is the number of groups.
+/// Formats a list of groups for a message, such as "groups s1, s2" or "all 9 groups". `all` is the total number of
+/// groups.
 pub fn name_groups(groups: &[GroupId], all: usize) -> String {
     let names: Vec<String> = groups.iter().map(GroupId::to_string).collect();
     match names.len() {

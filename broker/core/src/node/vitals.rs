@@ -26,22 +26,25 @@ use crate::cluster::members::Members;
 use crate::service::{Failure, Service, Vitals};
 use crate::shard::Shards;
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Interval at which the disk usage is measured: a node may have thousands of files.
-const MEASURE_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which the disk usage is measured. It is long because a node may have thousands of files.
+const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(60);
 /// Silence after which a leader or its followers may be gone. Nodes exchange their status each second.
-const HEARD_WITHIN: Duration = Duration::from_millis(1_500);
-/// Time without an answer to its leader after which a follower that is heard counts as cut off.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
-/// Elections of one group within [`STORM_TIME`] that make a node not ready. A failover takes one or two.
-const STORM_ELECTIONS: usize = 5;
-const STORM_TIME: Duration = Duration::from_secs(20);
-/// Time without an election after which they are over.
-const STORM_OVER: Duration = Duration::from_secs(6);
-/// Precision of reported silences. A status that hardly changes compresses well.
-const SILENCE_GRAIN_MS: u64 = 500;
+const LEADER_SILENCE_MAX: Duration = Duration::from_millis(1_500);
+/// A follower counts as cut off once its leader has had no answer from it for this long, although the follower still
+/// hears the leader.
+const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(3);
+/// A node is not ready while one of its groups has had this many elections within [`ELECTION_STORM_WINDOW`]. An
+/// ordinary failover takes one or two.
+const ELECTION_STORM_THRESHOLD: usize = 5;
+const ELECTION_STORM_WINDOW: Duration = Duration::from_secs(20);
+/// An election storm counts as over after this long without an election.
+const ELECTION_STORM_COOLDOWN: Duration = Duration::from_secs(6);
+/// A follower's silence is reported rounded down to a multiple of this, because a status that hardly changes compresses
+/// well.
+const SILENCE_RESOLUTION_MS: u64 = 500;
 
-/// Readiness and disk, kept up to date by [`watch`](Self::watch).
+/// The node's readiness and disk usage, which [`watch`](Self::watch) keeps up to date.
 pub struct NodeVitals<E: Env> {
     env: E,
     node: NodeId,
@@ -49,25 +52,26 @@ pub struct NodeVitals<E: Env> {
     store: Store<E>,
     formation: Arc<Formation<E>>,
     members: Arc<Members<E>>,
-    started: InstantOf<E>,
-    replicas: Mutex<BTreeMap<GroupId, Watched<E>>>,
+    started_at: InstantOf<E>,
+    replicas: Mutex<BTreeMap<GroupId, ReplicaMonitor<E>>>,
     not_ready: RwLock<Vec<String>>,
     used_bytes: AtomicU64,
     disk_trend: Mutex<DiskTrend<InstantOf<E>>>,
     is_stopping: AtomicBool,
-    /// Closed after the first check.
-    looked: Semaphore,
+    /// A semaphore that is closed after the first check of the node, which wakes the tasks that wait for that check.
+    first_check_done: Semaphore,
 }
 
-/// A replica of this node.
-struct Watched<E: Env> {
+/// The monitoring state of one of this node's replicas.
+struct ReplicaMonitor<E: Env> {
     health: ReplicaHealth<InstantOf<E>>,
-    /// Set while a barrier is under way.
-    is_proving: bool,
-    /// An entry committed since this node started: once it is applied here, entries reach this node.
-    entry: Option<u64>,
+    /// True while a read barrier for this replica is in flight.
+    has_barrier_in_flight: bool,
+    /// Index of an entry that was committed after this node started. Applying it proves that new entries reach this
+    /// node.
+    probe_index: Option<u64>,
     /// While this node leads the group: the time since which each other member has not answered.
-    silent: BTreeMap<NodeId, InstantOf<E>>,
+    followers_silent_since: BTreeMap<NodeId, InstantOf<E>>,
 }
 
 impl<E: Env> NodeVitals<E> {
@@ -80,10 +84,18 @@ impl<E: Env> NodeVitals<E> {
         formation: Arc<Formation<E>>,
         members: Arc<Members<E>>,
     ) -> Self {
-        let started = now::<E>();
+        let started_at = now::<E>();
         let watched = |group: Group<E>| {
-            let health = ReplicaHealth::new(started);
-            (group.id(), Watched { health, is_proving: false, entry: None, silent: BTreeMap::new() })
+            let health = ReplicaHealth::new(started_at);
+            (
+                group.id(),
+                ReplicaMonitor {
+                    health,
+                    has_barrier_in_flight: false,
+                    probe_index: None,
+                    followers_silent_since: BTreeMap::new(),
+                },
+            )
         };
         Self {
             replicas: Mutex::new(store.groups().map(watched).collect()),
@@ -93,45 +105,45 @@ impl<E: Env> NodeVitals<E> {
             store,
             formation,
             members,
-            started,
+            started_at,
             not_ready: RwLock::new(vec!["starting".into()]),
             used_bytes: AtomicU64::new(0),
             disk_trend: Mutex::default(),
             is_stopping: AtomicBool::new(false),
-            looked: Semaphore::new(0),
+            first_check_done: Semaphore::new(0),
         }
     }
 
-    /// Checks the node until its service has stopped.
+    /// Periodically checks the node's readiness and disk usage, until `service` has stopped.
     pub async fn watch(self: Arc<Self>, service: Service<E>) {
         let mut measured: Option<InstantOf<E>> = None;
         loop {
-            let mut reasons = self.look(&service);
+            let mut reasons = self.not_ready_reasons(&service);
             reasons.extend(self.store.space().refuses_writes().map(|why| format!("takes no new messages: {why}")));
-            self.say(reasons);
-            if measured.is_none_or(|measured| measured.elapsed() >= MEASURE_EVERY) {
+            self.set_not_ready(reasons);
+            if measured.is_none_or(|measured| measured.elapsed() >= DISK_USAGE_INTERVAL) {
                 measured = Some(now::<E>());
-                self.measure().await;
+                self.measure_disk_usage().await;
             }
-            self.looked.close();
+            self.first_check_done.close();
             tokio::select! {
                 biased;
                 () = service.stopped() => break,
-                () = pause::<E>(LOOK_EVERY) => {}
+                () = pause::<E>(CHECK_INTERVAL) => {}
             }
         }
-        self.say(vec![self.removed().unwrap_or_else(|| "shutting down".into())]);
+        self.set_not_ready(vec![self.removed().unwrap_or_else(|| "shutting down".into())]);
     }
 
     /// Resolves after the first check: before it, readiness and disk usage are unknown.
     pub async fn looked(&self) {
-        drop(self.looked.acquire().await);
+        drop(self.first_check_done.acquire().await);
     }
 
     /// Marks the node as stopping: it is no longer ready, but serves until it stops.
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
-        self.say(vec!["shutting down".into()]);
+        self.set_not_ready(vec!["shutting down".into()]);
     }
 
     /// Returns true if clients should be sent here. A drained node still serves, but gets no new clients.
@@ -140,7 +152,7 @@ impl<E: Env> NodeVitals<E> {
         stays && self.not_ready().is_empty()
     }
 
-    fn say(&self, reasons: Vec<String>) {
+    fn set_not_ready(&self, reasons: Vec<String>) {
         let mut said = self.not_ready.write();
         match (said.is_empty(), reasons.is_empty()) {
             (false, true) => tracing::info!("ready"),
@@ -171,7 +183,7 @@ impl<E: Env> NodeVitals<E> {
         Some(format!("{why}; {remedy}"))
     }
 
-    fn look(self: &Arc<Self>, service: &Service<E>) -> Vec<String> {
+    fn not_ready_reasons(self: &Arc<Self>, service: &Service<E>) -> Vec<String> {
         if let Some(why) = self.removed() {
             return vec![why];
         }
@@ -181,112 +193,117 @@ impl<E: Env> NodeVitals<E> {
         if let Some(waiting) = self.formation.waiting_for() {
             return vec![format!("waiting for {waiting}")];
         }
-        let faults = self.look_at_replicas(service);
+        let faults = self.check_replicas(service);
         for group in service.shards().ids() {
             let fault = faults.get(&group).filter(|fault| fault.doubt.is_some());
-            let why = fault.map(|fault| self.explain_alike(fault.doubt, &[(group, *fault)], service));
+            let why = fault.map(|fault| self.describe_faults_of_kind(fault.doubt, &[(group, *fault)], service));
             if service.shards().set_stale(group, why) {
                 service.wake_subscriptions();
             }
         }
         match service.not_heard() {
             Some(why) => vec![why],
-            None => self.explain(&faults, service).into_iter().chain(self.election_storm()).collect(),
+            None => self.describe_faults(&faults, service).into_iter().chain(self.describe_election_storm()).collect(),
         }
     }
 
-    /// Describes the groups that keep electing leaders, if there are any.
-    fn election_storm(&self) -> Option<String> {
+    /// Returns a message that names the groups with too many recent elections; `None` if there are no such groups.
+    fn describe_election_storm(&self) -> Option<String> {
         let storms = |group: &Group<E>| {
-            group.elections_within(STORM_TIME) >= STORM_ELECTIONS && group.elections_within(STORM_OVER) > 0
+            group.elections_within(ELECTION_STORM_WINDOW) >= ELECTION_STORM_THRESHOLD
+                && group.elections_within(ELECTION_STORM_COOLDOWN) > 0
         };
         let groups: Vec<GroupId> = self.store.groups().filter(storms).map(|group| group.id()).collect();
         (!groups.is_empty()).then(|| {
             format!(
-                "{}: the leadership is unstable, with {STORM_ELECTIONS} or more elections in {} s; run `unibusctl \
-                 status`, and look for packet loss between the nodes or a slow disk",
+                "{}: the leadership is unstable, with {ELECTION_STORM_THRESHOLD} or more elections in {} s; run \
+                 `unibusctl status`, and look for packet loss between the nodes or a slow disk",
                 name_groups(&groups, self.store.groups().count()),
-                STORM_TIME.as_secs()
+                ELECTION_STORM_WINDOW.as_secs()
             )
         })
     }
 
-    /// Checks each replica, and starts barriers for those that need one; returns their faults.
-    fn look_at_replicas(self: &Arc<Self>, service: &Service<E>) -> BTreeMap<GroupId, Fault> {
+    /// Checks each replica, and starts a read barrier for each that needs one. Returns the faults of the replicas that
+    /// are not up to date.
+    fn check_replicas(self: &Arc<Self>, service: &Service<E>) -> BTreeMap<GroupId, Fault> {
         let (shards, now) = (service.shards(), now::<E>());
         let peers = shards.peers();
         let said: Vec<NodeStatus> = peers.ids().into_iter().filter_map(|peer| peers.status_of(peer)).collect();
         let said: Vec<NodeStatus> = said.into_iter().filter(|status| status.reachable).collect();
         let mut faults = BTreeMap::new();
         for group in self.store.groups() {
-            let seen = self.look_at(&group, shards, &said);
+            let seen = self.observe_replica(&group, shards, &said);
             let mut replicas = self.replicas();
             let Some(watched) = replicas.get_mut(&group.id()) else { continue };
             watched.health.allow(peers.allowance());
             watched.health.look(&seen, now);
-            watched.note_silences(&group, now);
+            watched.record_follower_silences(&group, now);
             faults.extend(watched.health.fault(now).map(|fault| (group.id(), fault)));
-            if watched.health.needs_proof() && !watched.is_proving {
-                watched.is_proving = true;
-                spawn::<E>(self.clone().prove(service.clone(), group.id()));
+            if watched.health.needs_proof() && !watched.has_barrier_in_flight {
+                watched.has_barrier_in_flight = true;
+                spawn::<E>(self.clone().run_barrier_check(service.clone(), group.id()));
             }
         }
         faults
     }
 
-    fn look_at(&self, group: &Group<E>, shards: &Shards<E>, said: &[NodeStatus]) -> Seen {
+    fn observe_replica(&self, group: &Group<E>, shards: &Shards<E>, said: &[NodeStatus]) -> Seen {
         let is_its = |replica: &&ReplicaStatus| replica.group == group.id().0;
         let replicas = said.iter().filter_map(|status| status.replicas.iter().find(is_its));
         let committed = replicas.map(|replica| replica.committed_index).max().unwrap_or(0);
         let allowance = shards.peers().allowance();
         let doubt = match group.leader() {
             Some(leader) if leader == shards.node() => {
-                (!group.leads_majority(HEARD_WITHIN + allowance)).then_some(Doubt::Leaderless)
+                (!group.leads_majority(LEADER_SILENCE_MAX + allowance)).then_some(Doubt::Leaderless)
             }
-            Some(leader) if shards.peers().is_heard(leader, HEARD_WITHIN + allowance) => {
+            Some(leader) if shards.peers().is_heard(leader, LEADER_SILENCE_MAX + allowance) => {
                 let leaders = said.iter().find(|status| status.node_id == leader.0);
                 let leaders = leaders.and_then(|status| status.replicas.iter().find(is_its));
                 let is_down = shards.peers().link(leader).is_none_or(|link| link.down().is_some());
-                leaders.and_then(|replica| self.doubt_of(replica, allowance)).or(is_down.then_some(Doubt::Unreached))
+                leaders
+                    .and_then(|replica| self.doubt_from_leader_status(replica, allowance))
+                    .or(is_down.then_some(Doubt::Unreached))
             }
             _ => Some(Doubt::Leaderless),
         };
         Seen { applied: group.applied_index(), committed, doubt }
     }
 
-    /// The reason to doubt this replica that its leader's status gives. Earlier versions do not report who answers
-    /// them, and give none.
-    fn doubt_of(&self, leaders: &ReplicaStatus, allowance: Duration) -> Option<Doubt> {
+    /// Returns the reason to doubt this node's replica that follows from the leader's status. Leaders of earlier
+    /// versions do not report which followers answer, so their followers are never found to be cut off.
+    fn doubt_from_leader_status(&self, leaders: &ReplicaStatus, allowance: Duration) -> Option<Doubt> {
         let own = |follower: &&FollowerStatus| follower.node_id == self.node.0;
         let silent_ms = leaders.followers.iter().find(own).map_or(0, |it| it.silent_ms);
         // Silence from before this node started does not count.
-        let silent = Duration::from_millis(silent_ms).min(self.started.elapsed());
+        let silent = Duration::from_millis(silent_ms).min(self.started_at.elapsed());
         match leaders.role.as_str() {
             "candidate" => Some(Doubt::Leaderless),
-            "leader" if silent >= ANSWERS_WITHIN + allowance => Some(Doubt::CutOff),
+            "leader" if silent >= FOLLOWER_SILENCE_MAX + allowance => Some(Doubt::CutOff),
             _ => None,
         }
     }
 
-    async fn prove(self: Arc<Self>, service: Service<E>, group: GroupId) {
+    async fn run_barrier_check(self: Arc<Self>, service: Service<E>, group: GroupId) {
         let since = now::<E>();
         let proven = self.catch_up(service.shards(), group).await;
         if let Err(why) = &proven {
             tracing::debug!(%group, %why, "the replica is not known to be up to date");
         }
         if let Some(watched) = self.replicas().get_mut(&group) {
-            watched.is_proving = false;
+            watched.has_barrier_in_flight = false;
             if proven.is_ok() {
                 watched.health.prove(since);
             }
         }
     }
 
-    /// Returns when this node has applied everything committed before, and an entry committed since its start: in an
-    /// idle group, nothing else would show that the leader does not reach this node.
+    /// Waits until this node has applied everything that was committed before the call, and also one entry that was
+    /// committed since the node's start. In an idle group, only such an entry shows that the leader can reach this
+    /// node.
     async fn catch_up(&self, shards: &Shards<E>, group: GroupId) -> Result<(), Failure> {
         shards.barrier_within(group, LAG_MAX).await?;
-        let known = self.replicas().get(&group).and_then(|watched| watched.entry);
+        let known = self.replicas().get(&group).and_then(|watched| watched.probe_index);
         let entry = match known {
             Some(entry) => entry,
             // The entry changes nothing. A tick would let messages expire by log time, even while that is in doubt.
@@ -298,26 +315,33 @@ impl<E: Env> NodeVitals<E> {
             },
         };
         if let Some(watched) = self.replicas().get_mut(&group) {
-            watched.entry = Some(entry);
+            watched.probe_index = Some(entry);
         }
         shards.wait_applied(group, entry, LAG_MAX).await
     }
 
-    /// Describes the faults, one line per kind.
-    fn explain(&self, faults: &BTreeMap<GroupId, Fault>, service: &Service<E>) -> Vec<String> {
+    /// Describes the faults of the replicas, with one line for all groups that have the same kind of fault.
+    fn describe_faults(&self, faults: &BTreeMap<GroupId, Fault>, service: &Service<E>) -> Vec<String> {
         let mut alike: BTreeMap<Option<Doubt>, Vec<(GroupId, Fault)>> = BTreeMap::new();
         for (group, fault) in faults {
             alike.entry(fault.doubt).or_default().push((*group, *fault));
         }
-        alike.into_iter().map(|(doubt, faults)| self.explain_alike(doubt, &faults, service)).collect()
+        alike.into_iter().map(|(doubt, faults)| self.describe_faults_of_kind(doubt, &faults, service)).collect()
     }
 
-    fn explain_alike(&self, doubt: Option<Doubt>, faults: &[(GroupId, Fault)], service: &Service<E>) -> String {
+    fn describe_faults_of_kind(
+        &self,
+        doubt: Option<Doubt>,
+        faults: &[(GroupId, Fault)],
+        service: &Service<E>,
+    ) -> String {
         let (shards, all) = (service.shards(), self.replicas().len());
         let ids: Vec<GroupId> = faults.iter().map(|(group, _)| *group).collect();
         let (groups, first) = (name_groups(&ids, all), ids.first().copied().unwrap_or(GroupId::META));
         match doubt {
-            Some(Doubt::Leaderless) => format!("{groups}: no leader with a majority: {}", shards.quorum_cause(first)),
+            Some(Doubt::Leaderless) => {
+                format!("{groups}: no leader with a majority: {}", shards.describe_quorum(first))
+            }
             Some(Doubt::Unreached) => {
                 let leader = shards.group(first).ok().and_then(|replica| replica.leader());
                 let why = leader.and_then(|leader| shards.peers().link(leader)?.down()).unwrap_or_default();
@@ -347,16 +371,16 @@ impl<E: Env> NodeVitals<E> {
         }
     }
 
-    fn replicas(&self) -> MutexGuard<'_, BTreeMap<GroupId, Watched<E>>> {
+    fn replicas(&self) -> MutexGuard<'_, BTreeMap<GroupId, ReplicaMonitor<E>>> {
         self.replicas.lock()
     }
 
-    async fn measure(&self) {
+    async fn measure_disk_usage(&self) {
         self.used_bytes.store(self.env.disk().used_bytes(&self.dir).await, Ordering::Relaxed);
         self.disk_trend().note(now::<E>(), self.store.space().free_bytes());
     }
 
-    /// Days until the node takes no new messages, as its disk fills up now; `None` in the first hour.
+    /// Returns the estimated days until the node refuses new messages for lack of disk space; `None` in the first hour.
     pub fn disk_days_left(&self) -> Option<f64> {
         self.disk_trend().days_left(self.store.space().marks().low_bytes)
     }
@@ -366,16 +390,17 @@ impl<E: Env> NodeVitals<E> {
     }
 }
 
-impl<E: Env> Watched<E> {
-    /// Records since when the members are silent, from the leader's view; empty on other nodes. A member that has not
-    /// answered in this term counts as silent since this node became leader.
-    fn note_silences(&mut self, group: &Group<E>, now: InstantOf<E>) {
-        let before = std::mem::take(&mut self.silent);
+impl<E: Env> ReplicaMonitor<E> {
+    /// If this node leads the group, records the time since which each other member has not answered; otherwise clears
+    /// the record. A member that has not answered in this term counts as silent since this node became the leader.
+    fn record_follower_silences(&mut self, group: &Group<E>, now: InstantOf<E>) {
+        let before = std::mem::take(&mut self.followers_silent_since);
         let since = |member: &NodeId, silence: Option<Duration>| match silence {
             Some(silence) => now - silence,
             None => before.get(member).copied().unwrap_or(now),
         };
-        self.silent = group.silences().iter().map(|(member, silence)| (*member, since(member, *silence))).collect();
+        self.followers_silent_since =
+            group.silences().iter().map(|(member, silence)| (*member, since(member, *silence))).collect();
     }
 }
 
@@ -401,11 +426,12 @@ impl<E: Env> Vitals for NodeVitals<E> {
         let Some(watched) = replicas.get(&group) else { return ReplicaStatus::default() };
         let silence = |(member, since): (&NodeId, &InstantOf<E>)| FollowerStatus {
             node_id: member.0,
-            silent_ms: now.saturating_duration_since(*since).as_millis() as u64 / SILENCE_GRAIN_MS * SILENCE_GRAIN_MS,
+            silent_ms: now.saturating_duration_since(*since).as_millis() as u64 / SILENCE_RESOLUTION_MS
+                * SILENCE_RESOLUTION_MS,
             ..FollowerStatus::default()
         };
         let stale_ms = watched.health.stale(now).as_millis() as u64;
-        let followers = watched.silent.iter().map(silence).collect();
+        let followers = watched.followers_silent_since.iter().map(silence).collect();
         ReplicaStatus { stale_ms, followers, ..ReplicaStatus::default() }
     }
 }

@@ -1,4 +1,4 @@
-//! Checks of request fields that need no state.
+//! Validates the request fields that can be checked without the replicated state.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{Handle, RequestId};
@@ -28,12 +28,12 @@ pub(super) fn role(role: i32) -> Outcome<UserRole> {
     }
 }
 
-/// Returns a document that the request must contain.
+/// Returns the signed document in the request field named `what`. Fails if the field is not set.
 pub(super) fn signed<'a>(what: &str, signed: &'a Option<Signed>) -> Outcome<&'a Signed> {
     signed.as_ref().ok_or_else(|| Failure::invalid(format!("{what}: not set, expected a signed document")))
 }
 
-/// Number of items in a page; 0 asks for the default.
+/// Validates a requested page size, and returns the number of items per page. 0 selects the default.
 pub(super) fn page_size(what: &str, asked: u32) -> Outcome<usize> {
     match asked {
         0 => Ok(PAGE_DEFAULT as usize),
@@ -42,8 +42,8 @@ pub(super) fn page_size(what: &str, asked: u32) -> Outcome<usize> {
     }
 }
 
-/// Cuts a list to one page, by count and by bytes; returns true if items were removed.
-pub(super) fn cut<T>(items: &mut Vec<T>, size: usize, bytes: impl Fn(&T) -> usize) -> bool {
+/// Truncates a list to one page, limited by count and by bytes. Returns true if items were removed.
+pub(super) fn truncate_to_page<T>(items: &mut Vec<T>, size: usize, bytes: impl Fn(&T) -> usize) -> bool {
     let mut sum = 0;
     let fits = |item: &&T| {
         let fits = sum < PAGE_BYTES_MAX;
@@ -56,7 +56,7 @@ pub(super) fn cut<T>(items: &mut Vec<T>, size: usize, bytes: impl Fn(&T) -> usiz
     is_more
 }
 
-/// The position after which a page starts.
+/// Parses a page token into the item after which the page starts; `None` for the first page.
 pub(super) fn page_token<T: std::str::FromStr>(token: &str) -> Outcome<Option<T>> {
     if token.is_empty() {
         return Ok(None);
@@ -101,7 +101,8 @@ fn headers_bytes(message: &OutgoingMessage) -> usize {
     message.headers.iter().map(|header| header.name.len() + header.value.len()).sum()
 }
 
-/// The failure for a reply that does not match its command: a bug, or another version of the state machine.
+/// Builds the failure for a reply of the state machine that does not match its command. The cause is a bug, or a node
+/// of another version.
 pub(super) fn unexpected(command: &str, reply: &Reply) -> Failure {
     Failure::new(
         ErrorCode::Internal,
@@ -154,15 +155,15 @@ mod tests {
 
     #[test]
     fn a_page_ends_by_count_or_by_bytes_and_has_one_item_at_least() {
-        let cut = |items: &[usize], size| {
+        let truncate_to_page = |items: &[usize], size| {
             let mut items = items.to_vec();
-            let is_more = cut(&mut items, size, |bytes| *bytes);
+            let is_more = truncate_to_page(&mut items, size, |bytes| *bytes);
             (items.len(), is_more)
         };
-        assert_eq!(cut(&[1, 1, 1], 2), (2, true));
-        assert_eq!(cut(&[1, 1], 2), (2, false));
-        assert_eq!(cut(&[PAGE_BYTES_MAX - 1, 1, 1], 9), (2, true));
-        assert_eq!(cut(&[2 * PAGE_BYTES_MAX, 1], 9), (1, true));
-        assert_eq!(cut(&[], 9), (0, false));
+        assert_eq!(truncate_to_page(&[1, 1, 1], 2), (2, true));
+        assert_eq!(truncate_to_page(&[1, 1], 2), (2, false));
+        assert_eq!(truncate_to_page(&[PAGE_BYTES_MAX - 1, 1, 1], 9), (2, true));
+        assert_eq!(truncate_to_page(&[2 * PAGE_BYTES_MAX, 1], 9), (1, true));
+        assert_eq!(truncate_to_page(&[], 9), (0, false));
     }
 }

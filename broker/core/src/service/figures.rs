@@ -1,9 +1,9 @@
-//! Figures for operators, taken anew for each scrape of `/metrics`: the largest backlogs of consumers, and the silence
-//! of the rooms that `node.toml` names.
+//! Computes metrics for each scrape of `/metrics`: the largest backlogs of consumers, and the time since the last
+//! message in the rooms that `node.toml` names.
 //!
-//! The leader of a shard reports its rooms and consumers, so that each of them has one series in the cluster. However
-//! many there are, a scrape reads a bounded number of rows and entries: where there are more consumers, each goes on
-//! where the last one stopped, and the worst of a whole round are shown until the next one is complete.
+//! The leader of a shard reports its rooms and consumers, so that each of them has one series in the cluster. A scrape
+//! reads a bounded number of rows and entries. If there are more consumers, each scrape continues where the last one
+//! stopped, and the worst consumers of a complete pass are shown until the next pass is complete.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,143 +21,146 @@ use unibus_raft_store::Group;
 use unibus_raft_store::env::{Env, Instant, now, timeout};
 
 use super::Service;
-use super::rooms::consumers::{ToDo, is_message};
+use super::rooms::consumers::{ConsumerBacklog, is_job};
 
 /// Maximum number of consumers that are reported for their backlogs, and again for their losses.
-const CONSUMERS_SHOWN: usize = 100;
-/// Most rooms that are reported.
-const ROOMS_SHOWN: usize = 100;
-/// Consumers read at a time: `apply` waits meanwhile.
-const PAGE: usize = 100;
-/// Most pages that one scrape reads in a shard.
-const PAGES: usize = 10;
-/// Most subjects that one scrape examines for a filter.
-const SUBJECTS_LOOKED_AT: usize = 20_000;
-/// Most entries at the end of a room that are searched for its last message; the others are changes of the roster.
-const TAIL: u64 = 32;
-/// Time for reading entries from the segments, which may be under repair.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPORTED_CONSUMERS_MAX: usize = 100;
+/// Maximum number of watched rooms that a scrape reports.
+const REPORTED_ROOMS_MAX: usize = 100;
+/// Number of consumers that are read in one page. The state machine cannot apply entries during such a read.
+const SCAN_BATCH_SIZE: usize = 100;
+/// Maximum number of pages of consumers that one scrape reads in a shard.
+const BATCHES_PER_SCRAPE_MAX: usize = 10;
+/// Maximum number of subjects that one scrape examines for a filter.
+const SCANNED_SUBJECTS_MAX: usize = 20_000;
+/// Maximum number of entries at the end of a room that are searched for its last message, skipping other entries such
+/// as roster changes.
+const LAST_MESSAGE_SCAN_MAX: u64 = 32;
+/// Timeout for reading entries from the segments, which may be under repair.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Figures of the shards that this node leads.
+/// Metrics about the consumers and watched rooms in the shards that this node leads.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
     /// The consumers with the largest backlogs, the worst first.
     pub consumers: Vec<ConsumerFigures>,
-    /// The rooms that are watched.
+    /// The metrics of the rooms that the node's configuration lists for monitoring.
     pub rooms: Vec<RoomFigures>,
     /// Each filter of watched rooms, with the number of rooms that it selects in the whole cluster.
     pub filters: Vec<(SubjectFilter, u64)>,
 }
 
-/// A consumer.
+/// The metrics of one consumer.
 #[derive(Clone, Debug)]
 pub struct ConsumerFigures {
-    /// The consumer, as lists show it.
+    /// The consumer's settings and counts, as a listing of consumers returns them.
     pub consumer: Consumer,
-    /// Time since its oldest entry that is not done was stored; 0 if all are done, `None` if the entry could not be
-    /// read.
+    /// Age of the consumer's oldest unfinished entry in milliseconds; 0 if all are finished, and `None` if the entry
+    /// could not be read.
     pub oldest_ms: Option<u64>,
 }
 
-/// A watched room.
+/// The metrics of one room that the node's configuration lists for monitoring.
 #[derive(Clone, Debug)]
 pub struct RoomFigures {
-    /// Its subject.
+    /// The room's subject.
     pub subject: String,
-    /// Time since its last message, or since the room was made.
+    /// Milliseconds since the room's last message, or since its creation if it has none.
     pub silent_ms: u64,
 }
 
-/// State that one scrape leaves for the next.
+/// The filters of the watched rooms, and the state that one scrape of `/metrics` leaves for the next.
 #[derive(Default)]
-pub(super) struct Watched {
+pub(super) struct ScrapeState {
     filters: OnceLock<Vec<SubjectFilter>>,
-    seen: Mutex<Seen>,
+    cache: Mutex<ScrapeCache>,
 }
 
 #[derive(Default)]
-struct Seen {
-    /// The shards that this node leads.
-    rounds: BTreeMap<GroupId, Round>,
-    /// Log times of the entries for which consumers were reported.
-    times: BTreeMap<(RoomId, u64), u64>,
+struct ScrapeCache {
+    /// The progress of the scan through the consumers, for each shard that this node leads.
+    scans: BTreeMap<GroupId, ConsumerScan>,
+    /// Cached log times of the oldest unfinished entries of the reported consumers, by room and sequence.
+    oldest_entry_times: BTreeMap<(RoomId, u64), u64>,
 }
 
-/// The way through the consumers of a shard.
+/// A scan through all consumers of a shard, which may take several scrapes.
 #[derive(Default)]
-struct Round {
-    /// The last consumer that was read, unless the next round begins.
-    read_to: Option<Bytes>,
-    /// The worst of this round so far.
-    worst: Vec<ToDo>,
-    /// The worst of the last complete round.
-    complete: Vec<ToDo>,
+struct ConsumerScan {
+    /// The key of the last consumer that was read; `None` at the start of a pass.
+    cursor: Option<Bytes>,
+    /// The consumers with the largest backlogs or latest missed jobs in the current pass so far.
+    worst: Vec<ConsumerBacklog>,
+    /// The consumers with the largest backlogs or latest missed jobs in the last complete pass.
+    worst_of_last_pass: Vec<ConsumerBacklog>,
 }
 
-/// Keeps the largest backlogs, and as many of the latest losses: retention shrinks a backlog by deleting it.
-fn keep_worst(found: &mut Vec<ToDo>) {
+/// Keeps only the consumers with the largest backlogs, and equally many of those that have missed jobs most recently.
+/// The latter matter because retention shrinks a backlog by deleting its jobs.
+fn keep_worst(found: &mut Vec<ConsumerBacklog>) {
     found.sort_by_key(|todo| Reverse(todo.count()));
-    let mut others = found.split_off(found.len().min(CONSUMERS_SHOWN));
+    let mut others = found.split_off(found.len().min(REPORTED_CONSUMERS_MAX));
     others.retain(|todo| todo.consumer.missed_ms > 0);
     others.sort_by_key(|todo| Reverse(todo.consumer.missed_ms));
-    found.extend(others.into_iter().take(CONSUMERS_SHOWN));
+    found.extend(others.into_iter().take(REPORTED_CONSUMERS_MAX));
 }
 
 impl<E: Env> Service<E> {
-    /// Sets the rooms whose silence is reported; only the first call counts.
+    /// Sets the filters of the rooms for which `/metrics` reports the time since the last message. Later calls are
+    /// ignored.
     pub fn set_watched_rooms(&self, filters: Vec<SubjectFilter>) {
-        drop(self.inner.watched.filters.set(filters));
+        drop(self.inner.scrape_state.filters.set(filters));
     }
 
-    /// Takes the figures. Concurrent calls wait for each other.
+    /// Computes the metrics of consumers and watched rooms for one scrape. Concurrent calls wait for each other.
     pub async fn figures(&self) -> Figures {
-        let mut seen = self.inner.watched.seen.lock().await;
-        let ends = now::<E>() + PATIENCE;
-        let (mut consumers, mut times) = (Vec::new(), BTreeMap::new());
-        for mut todo in self.worst_consumers(&mut seen.rounds) {
+        let mut cache = self.inner.scrape_state.cache.lock().await;
+        let ends = now::<E>() + READ_TIMEOUT;
+        let (mut consumers, mut oldest_entry_times) = (Vec::new(), BTreeMap::new());
+        for mut todo in self.worst_consumers(&mut cache.scans) {
             self.skip_to_job(&mut todo);
-            let oldest = (todo.room, todo.left.start);
-            let at_ms = match seen.times.get(&oldest) {
+            let oldest = (todo.room, todo.unfinished.start);
+            let at_ms = match cache.oldest_entry_times.get(&oldest) {
                 Some(known) => Some(Some(*known)),
                 None => {
                     let patience = ends.saturating_duration_since(now::<E>());
                     timeout::<E, _>(patience, self.first_message_ms(&mut todo)).await.and_then(Result::ok)
                 }
             };
-            times.extend(at_ms.flatten().map(|at_ms| (oldest, at_ms)));
+            oldest_entry_times.extend(at_ms.flatten().map(|at_ms| (oldest, at_ms)));
             let age = |at_ms| self.shards().log_time_now(todo.shard).saturating_sub(at_ms);
             let oldest_ms = at_ms.map(|at_ms| at_ms.map_or(0, age));
             consumers.push(ConsumerFigures { consumer: todo.consumer, oldest_ms });
         }
-        seen.times = times;
-        let (rooms, filters) = timeout::<E, _>(PATIENCE, self.watched_rooms()).await.unwrap_or_default();
+        cache.oldest_entry_times = oldest_entry_times;
+        let (rooms, filters) = timeout::<E, _>(READ_TIMEOUT, self.watched_rooms()).await.unwrap_or_default();
         Figures { consumers, rooms, filters }
     }
 
     /// The consumers with the most to do in the shards that this node leads, the worst first.
-    fn worst_consumers(&self, rounds: &mut BTreeMap<GroupId, Round>) -> Vec<ToDo> {
-        let mut before = std::mem::take(rounds);
+    fn worst_consumers(&self, scans: &mut BTreeMap<GroupId, ConsumerScan>) -> Vec<ConsumerBacklog> {
+        let mut before = std::mem::take(scans);
         for (shard, replica) in self.led_shards() {
             let mut round = before.remove(&shard).unwrap_or_default();
-            for _ in 0..PAGES {
-                let (page, read_to) = replica.view(|machine| {
-                    let (page, read_to) = machine.consumer_page(round.read_to.as_ref(), PAGE);
+            for _ in 0..BATCHES_PER_SCRAPE_MAX {
+                let (page, cursor) = replica.view(|machine| {
+                    let (page, cursor) = machine.consumer_page(round.cursor.as_ref(), SCAN_BATCH_SIZE);
                     let found = |(room, consumer): (RoomId, Consumer)| {
-                        Some(ToDo::of(shard, room, &machine.room(room)?, consumer))
+                        Some(ConsumerBacklog::of(shard, room, &machine.room(room)?, consumer))
                     };
-                    (page.into_iter().filter_map(found).collect::<Vec<_>>(), read_to)
+                    (page.into_iter().filter_map(found).collect::<Vec<_>>(), cursor)
                 });
-                round.read_to = read_to;
+                round.cursor = cursor;
                 round.worst.extend(page);
                 keep_worst(&mut round.worst);
-                if round.read_to.is_none() {
-                    round.complete = std::mem::take(&mut round.worst);
+                if round.cursor.is_none() {
+                    round.worst_of_last_pass = std::mem::take(&mut round.worst);
                     break;
                 }
             }
-            rounds.insert(shard, round);
+            scans.insert(shard, round);
         }
-        let mut worst = rounds.values().flat_map(|round| round.complete.iter().cloned()).collect();
+        let mut worst = scans.values().flat_map(|round| round.worst_of_last_pass.iter().cloned()).collect();
         keep_worst(&mut worst);
         worst
     }
@@ -165,35 +168,35 @@ impl<E: Env> Service<E> {
     fn led_shards(&self) -> impl Iterator<Item = (GroupId, &Group<E>)> {
         let shards = self.shards().ids().filter(|group| !group.is_meta());
         let replicas = shards.filter_map(|shard| Some((shard, self.shards().group(shard).ok()?)));
-        replicas.filter(|(_, replica)| self.leader_heard(replica) == Some(self.node()))
+        replicas.filter(|(_, replica)| self.working_leader(replica) == Some(self.node()))
     }
 
     async fn watched_rooms(&self) -> (Vec<RoomFigures>, Vec<(SubjectFilter, u64)>) {
         let (mut rooms, mut filters) = (BTreeMap::new(), Vec::new());
-        for filter in self.inner.watched.filters.get().into_iter().flatten() {
+        for filter in self.inner.scrape_state.filters.get().into_iter().flatten() {
             let stored: Vec<_> =
-                self.selected_by(filter).into_iter().filter_map(|room| self.stored_room(room)).collect();
+                self.rooms_matching(filter).into_iter().filter_map(|room| self.stored_room(room)).collect();
             filters.push((filter.clone(), stored.len() as u64));
             rooms.extend(stored.into_iter().map(|(shard, room, row)| (room, (shard, row))));
         }
         let mut figures = Vec::new();
         for (shard, replica) in self.led_shards() {
-            for (room, (_, row)) in rooms.iter().filter(|(_, (of, _))| *of == shard).take(ROOMS_SHOWN) {
+            for (room, (_, row)) in rooms.iter().filter(|(_, (of, _))| *of == shard).take(REPORTED_ROOMS_MAX) {
                 let at_ms = self.last_message_ms(replica, *room, row).await;
                 let silent_ms = self.shards().log_time_now(shard).saturating_sub(at_ms);
                 figures.push(RoomFigures { subject: row.subject.clone(), silent_ms });
             }
         }
-        figures.truncate(ROOMS_SHOWN);
+        figures.truncate(REPORTED_ROOMS_MAX);
         (figures, filters)
     }
 
-    fn selected_by(&self, filter: &SubjectFilter) -> Vec<RoomId> {
+    fn rooms_matching(&self, filter: &SubjectFilter) -> Vec<RoomId> {
         if let Some(subject) = filter.as_subject() {
             return self.shards().meta().view(|machine| machine.room_of(&subject)).into_iter().collect();
         }
-        let examined = self.subjects_below(filter).take(SUBJECTS_LOOKED_AT);
-        examined.filter(|(subject, _)| filter.matches(subject)).map(|(_, room)| room).take(ROOMS_SHOWN).collect()
+        let examined = self.subjects_with_prefix(filter).take(SCANNED_SUBJECTS_MAX);
+        examined.filter(|(subject, _)| filter.matches(subject)).map(|(_, room)| room).take(REPORTED_ROOMS_MAX).collect()
     }
 
     /// A room with its shard, unless it is ephemeral and stores no messages.
@@ -203,15 +206,15 @@ impl<E: Env> Service<E> {
         (!is_ephemeral(&row)).then_some((shard, room, row))
     }
 
-    /// Log time of a room's last message. If the end of its timeline has none, the time of the first entry there, or of
-    /// the room's creation: the last message is at least as old.
+    /// Returns the log time of a room's last message. If the last few entries contain no message, returns an upper
+    /// bound instead: the time of the oldest entry that was examined, or else of the room's creation.
     async fn last_message_ms(&self, replica: &Group<E>, room: RoomId, row: &RoomRow) -> u64 {
         let mut last_ms = row.created_ms;
-        for sequence in (row.floor..row.next_sequence).rev().take(TAIL as usize) {
+        for sequence in (row.floor..row.next_sequence).rev().take(LAST_MESSAGE_SCAN_MAX as usize) {
             let Ok(read) = self.read_timeline(replica.id(), room, sequence, 1, 1).await else { break };
             let Some(entry) = read.first() else { break };
             last_ms = entry.at_ms;
-            if is_message(entry).unwrap_or(true) {
+            if is_job(entry).unwrap_or(true) {
                 break;
             }
         }

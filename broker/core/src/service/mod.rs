@@ -38,24 +38,24 @@ use crate::delivery::ephemeral::Ephemeral;
 use crate::delivery::fanout::{self, Registry};
 pub use crate::failure::{Failure, Outcome};
 use crate::shard::Shards;
-use attention::Attention;
-use figures::Watched;
+use attention::AttentionState;
+use figures::ScrapeState;
 pub use parts::{NoVitals, ServiceParts, Vitals};
 pub use people::auth::Caller;
-use people::auth::Tokens;
+use people::auth::TokenCache;
 use people::challenges::Challenges;
 use people::enrollment::Enrollments;
 use people::sign_in;
 pub use rooms::quota::Quota;
-use rooms::quota::Quotas;
-use rooms::space::KnownQuotas;
+use rooms::quota::RateLimiter;
+use rooms::space::CachedQuotas;
 pub use rooms::subscribe::Subscription;
 pub use rooms::workers::Presence;
 use rooms::workers::Presences;
 
 /// The API of a node. Clones share everything.
 pub struct Service<E: Env> {
-    inner: Arc<Inner<E>>,
+    inner: Arc<ServiceInner<E>>,
 }
 
 impl<E: Env> Clone for Service<E> {
@@ -64,32 +64,32 @@ impl<E: Env> Clone for Service<E> {
     }
 }
 
-struct Inner<E: Env> {
+struct ServiceInner<E: Env> {
     parts: ServiceParts<E>,
     shards: Shards<E>,
     registry: Arc<Registry>,
     ephemeral: Ephemeral<E>,
     challenges: Mutex<Challenges<E>>,
-    sign_ins_elsewhere: Semaphore,
+    forwarded_sign_in_permits: Semaphore,
     enrollments: Mutex<Enrollments<E>>,
-    tokens: Mutex<Tokens>,
+    tokens: Mutex<TokenCache>,
     counters: Arc<Counters>,
     started: InstantOf<E>,
     config: OnceLock<Vec<ConfigValue>>,
     certificates: InUse,
     /// Held while this node registers a signing key, so that concurrent sign-ins register it once.
-    rekeying: tokio::sync::Mutex<()>,
-    quotas: OnceLock<Quotas>,
-    space_quotas: Mutex<KnownQuotas>,
-    watched: Watched,
-    attention: Attention,
+    sign_key_lock: tokio::sync::Mutex<()>,
+    rate_limiter: OnceLock<RateLimiter>,
+    space_quotas: Mutex<CachedQuotas>,
+    scrape_state: ScrapeState,
+    attention: AttentionState,
     presences: Presences,
-    /// A permit for each backup that this node may send.
-    backups: Arc<Semaphore>,
-    /// Set once a majority of the nodes was heard.
-    heard: AtomicBool,
-    /// Closed when the node stops, which wakes all waiting tasks.
-    running: Semaphore,
+    /// Limits the number of backups that this node sends at the same time.
+    backup_permits: Arc<Semaphore>,
+    /// True once this node has heard from a majority of the nodes since its start.
+    has_heard_majority: AtomicBool,
+    /// A semaphore that is closed when the node stops, which wakes all tasks that wait on it.
+    stop_signal: Semaphore,
 }
 
 impl<E: Env> Service<E> {
@@ -105,33 +105,33 @@ impl<E: Env> Service<E> {
         let (env, identity) = (parts.env.clone(), parts.identity);
         let ephemeral = Ephemeral::start(env, identity, shards.clone(), Arc::clone(&registry), Arc::clone(&counters));
         let service = Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(ServiceInner {
                 parts,
                 shards,
                 registry,
                 ephemeral,
                 challenges: Mutex::default(),
-                sign_ins_elsewhere: Semaphore::new(sign_in::ELSEWHERE_MAX),
+                forwarded_sign_in_permits: Semaphore::new(sign_in::FORWARDED_SIGN_INS_MAX),
                 enrollments: Mutex::default(),
                 tokens: Mutex::default(),
                 counters,
                 started: now::<E>(),
                 config: OnceLock::new(),
                 certificates: InUse::default(),
-                rekeying: tokio::sync::Mutex::default(),
-                quotas: OnceLock::new(),
+                sign_key_lock: tokio::sync::Mutex::default(),
+                rate_limiter: OnceLock::new(),
                 space_quotas: Mutex::default(),
-                watched: Watched::default(),
-                attention: Attention::default(),
+                scrape_state: ScrapeState::default(),
+                attention: AttentionState::default(),
                 presences: Presences::default(),
-                backups: Arc::new(Semaphore::new(cluster::backup::BACKUPS_MAX)),
-                heard: AtomicBool::new(false),
-                running: Semaphore::new(0),
+                backup_permits: Arc::new(Semaphore::new(cluster::backup::CONCURRENT_BACKUPS_MAX)),
+                has_heard_majority: AtomicBool::new(false),
+                stop_signal: Semaphore::new(0),
             }),
         };
         // The peers are part of the service, so they must not keep it alive.
         let (says, hears) = (Arc::downgrade(&service.inner), service.inner.parts.members.clone());
-        let say = move || says.upgrade().map(|inner| Self { inner }.said()).unwrap_or_default();
+        let say = move || says.upgrade().map(|inner| Self { inner }.exchange_message()).unwrap_or_default();
         let tells = Arc::downgrade(&service.inner);
         let urgent = move || tells.upgrade().map(|inner| inner.parts.urgent()).unwrap_or_default();
         peers.exchange_with_all(say, move |said| hears.learn(said.registry.as_ref()), urgent);
@@ -170,7 +170,7 @@ impl<E: Env> Service<E> {
         self.inner.registry.watchers().count()
     }
 
-    /// Has idle subscriptions check whether this node can still serve them.
+    /// Wakes all subscriptions, so that idle ones check whether this node can still serve them.
     pub(crate) fn wake_subscriptions(&self) {
         self.inner.registry.to_all(|| fanout::Item::Lease);
     }
@@ -180,15 +180,15 @@ impl<E: Env> Service<E> {
         self.shards().peers().reachable()
     }
 
-    /// The reason why this node does not know the state of the cluster yet: since its start it has not heard a
-    /// majority of the nodes. A removed node has none, as no node talks to it.
+    /// Returns a reason for not being ready if this node has not heard from a majority of the nodes since its start.
+    /// Returns `None` for a removed node, because no node talks to it.
     pub fn not_heard(&self) -> Option<String> {
-        if self.inner.heard.load(Ordering::Relaxed) || self.inner.parts.members.removed().is_some() {
+        if self.inner.has_heard_majority.load(Ordering::Relaxed) || self.inner.parts.members.removed().is_some() {
             return None;
         }
         let (nodes, heard) = (self.nodes().len(), self.peers_reachable() + 1);
         let is_majority = 2 * heard > nodes;
-        self.inner.heard.fetch_or(is_majority, Ordering::Relaxed);
+        self.inner.has_heard_majority.fetch_or(is_majority, Ordering::Relaxed);
         let obstacles = self.shards().peers().obstacles();
         let reason = |cause: Cause| obstacles.iter().find(|it| it.cause == cause).map(|it| it.text.clone());
         // Under Kubernetes, a node that does not run has no name either.
@@ -209,14 +209,16 @@ impl<E: Env> Service<E> {
         self.inner.certificates.clone()
     }
 
-    /// Hands each leadership of this node to the best other node, and accepts none from then on. Returns the
-    /// failures.
+    /// Hands each group that this node leads to the best other node, and declines new leaderships from then on. Returns
+    /// the failures of the hand-overs that did not succeed.
     pub async fn hand_over(&self) -> Vec<Failure> {
         let shards = self.shards();
         shards.decline_leadership(Some("it is shutting down".into()));
         let leads = |group| shards.group(group).is_ok_and(|it| it.leader() == Some(shards.node()));
-        let transfers =
-            shards.ids().filter(|&group| leads(group)).map(|group| async move { (group, shards.give_up(group).await) });
+        let transfers = shards
+            .ids()
+            .filter(|&group| leads(group))
+            .map(|group| async move { (group, shards.give_up_leadership(group).await) });
         let moved = futures::future::join_all(transfers).await;
         // The regular spreading of leaderships may have moved a group first.
         moved.into_iter().filter(|(group, _)| leads(*group)).filter_map(|(_, moved)| moved.err()).collect()
@@ -224,28 +226,28 @@ impl<E: Env> Service<E> {
 
     /// Refuses new requests with `Draining` and ends all subscriptions, which the clients resume elsewhere.
     pub fn stop(&self) {
-        self.inner.running.close();
+        self.inner.stop_signal.close();
         self.inner.ephemeral.stop();
     }
 
     /// Resolves when the node stops.
     pub async fn stopped(&self) {
-        drop(self.inner.running.acquire().await);
+        drop(self.inner.stop_signal.acquire().await);
     }
 
     /// Fails when the node is stopping.
     pub fn check_running(&self) -> Outcome<()> {
-        if self.inner.running.is_closed() { Err(self.draining()) } else { Ok(()) }
+        if self.inner.stop_signal.is_closed() { Err(self.draining_failure()) } else { Ok(()) }
     }
 
-    fn draining(&self) -> Failure {
+    fn draining_failure(&self) -> Failure {
         let node = self.node();
         let why = self.inner.parts.members.removed().unwrap_or_else(|| format!("node {node} is shutting down"));
         Failure::new(ErrorCode::Draining, format!("{why}; use another node"))
     }
 
-    /// The message that this node sends its peers each second.
-    fn said(&self) -> Exchange {
+    /// Builds the message with this node's clock, status and registry, which it sends to its peers each second.
+    fn exchange_message(&self) -> Exchange {
         Exchange {
             now_ms: self.inner.parts.env.clock().now_ms(),
             status: Some(self.local_status()),
@@ -258,7 +260,8 @@ impl<E: Env> Service<E> {
         self.inner.parts.identity.node
     }
 
-    /// The time of day: this node's clock, limited to what most clocks allow.
+    /// Returns the current time in Unix milliseconds: this node's wall clock, clamped to within the tolerated skew of
+    /// most clocks.
     fn now_ms(&self) -> u64 {
         self.shards().time_ms()
     }
@@ -273,7 +276,7 @@ impl<E: Env> Responder for Service<E> {
             Request::Inspect(inspect) => self.serve_inspect(inspect).await,
             Request::Exchange(said) => {
                 self.shards().peers().heard_from(peer, said);
-                Response::Exchange(self.said())
+                Response::Exchange(self.exchange_message())
             }
             Request::MembershipQuery(query) => self.shards().serve_membership_query(GroupId(query.group)),
             Request::MembershipChange(change) => self.shards().serve_membership_change(change).await,

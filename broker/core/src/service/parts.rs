@@ -1,4 +1,4 @@
-//! The parts that a node gives to its service.
+//! The dependencies that a node passes to its service.
 
 use std::sync::Arc;
 
@@ -12,24 +12,24 @@ use unibus_raft_store::{Identity, Store};
 use crate::cluster::members::Members;
 use crate::cluster::peer::exchange::Urgent;
 
-/// The parts of a [`Service`](super::Service).
+/// The dependencies from which a [`Service`](super::Service) is built.
 pub struct ServiceParts<E: Env> {
-    /// Clock, randomness, tasks, network.
+    /// The environment that provides the clock, randomness, tasks and network.
     pub env: E,
-    /// All groups of this node, opened.
+    /// The opened store, with all Raft groups of this node.
     pub store: Store<E>,
-    /// The cluster, this node and its directory.
+    /// The ids of the cluster, this node and its data directory.
     pub identity: Identity,
     /// The planned nodes, including this one: the peers to connect to, and the answer to `GetTopology` until meta has
     /// a registry.
     pub nodes: Vec<PlannedNode>,
-    /// Countersigns tokens for as long as the registry has its public half.
+    /// The key that countersigns sign-in tokens, for as long as the registry of nodes has its public half.
     pub sign_key: SigningKey,
     /// Version of the program, for `GetStatus`.
     pub version: String,
     /// Membership of the cluster.
     pub members: Arc<Members<E>>,
-    /// Measurements of the node itself.
+    /// The source of the node's readiness and disk usage.
     pub vitals: Arc<dyn Vitals>,
 }
 
@@ -43,13 +43,13 @@ impl<E: Env> ServiceParts<E> {
 pub trait Vitals: Send + Sync + 'static {
     /// Size of the data directory in bytes.
     fn disk_used_bytes(&self) -> u64;
-    /// Free space there in bytes.
+    /// Free space on the disk of the data directory, in bytes.
     fn disk_free_bytes(&self) -> u64;
     /// Duration of the last fsync of the log, in microseconds.
     fn last_fsync_us(&self) -> u64;
     /// The reasons why the node is not ready; empty when it is.
     fn not_ready(&self) -> Vec<String>;
-    /// The measured part of a replica's status: since when it is stale, and its followers.
+    /// Returns a replica's status with only the measured fields set: for how long it has been stale, and its followers.
     fn replica(&self, _group: GroupId) -> ReplicaStatus {
         ReplicaStatus::default()
     }

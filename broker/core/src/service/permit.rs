@@ -1,8 +1,8 @@
 //! Permits: a handler finds a room only through a [`Permit`], and builds an audited command only with an
 //! [`AdminPermit`]. No other module can make either.
 //!
-//! Without any right in it, a room is not found, whether it exists or not. A refusal by the local replica is checked
-//! again after a read barrier.
+//! A caller who has no right in a room gets "not found", whether the room exists or not. A refusal by the local replica
+//! is checked again after a read barrier.
 
 use std::pin::pin;
 
@@ -22,33 +22,33 @@ use unibus_raft_store::env::Env;
 
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// A room in which the caller may take the action that the handler asked for.
+/// Proof that the caller may take a certain action in a room, with the room's id, shard and row.
 #[derive(Clone, Debug)]
 pub(super) struct Permit {
     pub(super) room: RoomId,
     pub(super) shard: GroupId,
     pub(super) row: RoomRow,
-    may: RoomAccess,
+    rights: RoomAccess,
 }
 
 impl Permit {
-    /// The caller's membership.
+    /// Returns the caller's membership in the room; `None` if the caller is not a member.
     pub(super) fn member(&self) -> Option<&MemberRow> {
-        self.may.member.as_ref()
+        self.rights.member.as_ref()
     }
 
-    /// The sequence from which the caller is a member; 0 for others.
-    pub(super) fn since(&self) -> u64 {
+    /// Returns the sequence at which the caller became a member of the room; 0 if the caller is not a member.
+    pub(super) fn member_since_sequence(&self) -> u64 {
         self.member().map_or(0, |member| member.since_sequence)
     }
 
     /// True if the caller may publish a message that is signed under the user key with this fingerprint.
     pub(super) fn accepts_signer(&self, key: &[u8; 32]) -> bool {
-        self.may.decide(Action::Publish, &self.row, key).is_ok()
+        self.rights.decide(Action::Publish, &self.row, key).is_ok()
     }
 }
 
-/// A caller who is an admin of the cluster, or came through the local socket.
+/// Proof that the caller is an admin of the cluster, or came through the node's local socket.
 #[derive(Clone, Copy)]
 pub(super) struct AdminPermit<'a>(&'a Caller);
 
@@ -59,14 +59,14 @@ impl AdminPermit<'_> {
     }
 }
 
-/// A checked [`RoomRef`].
+/// The room that a request names, by id or by subject: a parsed [`RoomRef`].
 #[derive(Clone, Debug)]
-pub(super) enum Wanted {
+pub(super) enum RoomLookup {
     Id(RoomId),
     Subject(Subject),
 }
 
-impl Wanted {
+impl RoomLookup {
     pub(super) fn of(reference: Option<&RoomRef>) -> Outcome<Self> {
         match reference.and_then(|reference| reference.room.as_ref()) {
             Some(room_ref::Room::RoomId(id)) => Ok(Self::Id(RoomId::from_bytes(id)?)),
@@ -75,8 +75,8 @@ impl Wanted {
         }
     }
 
-    /// The id that determines the shard asked for an absent room.
-    fn stand_in(&self) -> RoomId {
+    /// Returns a room id for choosing a shard when the room does not exist: the given id, or a hash of the subject.
+    fn placement_id(&self) -> RoomId {
         match self {
             Self::Id(id) => *id,
             Self::Subject(subject) => {
@@ -87,7 +87,8 @@ impl Wanted {
         }
     }
 
-    /// The same answer for an absent room and for one that the caller may not read.
+    /// Builds the `RoomNotFound` failure, which is the same for an absent room and for a room that the caller may not
+    /// read.
     pub(super) fn not_found(&self) -> Failure {
         let name = match self {
             Self::Id(id) => id.to_string(),
@@ -98,13 +99,13 @@ impl Wanted {
     }
 }
 
-fn revoked(user: &Handle) -> Failure {
+fn revoked_failure(user: &Handle) -> Failure {
     Failure::forbidden(format!("{}; an admin can reinstate it", user_revoked(user)))
 }
 
 impl<E: Env> Service<E> {
-    /// Refuses all but the cluster's admins and the local socket. This node may not know a new admin yet, so it
-    /// refuses nobody without a read barrier.
+    /// Returns an admin permit if the caller is an admin of the cluster or uses the local socket, and fails otherwise.
+    /// A refusal always follows a read barrier, because this node may not know a new admin yet.
     pub(super) async fn admin_permit<'a>(&self, caller: &'a Caller, what: &str) -> Outcome<AdminPermit<'a>> {
         let handle = match caller {
             Caller::Local | Caller::User { role: UserRole::Admin, .. } => return Ok(AdminPermit(caller)),
@@ -118,7 +119,7 @@ impl<E: Env> Service<E> {
         Err(Failure::forbidden(format!("{what}: {handle} is not an admin of the cluster; ask an admin to do this")))
     }
 
-    /// The node and device through which an admin came. Every command that the audit log records has this field.
+    /// Describes the device and node through which an admin's request came, for the `origin` field of audited commands.
     pub(super) fn origin(&self, AdminPermit(caller): AdminPermit<'_>) -> String {
         let node = self.name_of(self.node());
         match caller {
@@ -127,38 +128,47 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// A permit to describe, purge or wipe any room of the local replica.
-    pub(super) fn operator_permit(&self, AdminPermit(caller): AdminPermit<'_>, wanted: &Wanted) -> Option<Permit> {
+    /// Returns a permit with which an admin of the cluster can describe, purge or wipe any room; `None` if the local
+    /// replicas lack the room.
+    pub(super) fn operator_permit(&self, AdminPermit(caller): AdminPermit<'_>, wanted: &RoomLookup) -> Option<Permit> {
         self.look_up(caller.user().ok()?.0, self.locate(wanted)?)
     }
 
-    /// A permit according to the local replica; a refusal is linearizable.
-    pub(super) async fn permit(&self, caller: &Caller, wanted: &Wanted, action: Action) -> Outcome<Permit> {
-        match self.permit_here(caller.user()?.0, wanted, action) {
+    /// Returns a permit for `action` in a room. The local replica suffices to grant it, but a refusal is confirmed
+    /// after a read barrier.
+    pub(super) async fn permit(&self, caller: &Caller, wanted: &RoomLookup, action: Action) -> Outcome<Permit> {
+        match self.local_permit(caller.user()?.0, wanted, action) {
             Some(permit) => Ok(permit),
-            None => self.permit_now(caller, wanted, action).await,
+            None => self.linearizable_permit(caller, wanted, action).await,
         }
     }
 
-    /// A permit according to the local replica alone.
-    pub(super) fn permit_here(&self, user: &Handle, wanted: &Wanted, action: Action) -> Option<Permit> {
+    /// Returns a permit for `action` in a room if the local replicas allow it, without a read barrier.
+    pub(super) fn local_permit(&self, user: &Handle, wanted: &RoomLookup, action: Action) -> Option<Permit> {
         self.look_up(user, self.locate(wanted)?).filter(|permit| self.decide(user, permit, action).is_ok())
     }
 
-    /// A permit to read a room that its shard may have created before this node's directory contains it.
+    /// Returns a permit to read a room, from the local replicas. Searches all shards, because a shard may have created
+    /// the room before this node's directory contains it.
     pub(super) fn find_in_shards(&self, user: &Handle, room: RoomId) -> Option<Permit> {
         let shards = self.shards().ids().filter(|group| !group.is_meta());
-        let places = self.locate(&Wanted::Id(room)).into_iter().chain(shards.map(|shard| (room, shard)));
+        let places = self.locate(&RoomLookup::Id(room)).into_iter().chain(shards.map(|shard| (room, shard)));
         places.filter_map(|place| self.look_up(user, place)).find(|it| self.decide(user, it, Action::Read).is_ok())
     }
 
-    /// A linearizable permit.
-    pub(super) async fn permit_now(&self, caller: &Caller, wanted: &Wanted, action: Action) -> Outcome<Permit> {
+    /// Returns a permit for `action` in a room after read barriers, so that the decision reflects all committed
+    /// changes.
+    pub(super) async fn linearizable_permit(
+        &self,
+        caller: &Caller,
+        wanted: &RoomLookup,
+        action: Action,
+    ) -> Outcome<Permit> {
         let (user, _) = caller.user()?;
         // An absent room takes the same steps as one that the caller may not read, so that not even the time tells
         // them apart.
         let shard_of = |located: Option<(RoomId, GroupId)>| {
-            located.map_or_else(|| self.shards().place_room(wanted.stand_in()), |(_, shard)| shard)
+            located.map_or_else(|| self.shards().place_room(wanted.placement_id()), |(_, shard)| shard)
         };
         let expected = self.locate(wanted);
         let mut in_shard = pin!(maybe_done(self.shards().barrier(shard_of(expected))));
@@ -177,7 +187,8 @@ impl<E: Env> Service<E> {
         } else {
             self.shards().barrier(shard_of(located)).await?;
         }
-        let found = self.permit_here(user, wanted, Action::Find).ok_or_else(|| self.gone(user, wanted))?;
+        let found =
+            self.local_permit(user, wanted, Action::Find).ok_or_else(|| self.no_access_failure(user, wanted))?;
         self.require(user, wanted, found, action)
     }
 
@@ -185,15 +196,21 @@ impl<E: Env> Service<E> {
     pub(super) fn decide(&self, user: &Handle, permit: &Permit, action: Action) -> Result<(), Refusal> {
         // Messages, keyrings and roster events name their user key, which is compared when their signature is verified.
         let mut key = Bytes::new();
-        if permit.may.manage && matches!(action, Action::Moderate | Action::Purge) {
+        if permit.rights.manage && matches!(action, Action::Moderate | Action::Purge) {
             let replica = self.shards().group(permit.shard).map_err(|_| Refusal::NoRight)?;
             key = replica.view(|machine| machine.access(&Principal::User(user.clone())).key_fingerprint);
         }
-        permit.may.decide(action, &permit.row, &key)
+        permit.rights.decide(action, &permit.row, &key)
     }
 
-    /// Extends a permit to another action, or words the refusal.
-    pub(super) fn require(&self, user: &Handle, wanted: &Wanted, permit: Permit, action: Action) -> Outcome<Permit> {
+    /// Returns `permit` if it also allows `action`, and otherwise the failure that explains the refusal.
+    pub(super) fn require(
+        &self,
+        user: &Handle,
+        wanted: &RoomLookup,
+        permit: Permit,
+        action: Action,
+    ) -> Outcome<Permit> {
         let Err(refusal) = self.decide(user, &permit, action) else { return Ok(permit) };
         let subject = &permit.row.subject;
         let message = match action {
@@ -207,20 +224,22 @@ impl<E: Env> Service<E> {
             Action::Purge => format!("purge {subject}: {user} is not an admin of the room; ask one of its admins"),
             _ => format!("{user} is not an admin of room {subject}; ask one of its admins"),
         };
-        Err(self.advise(permit.shard, permit.room, Failure::forbidden(message)))
+        Err(self.advise_if_no_admin(permit.shard, permit.room, Failure::forbidden(message)))
     }
 
-    /// The decision on a right of a user with their current key, and its reason. An absent room is as open as a new one.
+    /// Returns whether a user, with their current key, has `right` on a subject, and the rule that decides it. A room
+    /// that does not exist is treated like a new room.
     pub(super) async fn explain(&self, user: &Handle, subject: Subject, right: Right) -> Outcome<CheckAccessResponse> {
-        let place = self.locate(&Wanted::Subject(subject.clone()));
+        let place = self.locate(&RoomLookup::Subject(subject.clone()));
         if let Some((_, shard)) = place {
             self.shards().barrier(shard).await?;
         }
-        let (row, may) = place.and_then(|at| self.look_up(user, at)).map(|it| (it.row, it.may)).unwrap_or_default();
+        let (row, rights) =
+            place.and_then(|at| self.look_up(user, at)).map(|it| (it.row, it.rights)).unwrap_or_default();
         let standing = self.shards().meta().view(|machine| machine.standing(user));
-        let target = AccessTarget::of_room(subject.clone(), &row, may.member.as_ref().map(MemberRow::role), right);
+        let target = AccessTarget::of_room(subject.clone(), &row, rights.member.as_ref().map(MemberRow::role), right);
         let rule = decide(right, &target, &standing);
-        let refusal = Action::of(right).and_then(|it| may.decide(it, &row, &standing.own.key_fingerprint).err());
+        let refusal = Action::of(right).and_then(|it| rights.decide(it, &row, &standing.own.key_fingerprint).err());
         if rule.allows() && refusal == Some(Refusal::OtherKey) {
             return Ok(CheckAccessResponse { allowed: false, rule: other_key(&row, user.as_str()).message });
         }
@@ -233,15 +252,15 @@ impl<E: Env> Service<E> {
         Ok(CheckAccessResponse { allowed: rule.allows(), rule: rule.to_string() })
     }
 
-    /// The failure for a room that the user does not see: those who had access to a removed room learn that it is
-    /// gone.
-    pub(super) fn gone(&self, user: &Handle, wanted: &Wanted) -> Failure {
+    /// Builds the failure for a room that the user cannot access. A revoked user learns of the revocation, a user who
+    /// had access to a removed room learns of the removal, and all others get "not found".
+    pub(super) fn no_access_failure(&self, user: &Handle, wanted: &RoomLookup) -> Failure {
         // The user may have been revoked during the call.
         if self.shards().meta().view(|machine| machine.user(user)).is_some_and(|it| it.status() == UserStatus::Revoked)
         {
-            return revoked(user);
+            return revoked_failure(user);
         }
-        match self.removed(user, wanted) {
+        match self.removed_room_permit(user, wanted) {
             Some(Permit { row, .. }) => {
                 let message = format!(
                     "room {}: an admin of the room or of the cluster has removed it, with all its messages",
@@ -253,67 +272,82 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// A removed room with the rights that the user had. The directory no longer has it, and its subject may stand
-    /// for another room, so it is found by its id.
-    pub(super) fn removed(&self, user: &Handle, wanted: &Wanted) -> Option<Permit> {
+    /// Returns a permit for a removed room, if the user had any right in it. The room is looked up by id, because the
+    /// directory no longer has it, and its subject may name another room by now.
+    pub(super) fn removed_room_permit(&self, user: &Handle, wanted: &RoomLookup) -> Option<Permit> {
         let room = match wanted {
-            Wanted::Id(room) => *room,
-            Wanted::Subject(_) => self.locate(wanted)?.0,
+            RoomLookup::Id(room) => *room,
+            RoomLookup::Subject(_) => self.locate(wanted)?.0,
         };
-        self.look_up_removed(user, room).filter(|permit| permit.may.any())
+        self.look_up_removed(user, room).filter(|permit| permit.rights.any())
     }
 
-    /// A permit to wipe any removed room.
-    pub(super) fn removed_for_operator(&self, AdminPermit(caller): AdminPermit<'_>, room: RoomId) -> Option<Permit> {
+    /// Returns a permit with which an admin of the cluster can wipe any removed room; `None` if no shard knows the room
+    /// as removed.
+    pub(super) fn removed_room_operator_permit(
+        &self,
+        AdminPermit(caller): AdminPermit<'_>,
+        room: RoomId,
+    ) -> Option<Permit> {
         self.look_up_removed(caller.user().ok()?.0, room)
     }
 
     fn look_up_removed(&self, user: &Handle, room: RoomId) -> Option<Permit> {
         let in_shard = |shard| {
-            let (row, may) =
+            let (row, rights) =
                 self.shards().group(shard).ok()?.view(|machine| machine.removed_room_access(room, user))?;
-            Some(Permit { room, shard, row, may })
+            Some(Permit { room, shard, row, rights })
         };
         self.shards().ids().filter(|group| !group.is_meta()).find_map(in_shard)
     }
 
     /// The failure of a user who has lost the right to read a room.
-    pub(super) fn lost(&self, user: &Handle, shard: GroupId, room: RoomId, wanted: &Wanted) -> Failure {
+    pub(super) fn lost_access_failure(
+        &self,
+        user: &Handle,
+        shard: GroupId,
+        room: RoomId,
+        wanted: &RoomLookup,
+    ) -> Failure {
         let told = self.shards().group(shard).map(|replica| {
             let principal = Principal::User(user.clone());
             replica.view(|machine| machine.access(&principal).status())
         });
         match told {
-            Ok(UserStatus::Revoked) => revoked(user),
-            _ if self.removed(user, &Wanted::Id(room)).is_some() => self.gone(user, &Wanted::Id(room)),
+            Ok(UserStatus::Revoked) => revoked_failure(user),
+            _ if self.removed_room_permit(user, &RoomLookup::Id(room)).is_some() => {
+                self.no_access_failure(user, &RoomLookup::Id(room))
+            }
             _ => wanted.not_found(),
         }
     }
 
-    /// The shard for a roster event whose author is outside the room. The event's own signatures must authorize it.
-    pub(super) fn shard_for_outsider(&self, wanted: &Wanted) -> Option<GroupId> {
+    /// Returns a room's shard without checking any right, for a roster event whose author is not a member. The event's
+    /// own signatures must authorize it.
+    pub(super) fn shard_for_outsider(&self, wanted: &RoomLookup) -> Option<GroupId> {
         Some(self.locate(wanted)?.1)
     }
 
-    /// A room of the local replica with the user's rights, before any decision.
+    /// Reads a room and the user's rights in it from the local replica. The result is not checked against any action
+    /// yet.
     fn look_up(&self, user: &Handle, (room, shard): (RoomId, GroupId)) -> Option<Permit> {
-        let (row, may) = self.shards().group(shard).ok()?.view(|machine| machine.room_access(room, user))?;
-        Some(Permit { room, shard, row, may })
+        let (row, rights) = self.shards().group(shard).ok()?.view(|machine| machine.room_access(room, user))?;
+        Some(Permit { room, shard, row, rights })
     }
 
-    /// Finds room and shard in the local directory.
-    fn locate(&self, wanted: &Wanted) -> Option<(RoomId, GroupId)> {
+    /// Returns a room's id and shard from the local replica of the directory.
+    fn locate(&self, wanted: &RoomLookup) -> Option<(RoomId, GroupId)> {
         self.shards().meta().view(|machine| {
             let room = match wanted {
-                Wanted::Id(room) => *room,
-                Wanted::Subject(subject) => machine.room_of(subject)?,
+                RoomLookup::Id(room) => *room,
+                RoomLookup::Subject(subject) => machine.room_of(subject)?,
             };
             let DirectoryRow { shard, .. } = machine.directory(room)?;
             Some((room, GroupId(shard)))
         })
     }
 
-    /// A room as its members see it.
+    /// Builds the API's description of the permit's room, including the caller's role in it.
     pub(super) fn describe(&self, permit: &Permit) -> Room {
         let replica = self.shards().group(permit.shard).ok();
         let leader = replica.and_then(|replica| replica.leader());
@@ -334,7 +368,7 @@ impl<E: Env> Service<E> {
             epoch: row.epoch,
             created_ms: row.created_ms,
             size_bytes: row.size_bytes,
-            own_role: permit.may.role().into(),
+            own_role: permit.rights.role().into(),
             leader: leader.map_or(0, |leader| leader.0),
             until_acked: row.until_acked,
             keyrings: uses_keyrings(&permit.row),
@@ -352,8 +386,8 @@ mod tests {
 
     #[test]
     fn a_room_reference_is_checked_at_the_door() {
-        let wanted = |room| Wanted::of(Some(&RoomRef { room: Some(room) }));
-        assert!(Wanted::of(None).is_err());
+        let wanted = |room| RoomLookup::of(Some(&RoomRef { room: Some(room) }));
+        assert!(RoomLookup::of(None).is_err());
         assert!(wanted(room_ref::Room::RoomId(vec![1; 15].into())).is_err());
         assert!(wanted(room_ref::Room::Subject("a.*".into())).is_err());
         let found = wanted(room_ref::Room::Subject("ops.dpkg".into())).expect("a subject");

@@ -1,6 +1,6 @@
-//! Operations that span groups, step by step. Creating a room spans two: it is reserved in meta, created in its
-//! shard, and activated in meta. Removing it does too: its shard closes it, and meta forgets it. Each step may be
-//! repeated and may arrive late; the leader of meta completes interrupted operations.
+//! Runs operations that span several Raft groups as a series of steps. A new room is reserved in meta, created in its
+//! shard, and then activated in meta. A removed room is closed in its shard, and then deleted from meta. Each step may
+//! be repeated and may arrive late; the leader of meta completes interrupted operations.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,15 +17,16 @@ use unibus_raft_store::env::{Env, pause};
 use super::check::unexpected;
 use super::{Outcome, Service};
 
-/// Pause between two rounds over pending rooms. A room is taken up when it was seen twice: until then its creating
-/// call may still be at work.
-const PERIOD: Duration = Duration::from_secs(2);
-/// Most rooms in one round.
-const LOOK: usize = 256;
+/// Pause between two rounds of completing interrupted operations. An operation is resumed only when two rounds have
+/// seen it pending, because until then its original call may still be running.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of pending rooms that one round reads from a group.
+const ROOMS_PER_ROUND_MAX: usize = 256;
 
 impl<E: Env> Service<E> {
-    /// Takes a room through all steps; returns true if this call created it.
-    pub(super) async fn make_room(
+    /// Creates a room: reserves it in meta, creates it in its shard, and activates it. Returns true if this call
+    /// created the room.
+    pub(super) async fn run_room_creation(
         &self,
         room: RoomId,
         subject: &Subject,
@@ -48,8 +49,8 @@ impl<E: Env> Service<E> {
         Ok(reserved.created || created)
     }
 
-    /// Completes the creation that has reserved a subject. A caller who is told that the room exists must also find it,
-    /// although the call that creates it is still at work, or was interrupted.
+    /// Completes the creation of the room that has reserved `subject`. A caller who is told that the room exists must
+    /// also find it, even if the call that creates it is still running or was interrupted.
     async fn complete_reserved(&self, subject: &Subject) -> Outcome<()> {
         self.shards().barrier(GroupId::META).await?;
         let reserved = self.shards().meta().view(|machine| {
@@ -71,7 +72,7 @@ impl<E: Env> Service<E> {
         event: Signed,
         actor: ActorProof,
     ) -> Outcome<bool> {
-        let create = RoomCreate { event: Some(event), actor: Some(actor), until_acked: self.follows_until_acked() };
+        let create = RoomCreate { event: Some(event), actor: Some(actor), until_acked: self.supports_until_acked() };
         let created = match self.shards().propose_and_see(shard, Command::RoomCreate(create)).await {
             Ok((_, Reply::Room(reply))) => reply.created,
             Ok((_, other)) => return Err(unexpected("room create", &other)),
@@ -122,7 +123,7 @@ impl<E: Env> Service<E> {
         let mut waiting = BTreeSet::new();
         for shard in self.shards().ids().filter(|group| !group.is_meta()) {
             let Ok(replica) = self.shards().group(shard) else { continue };
-            for room in replica.view(|machine| machine.pending_removals(LOOK)) {
+            for room in replica.view(|machine| machine.pending_removals(ROOMS_PER_ROUND_MAX)) {
                 if !seen.contains(&room) {
                     waiting.insert(room);
                     continue;
@@ -142,7 +143,7 @@ impl<E: Env> Service<E> {
         let (mut seen, mut told, mut revoked) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         let mut removed = BTreeSet::new();
         loop {
-            pause::<E>(PERIOD).await;
+            pause::<E>(RECONCILE_INTERVAL).await;
             let meta = self.shards().meta();
             if meta.leader() != Some(self.node()) {
                 (seen, told, revoked) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
@@ -150,24 +151,24 @@ impl<E: Env> Service<E> {
                 continue;
             }
             self.raise_level().await;
-            if let Err(failure) = self.raise_shards().await {
+            if let Err(failure) = self.raise_shard_levels().await {
                 tracing::debug!(%failure, "a shard has not recorded the cluster's feature level yet");
             }
             self.finish_fences(&mut told).await;
             self.finish_revocations(&mut revoked).await;
             self.finish_removals(&mut removed).await;
-            let pending = meta.view(|machine| machine.pending_rooms(LOOK));
+            let pending = meta.view(|machine| machine.pending_rooms(ROOMS_PER_ROUND_MAX));
             let waiting: BTreeSet<RoomId> = pending.iter().map(|(room, _)| *room).collect();
             for (room, row) in pending {
                 if seen.contains(&room) {
-                    self.finish(room, row).await;
+                    self.finish_creation(room, row).await;
                 }
             }
             seen = waiting;
         }
     }
 
-    async fn finish(&self, room: RoomId, row: DirectoryRow) {
+    async fn finish_creation(&self, room: RoomId, row: DirectoryRow) {
         let DirectoryRow { shard, event: Some(event), actor: Some(actor), .. } = row else { return };
         match self.create_and_activate(room, GroupId(shard), event, actor).await {
             Ok(_) => tracing::info!(%room, "finished the interrupted creation of a room"),

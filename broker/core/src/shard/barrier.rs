@@ -19,31 +19,32 @@ use crate::failure::Failure;
 
 /// Pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// Part of the patience kept in reserve, so that the answer itself arrives in time.
-const ANSWER_RESERVE: Duration = Duration::from_millis(100);
+/// Part of a read barrier's timeout that is reserved for the response to reach the caller in time.
+const RESPONSE_TIME_RESERVE: Duration = Duration::from_millis(100);
 
-/// The shared barrier rounds of one group.
+/// The callers that wait for a read barrier in one group. Concurrent callers share one round.
 pub(super) type Barrier = Rounds<oneshot::Sender<Result<(), Failure>>>;
 
 impl<E: Env> Shards<E> {
-    /// Waits until this node has applied everything committed before the call. Fails with `NoLeader` within 2 s, plus the
-    /// allowance for distance, when no quorum confirms it.
+    /// Waits until this node has applied everything that `group` committed before the call. Fails with `NoLeader`
+    /// within 2 s, plus the allowance for network latency, if no quorum confirms the read.
     pub async fn barrier(&self, group: GroupId) -> Result<(), Failure> {
         let (done, waiting) = oneshot::channel();
         if self.slot(group)?.barrier.join(done) {
             let shards = self.clone();
             spawn::<E>(async move { shards.run_rounds(group).await });
         }
-        let mut deadline = Deadline::<E>::after(PROPOSE_PATIENCE - ANSWER_RESERVE / 2 + self.peers().allowance());
-        match deadline.run(waiting, || self.moved_at(group)).await {
+        let mut deadline =
+            Deadline::<E>::after(PROPOSE_PATIENCE - RESPONSE_TIME_RESERVE / 2 + self.peers().allowance());
+        match deadline.run(waiting, || self.last_replication_progress(group)).await {
             Some(Ok(result)) => result,
-            _ => Err(self.unread(group)),
+            _ => Err(self.read_timeout_failure(group)),
         }
     }
 
-    /// As [`barrier`](Self::barrier), for a replica that may lag by as much as `patience`.
+    /// Like [`barrier`](Self::barrier), with `patience` as the timeout, for a replica that may lag by that much.
     pub async fn barrier_within(&self, group: GroupId, patience: Duration) -> Result<(), Failure> {
-        self.round(group, patience).await
+        self.run_barrier_round(group, patience).await
     }
 
     /// Runs the barriers of several groups concurrently.
@@ -57,7 +58,7 @@ impl<E: Env> Shards<E> {
         let round = |waiters: Vec<oneshot::Sender<_>>| {
             let shards = self.clone();
             async move {
-                let result = shards.round(group, PROPOSE_PATIENCE).await;
+                let result = shards.run_barrier_round(group, PROPOSE_PATIENCE).await;
                 for waiter in waiters {
                     drop(waiter.send(result.clone()));
                 }
@@ -66,8 +67,8 @@ impl<E: Env> Shards<E> {
         slot.barrier.run::<E, _>(|| self.peers().round_trip(), |waiter| !waiter.is_closed(), round).await;
     }
 
-    async fn round(&self, group: GroupId, patience: Duration) -> Result<(), Failure> {
-        let deadline = Deadline::after(patience - ANSWER_RESERVE + self.peers().allowance());
+    async fn run_barrier_round(&self, group: GroupId, patience: Duration) -> Result<(), Failure> {
+        let deadline = Deadline::after(patience - RESPONSE_TIME_RESERVE + self.peers().allowance());
         let mut hint = None;
         loop {
             let left = deadline.remaining();
@@ -76,7 +77,7 @@ impl<E: Env> Shards<E> {
             }
             match timeout::<E, _>(left, self.read_index(group, hint.take(), left)).await {
                 Some(Ok(index)) => {
-                    self.wait_read(group, index, deadline).await?;
+                    self.wait_for_read_index(group, index, deadline).await?;
                     self.slot(group)?.staleness.prove_current();
                     return Ok(());
                 }
@@ -87,8 +88,9 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    /// The failure of a read that got no answer in time.
-    fn unread(&self, group: GroupId) -> Failure {
+    /// Builds the failure for a read barrier that has timed out: `Overloaded` if this node is catching up, and
+    /// otherwise `NoLeader`.
+    fn read_timeout_failure(&self, group: GroupId) -> Failure {
         let Ok(replica) = self.group(group) else { return self.no_leader(group) };
         let status = replica.status();
         let missing = status.committed_index.saturating_sub(status.applied_index);
@@ -96,7 +98,7 @@ impl<E: Env> Shards<E> {
             return self.no_leader(group);
         }
         let node = self.node();
-        behind(Failure::new(
+        as_overloaded(Failure::new(
             ErrorCode::Overloaded,
             format!(
                 "read: group {group}: node {node} is catching up, and must apply {missing} more log entries \
@@ -105,18 +107,18 @@ impl<E: Env> Shards<E> {
         ))
     }
 
-    /// Waits until this node has applied `index`. Gives up early while the node takes no entries for want of disk
+    /// Waits until this node has applied `index`. Gives up early if the node cannot store new entries for lack of disk
     /// space.
-    async fn wait_read(&self, group: GroupId, index: u64, deadline: Deadline<E>) -> Result<(), Failure> {
-        let deadline = if self.starved().is_some() { Deadline::after(STARVED_PATIENCE) } else { deadline };
+    async fn wait_for_read_index(&self, group: GroupId, index: u64, deadline: Deadline<E>) -> Result<(), Failure> {
+        let deadline = if self.starved().is_some() { Deadline::after(DISK_FULL_APPLY_TIMEOUT) } else { deadline };
         match (self.wait_applied_until(group, index, deadline).await, self.starved()) {
             (Ok(()), _) => Ok(()),
             (Err(_), Some(why)) => Err(Failure::new(ErrorCode::Draining, format!("read: {why}"))),
-            (Err(failure), None) => Err(behind(failure)),
+            (Err(failure), None) => Err(as_overloaded(failure)),
         }
     }
 
-    /// The read index of the group. The error is the leader to ask instead, if it is known.
+    /// Gets the group's Raft read index from its leader. On failure, returns the node to ask next, if one is known.
     async fn read_index(&self, group: GroupId, hint: Option<NodeId>, left: Duration) -> Result<u64, Option<NodeId>> {
         let replica = self.group(group).map_err(|_| None)?;
         let leader = hint.or_else(|| replica.leader()).ok_or(None)?;
@@ -134,7 +136,7 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    /// Answers a peer's request for a read index; only a leader can.
+    /// Answers a peer's request for a Raft read index, which succeeds only if this node leads the group.
     pub(crate) async fn serve_read_index(&self, peer: NodeId, ReadIndex { group, vote }: ReadIndex) -> Response {
         let replica = match self.group(GroupId(group)) {
             Ok(replica) => replica,
@@ -151,10 +153,11 @@ impl<E: Env> Shards<E> {
     }
 }
 
-/// Wait for a node that takes no entries: it may still have applied the index.
-const STARVED_PATIENCE: Duration = Duration::from_millis(100);
+/// Timeout for applying a read index on a node that has no disk space for new entries. The node may already have the
+/// entry.
+const DISK_FULL_APPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Marks a failed read as `Overloaded`, to be retried: it had no effect.
-fn behind(failure: Failure) -> Failure {
+/// Changes the code of a failed read to `Overloaded`, so that the client retries. A failed read has no effect.
+fn as_overloaded(failure: Failure) -> Failure {
     Failure { code: ErrorCode::Overloaded, retry_after: Some(RETRY_PAUSE * 10), ..failure }
 }

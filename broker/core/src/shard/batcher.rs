@@ -1,8 +1,9 @@
 //! Combines the publishes of a shard into log entries.
 //!
-//! A batch leaves at once while few of its shard are in flight (`window::depth`); otherwise when one returns, or
-//! when it is full. There is no timer: under light load nothing waits, under heavy load the entries grow. While the
-//! `Window` is full, only small publishes leave. One task per shard proposes, so batches enter the log in order.
+//! A batch is proposed at once while its shard has few batches in flight (`window::pipeline_depth`). Otherwise it is
+//! proposed when another batch completes, or when it is full. There is no timer: under light load nothing waits, and
+//! under heavy load the entries grow. While the `Window` is full, only small publishes are proposed. One task per shard
+//! proposes, so batches enter the log in order.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
@@ -20,27 +21,28 @@ use unibus_proto::v1::PublishOutcome;
 use unibus_raft_store::Group;
 use unibus_raft_store::env::{Env, InstantOf};
 
-use super::budget::Reserved;
+use super::budget::BudgetReservation;
 use super::window::{self, Admission, Window};
 use super::{Shards, entries};
 use crate::failure::Failure;
 use crate::spans::{Spans, TARGET};
 
 /// Overhead charged to the budget for each waiting publish, beside its bytes.
-const OVERHEAD_BYTES: usize = 512;
-/// Largest publish that passes a full window: an eighth of a second at 1 Mbit/s.
-const SMALL_BYTES: usize = 16 << 10;
-/// Maximum number of publishes that a small one passes, which bounds the search for it.
-const PASSED_MAX: usize = 256;
+const PUBLISH_OVERHEAD_BYTES: usize = 512;
+/// Maximum size of a publish that may overtake the queue while the window is full. Sending it takes an eighth of a
+/// second at 1 Mbit/s.
+const SMALL_PUBLISH_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of queued publishes that a small publish may overtake. It bounds the search for small publishes.
+const OVERTAKEN_PUBLISHES_MAX: usize = 256;
 
-/// The committed outcome of a group of messages.
+/// The committed outcome of the messages of one publish request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Published {
-    /// Covers each message once, in order.
+    /// The outcomes of the messages, in order. Each message is covered by exactly one outcome.
     pub outcomes: Vec<PublishOutcome>,
-    /// Index of the entry.
+    /// Index of the Raft log entry that contains the messages.
     pub(crate) index: u64,
-    /// Log time of the entry.
+    /// Log time of the Raft log entry that contains the messages, in milliseconds.
     pub at_ms: u64,
     /// The shard's current leader, if known.
     pub leader: Option<NodeId>,
@@ -48,31 +50,32 @@ pub struct Published {
     pub voters: u32,
 }
 
-/// A group of messages that waits for its entry.
-pub(super) struct Waiting {
+/// A publish request that is queued until it is proposed in a batch.
+pub(super) struct QueuedPublish {
     group: PublishGroup,
     bytes: usize,
     answer: oneshot::Sender<Result<Published, Failure>>,
     spans: Spans,
-    /// The time until the group is taken into a batch.
-    _queued: Spans,
-    _reserved: Reserved,
+    /// The tracing spans that measure the time in the queue. They end when the request is taken into a batch.
+    _queue_spans: Spans,
+    _reserved: BudgetReservation,
 }
 
 /// Sends publishes to the task that batches them for a shard.
-pub(super) struct Batcher(mpsc::UnboundedSender<Waiting>);
+pub(super) struct Batcher(mpsc::UnboundedSender<QueuedPublish>);
 
 impl Batcher {
-    /// Creates the sender and the queue that its driver reads. The node's byte budget bounds the queue.
-    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<Waiting>) {
+    /// Creates the sender, and the receiver for the task that proposes the batches. The channel is unbounded, because
+    /// the node's byte budget limits what is queued.
+    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<QueuedPublish>) {
         let (tx, rx) = mpsc::unbounded_channel();
         (Self(tx), rx)
     }
 }
 
 impl<E: Env> Shards<E> {
-    /// Queues messages of a producer immediately, behind its earlier ones; the returned future waits for their
-    /// outcome. The steps on the way get spans within `spans`.
+    /// Queues a producer's messages immediately, behind its earlier ones. The returned future waits for their outcome.
+    /// Queueing and committing are traced as children of `spans`.
     pub fn publish(
         &self,
         shard: GroupId,
@@ -80,19 +83,20 @@ impl<E: Env> Shards<E> {
         spans: &Spans,
     ) -> Result<impl Future<Output = Result<Published, Failure>> + Send + 'static + use<E>, Failure> {
         let bytes = group.encoded_len();
-        let _reserved = self.inner.budget.reserve(bytes + OVERHEAD_BYTES)?;
+        let _reserved = self.inner.budget.reserve(bytes + PUBLISH_OVERHEAD_BYTES)?;
         let (answer, answered) = oneshot::channel();
         let stopping = || Failure::new(ErrorCode::Draining, "publish: this node is stopping; use another node");
         let spans = spans.clone();
-        let _queued = spans.step(|publish| tracing::debug_span!(target: TARGET, parent: publish, "queue", %shard));
-        let waiting = Waiting { group, bytes, answer, spans, _queued, _reserved };
+        let _queue_spans = spans.step(|publish| tracing::debug_span!(target: TARGET, parent: publish, "queue", %shard));
+        let waiting = QueuedPublish { group, bytes, answer, spans, _queue_spans, _reserved };
         self.slot(shard)?.batcher.0.send(waiting).map_err(|_| stopping())?;
         Ok(async move { answered.await.unwrap_or_else(|_| Err(stopping())) })
     }
 }
 
-/// Takes the next batch off the queue: as many groups as fit an entry and `room` bytes, at least one.
-fn next_batch(queue: &mut VecDeque<Waiting>, room: usize) -> Vec<Waiting> {
+/// Takes the next batch off the queue: as many publishes as fit into one log entry and into `room` bytes, but at least
+/// one.
+fn next_batch(queue: &mut VecDeque<QueuedPublish>, room: usize) -> Vec<QueuedPublish> {
     let (mut bytes, mut messages, mut batch) = (0, 0, Vec::new());
     while let Some(next) = queue.front() {
         bytes += next.bytes;
@@ -105,14 +109,16 @@ fn next_batch(queue: &mut VecDeque<Waiting>, room: usize) -> Vec<Waiting> {
     batch
 }
 
-/// Takes up to `room` bytes of small publishes off the queue. None passes an earlier one of its own producer.
-fn passing_batch(queue: &mut VecDeque<Waiting>, mut room: usize) -> Vec<Waiting> {
+/// Takes up to `room` bytes of small publishes off the queue, overtaking larger ones. A publish never overtakes an
+/// earlier one of the same producer.
+fn next_overtaking_batch(queue: &mut VecDeque<QueuedPublish>, mut room: usize) -> Vec<QueuedPublish> {
     let mut batch = Vec::new();
     let mut messages = 0;
     let mut passed = 0;
     let mut passed_producers = BTreeSet::new();
-    while let Some(next) = queue.get(passed).filter(|_| passed < PASSED_MAX) {
-        let fits = next.bytes <= room.min(SMALL_BYTES) && messages + next.group.messages.len() <= ENTRY_MESSAGES_MAX;
+    while let Some(next) = queue.get(passed).filter(|_| passed < OVERTAKEN_PUBLISHES_MAX) {
+        let fits = next.bytes <= room.min(SMALL_PUBLISH_BYTES_MAX)
+            && messages + next.group.messages.len() <= ENTRY_MESSAGES_MAX;
         if next.answer.is_closed() {
             // The caller has given up and will retry. A thin link should not carry both copies.
             queue.remove(passed);
@@ -128,8 +134,8 @@ fn passing_batch(queue: &mut VecDeque<Waiting>, mut room: usize) -> Vec<Waiting>
     batch
 }
 
-/// Returns true if the queue fills a batch.
-fn is_full(queue: &VecDeque<Waiting>) -> bool {
+/// Returns true if the queue holds enough bytes or messages for a full batch.
+fn fills_batch(queue: &VecDeque<QueuedPublish>) -> bool {
     let (mut bytes, mut messages) = (0, 0);
     queue.iter().any(|waiting| {
         bytes += waiting.bytes;
@@ -139,24 +145,27 @@ fn is_full(queue: &VecDeque<Waiting>) -> bool {
 }
 
 /// Proposes the batches of one shard until the queue closes.
-pub(super) async fn drive<E: Env>(shards: Shards<E>, shard: GroupId, waiting: mpsc::UnboundedReceiver<Waiting>) {
+pub(super) async fn drive<E: Env>(shards: Shards<E>, shard: GroupId, waiting: mpsc::UnboundedReceiver<QueuedPublish>) {
     let propose = |batch| propose(shards.clone(), shard, batch);
     run::<E, _>(waiting, || shards.peers().round_trip(), propose).await;
 }
 
 async fn run<E: Env, F: Future<Output = bool>>(
-    waiting: mpsc::UnboundedReceiver<Waiting>,
+    waiting: mpsc::UnboundedReceiver<QueuedPublish>,
     round_trip: impl Fn() -> Duration,
-    mut propose: impl FnMut(Vec<Waiting>) -> F,
+    mut propose: impl FnMut(Vec<QueuedPublish>) -> F,
 ) {
     let shared = &Mutex::new(Window::<InstantOf<E>>::new());
-    let take = |queue: &mut VecDeque<Waiting>, in_flight| {
+    let take = |queue: &mut VecDeque<QueuedPublish>, in_flight| {
         let round_trip = round_trip();
         let mut window = shared.lock();
-        let (admission, batch) = match window.room(Admission::InTurn, round_trip) {
-            0 => (Admission::Passing, passing_batch(queue, window.room(Admission::Passing, round_trip))),
-            room if in_flight < window::depth(round_trip) || is_full(queue) => {
-                (Admission::InTurn, next_batch(queue, room))
+        let (admission, batch) = match window.available_bytes(Admission::InOrder, round_trip) {
+            0 => (
+                Admission::Overtaking,
+                next_overtaking_batch(queue, window.available_bytes(Admission::Overtaking, round_trip)),
+            ),
+            room if in_flight < window::pipeline_depth(round_trip) || fills_batch(queue) => {
+                (Admission::InOrder, next_batch(queue, room))
             }
             _ => return None,
         };
@@ -165,18 +174,18 @@ async fn run<E: Env, F: Future<Output = bool>>(
         }
 
         let bytes = batch.iter().map(|waiting| waiting.bytes).sum();
-        window.enter(admission, bytes, queue.is_empty());
+        window.record_proposed(admission, bytes, queue.is_empty());
         let proposal = propose(batch);
         Some(async move {
             let is_committed = proposal.await;
-            shared.lock().leave(admission, bytes, is_committed);
+            shared.lock().record_finished(admission, bytes, is_committed);
         })
     };
     entries::drive(waiting, take).await;
 }
 
 /// Proposes a batch and answers its publishes. Returns true if it was committed.
-async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<Waiting>) -> bool {
+async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<QueuedPublish>) -> bool {
     let publishes = batch.len();
     let commit = |publish: &Span| tracing::debug_span!(target: TARGET, parent: publish, "commit", %shard, publishes);
     let (groups, answers): (Vec<_>, Vec<_>) = batch
@@ -191,7 +200,7 @@ async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<Waiting>)
             let replica = shards.group(shard).ok();
             let leader = replica.and_then(Group::leader);
             let voters = replica.map_or(0, Group::voter_count) as u32;
-            split(committed.reply, committed.index, leader, voters, answers.len())
+            split_reply(committed.reply, committed.index, leader, voters, answers.len())
         }
         Err(failure) => vec![Err(failure); answers.len()],
     };
@@ -201,8 +210,8 @@ async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<Waiting>)
     is_committed
 }
 
-/// Splits the reply to a batch into one result per group.
-fn split(
+/// Splits the state machine's reply to a batch into one result for each of its `groups` publish requests.
+fn split_reply(
     reply: log::Reply,
     index: u64,
     leader: Option<NodeId>,
@@ -226,25 +235,28 @@ mod tests {
     use unibus_raft_store::testing::TestEnv;
 
     use super::*;
-    use crate::shard::budget::Budget;
+    use crate::shard::budget::ByteBudget;
 
-    fn waiting(messages: usize, body: usize) -> (Waiting, oneshot::Receiver<Result<Published, Failure>>) {
+    fn waiting(messages: usize, body: usize) -> (QueuedPublish, oneshot::Receiver<Result<Published, Failure>>) {
         let message = OutgoingMessage { body: vec![0; body].into(), ..OutgoingMessage::default() };
         let group = PublishGroup { messages: vec![message; messages], ..PublishGroup::default() };
         let (answer, answered) = oneshot::channel();
-        let _reserved = Budget::of_publishes().reserve(1).expect("an empty budget");
+        let _reserved = ByteBudget::of_publishes().reserve(1).expect("an empty budget");
         let spans = Spans::join(&[], |_| Span::none());
-        (Waiting { bytes: group.encoded_len(), group, answer, _queued: spans.clone(), spans, _reserved }, answered)
+        (
+            QueuedPublish { bytes: group.encoded_len(), group, answer, _queue_spans: spans.clone(), spans, _reserved },
+            answered,
+        )
     }
 
     #[test]
     fn a_batch_takes_what_fits_and_at_least_one_group() {
         let mut queue: VecDeque<_> = (0..5).map(|_| waiting(ENTRY_MESSAGES_MAX * 2 / 5, 1).0).collect();
-        assert!(is_full(&queue));
+        assert!(fills_batch(&queue));
         assert_eq!(next_batch(&mut queue, usize::MAX).len(), 2, "a third would be too many messages");
         let mut queue: VecDeque<_> = [waiting(1, ENTRY_BYTES_TARGET + 1).0, waiting(1, 1).0].into();
         assert_eq!(next_batch(&mut queue, usize::MAX).len(), 1, "one larger than the target goes alone");
-        assert!(!is_full(&queue));
+        assert!(!fills_batch(&queue));
         assert_eq!(next_batch(&mut queue, usize::MAX).len(), 1);
         assert!(next_batch(&mut queue, usize::MAX).is_empty());
     }
@@ -258,7 +270,7 @@ mod tests {
         let driving = run::<TestEnv, _>(
             rx,
             || Duration::ZERO,
-            |batch: Vec<Waiting>| {
+            |batch: Vec<QueuedPublish>| {
                 sizes.lock().push(batch.len());
                 let gate = gates.next();
                 async move { gate.expect("three batches").await.is_err() }
@@ -287,7 +299,7 @@ mod tests {
     async fn proposed(round_trip: Duration, publishes: &[(u8, usize)]) -> Vec<u8> {
         let (batcher, rx) = Batcher::new();
         let mut producers = Vec::new();
-        let propose = |batch: Vec<Waiting>| {
+        let propose = |batch: Vec<QueuedPublish>| {
             producers.extend(batch.iter().map(|waiting| waiting.group.producer_id[0]));
             std::future::pending()
         };
@@ -321,7 +333,7 @@ mod tests {
     fn an_abandoned_publish_does_not_wait_for_a_full_window() {
         let (retry, _caller) = waiting(1, 256 << 10);
         let mut queue: VecDeque<_> = [waiting(1, 256 << 10).0, retry].into();
-        assert!(passing_batch(&mut queue, 0).is_empty());
+        assert!(next_overtaking_batch(&mut queue, 0).is_empty());
         assert_eq!(queue.iter().map(|waiting| waiting.answer.is_closed()).collect::<Vec<_>>(), [false]);
     }
 
@@ -332,8 +344,8 @@ mod tests {
         };
         let groups = vec![outcome(1), outcome(7)];
         let reply = log::Reply { at_ms: 9, reply: Some(Reply::Publish(log::PublishReply { groups })) };
-        let results = split(reply.clone(), 5, Some(NodeId(1)), 3, 2);
+        let results = split_reply(reply.clone(), 5, Some(NodeId(1)), 3, 2);
         assert_eq!(results[1].as_ref().expect("published").outcomes[0].first_number, 7);
-        assert!(split(reply, 5, None, 3, 3).iter().all(Result::is_err));
+        assert!(split_reply(reply, 5, None, 3, 3).iter().all(Result::is_err));
     }
 }

@@ -1,8 +1,8 @@
 //! Log time: the time that a group's leader stamps on proposals. Ages and waits are measured in log time, so that all
 //! replicas decide alike.
 //!
-//! Log time never goes back, and it follows the time that most voters' clocks agree on: a single wrong clock, even
-//! the leader's, moves nothing. The agreed time is carried forward by the clock that nobody sets
+//! Log time never goes back, and it follows the time that most voters' clocks agree on: a single wrong clock, even the
+//! leader's, has no effect. The agreed time advances with the monotonic clock
 //! ([`since_boot`](unibus_raft_store::env::Clock::since_boot)), and only a majority of all voters corrects it.
 //!
 //! A node is *certain* of the agreed time once a majority has confirmed it in both directions. Until then it takes the
@@ -19,36 +19,39 @@ use unibus_proto::limits::CLOCK_SKEW_MAX;
 
 use crate::cluster::peer::exchange::Reading;
 
-/// Largest difference between the leader's clock and the agreed time at which log time still follows the leader.
-const SKEW_MS: u64 = CLOCK_SKEW_MAX.as_millis() as u64;
-/// Difference from which log time is in doubt. A clock that was read over a slow link may be off by another
-/// `SKEW_MS`.
-pub const DOUBT_MS: u64 = 2 * SKEW_MS;
-/// Log time that is ahead runs slower than real time by 1/`SLOWER_BY`. Waits stay close to their stated length, and a
-/// lead of two hours is made up within a day.
-const SLOWER_BY: u32 = 8;
+/// Log time follows the leader's clock only while that is within this many milliseconds of the agreed time.
+const CLOCK_SKEW_MAX_MS: u64 = CLOCK_SKEW_MAX.as_millis() as u64;
+/// Log time is considered wrong ("in doubt") once it is more than this far ahead of the agreed time. The limit is twice
+/// `CLOCK_SKEW_MAX_MS`, because a clock that was read over a slow link may be off by another `CLOCK_SKEW_MAX_MS`.
+pub const DOUBT_MS: u64 = 2 * CLOCK_SKEW_MAX_MS;
+/// Log time that is ahead runs slower than real time by 1/`SLOWDOWN_DIVISOR`. Waits stay close to their stated length,
+/// and a lead of two hours is made up within a day.
+const SLOWDOWN_DIVISOR: u32 = 8;
 
-/// The log clock of one group on this node.
+/// This node's clock for the log time of one group, which is the timestamp that the leader puts on new entries.
 #[derive(Debug, Default)]
-pub struct LogClock(Mutex<Known>);
+pub struct LogClock(Mutex<LogClockState>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct LogClockState {
     /// The time that most voters' clocks last agreed on.
     agreed: Option<Reading>,
-    /// False while `agreed` is only a lower bound.
+    /// True once a majority has confirmed `agreed` in both directions. Until then, `agreed` is only a lower bound.
     is_certain: bool,
-    /// Log time when it was last moved forward.
+    /// The log time at the moment when it was last moved forward.
     log: Reading,
 }
 
 impl LogClock {
-    /// The agreed time at `now`, corrected if a majority of the voters' clocks is before or after it. `None` until a
-    /// majority was heard since this node started.
+    /// Returns the time that most clocks agree on, at `now` (time since boot). It is corrected first if a majority of
+    /// the voters' clocks in `voters_ms` is before or after it. Returns `None` until a majority was heard since this
+    /// node started.
     pub fn agree(&self, now: Duration, voters_ms: Vec<Option<u64>>) -> Option<u64> {
-        let mut known = self.known();
+        let mut known = self.lock_state();
         let carried_ms = known.agreed.map(|agreed| agreed.carried_to(now));
-        let Some((latest_ms, earliest_ms)) = ceiling(&voters_ms).zip(majority(voters_ms)) else { return carried_ms };
+        let Some((latest_ms, earliest_ms)) = ceiling(&voters_ms).zip(majority_floor(voters_ms)) else {
+            return carried_ms;
+        };
         let ms = carried_ms.filter(|_| known.is_certain).map_or(earliest_ms, |ms| ms.clamp(earliest_ms, latest_ms));
         // Each new reading drops a fraction of a millisecond, so frequent ones would stop the time.
         if Some(ms) != carried_ms {
@@ -58,72 +61,74 @@ impl LogClock {
         Some(ms)
     }
 
-    /// The agreed time at `now`, if this node is certain of it.
-    pub(super) fn certain(&self, now: Duration) -> Option<u64> {
-        let known = self.known();
+    /// Returns the time that most clocks agree on, at `now`; `None` until a majority has confirmed it in both
+    /// directions.
+    pub(super) fn certain_agreed_ms(&self, now: Duration) -> Option<u64> {
+        let known = self.lock_state();
         known.agreed.filter(|_| known.is_certain).map(|agreed| agreed.carried_to(now))
     }
 
     /// Takes over the agreed time from a node or group that is certain of it.
-    pub(super) fn adopt(&self, now: Duration, agreed_ms: u64) {
-        let mut known = self.known();
+    pub(super) fn adopt_agreed_time(&self, now: Duration, agreed_ms: u64) {
+        let mut known = self.lock_state();
         known.agreed = Some(Reading { ms: agreed_ms, at: now });
         known.is_certain = true;
     }
 
-    /// Advances to the log time of an applied entry.
+    /// Advances this clock to `log_ms`, such as the log time of an applied entry, unless it is already later.
     pub fn follow(&self, now: Duration, log_ms: u64) {
-        let mut known = self.known();
-        if log_ms > slowed(known.log, now) {
+        let mut known = self.lock_state();
+        if log_ms > extrapolate_slowed(known.log, now) {
             known.log = Reading { ms: log_ms, at: now };
         }
     }
 
-    /// The next stamp, from the leader's clock and the time that most clocks agree on.
+    /// Returns the timestamp for the next log entry, from the leader's wall clock `own_ms` and the time that most
+    /// clocks agree on. Timestamps never decrease.
     pub fn stamp(&self, now: Duration, own_ms: u64, agreed_ms: u64) -> u64 {
         self.follow(now, corrected(own_ms, agreed_ms));
-        slowed(self.known().log, now)
+        extrapolate_slowed(self.lock_state().log, now)
     }
 
     /// This node's estimate of the current log time.
     pub fn estimate(&self, now: Duration) -> u64 {
-        let known = self.known();
-        slowed(known.log, now).max(known.agreed.map_or(0, |agreed| agreed.carried_to(now)))
+        let known = self.lock_state();
+        extrapolate_slowed(known.log, now).max(known.agreed.map_or(0, |agreed| agreed.carried_to(now)))
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn lock_state(&self) -> MutexGuard<'_, LogClockState> {
         self.0.lock()
     }
 }
 
-/// Log time at `now`, if it stays ahead until then.
-fn slowed(log: Reading, now: Duration) -> u64 {
+/// Extrapolates the reading `log` to `now`, at the reduced rate of a log time that is ahead of real time.
+fn extrapolate_slowed(log: Reading, now: Duration) -> u64 {
     let age = log.age(now);
-    log.ms.saturating_add((age - age / SLOWER_BY).as_millis() as u64)
+    log.ms.saturating_add((age - age / SLOWDOWN_DIVISOR).as_millis() as u64)
 }
 
 /// The latest time that a majority of clocks has reached. An unknown clock counts as having reached none.
-fn majority(mut clocks: Vec<Option<u64>>) -> Option<u64> {
+fn majority_floor(mut clocks: Vec<Option<u64>>) -> Option<u64> {
     clocks.sort_unstable_by(|a, b| b.cmp(a));
     clocks.get(clocks.len() / 2).copied().flatten()
 }
 
-/// The earliest time that a majority of clocks has not passed. An unknown clock counts as having passed all, so a single
-/// clock that is behind never lowers the result.
+/// The earliest time that a majority of clocks has not passed. An unknown clock counts as having passed all, so a
+/// single clock that is behind never lowers the result.
 pub fn ceiling(clocks: &[Option<u64>]) -> Option<u64> {
     let mut known: Vec<_> = clocks.iter().flatten().copied().collect();
     known.sort_unstable();
     known.get(clocks.len() / 2).copied()
 }
 
-/// The time of a node's own clock, limited to what most clocks allow.
+/// Returns a node's wall clock `own_ms`, clamped to within the tolerated clock skew of the agreed time.
 pub fn corrected(own_ms: u64, agreed_ms: u64) -> u64 {
-    own_ms.clamp(agreed_ms.saturating_sub(SKEW_MS), agreed_ms.saturating_add(SKEW_MS))
+    own_ms.clamp(agreed_ms.saturating_sub(CLOCK_SKEW_MAX_MS), agreed_ms.saturating_add(CLOCK_SKEW_MAX_MS))
 }
 
 /// Returns true if a wall clock is so far ahead of the agreed time that its node should not lead.
 pub fn is_ahead(own_ms: u64, agreed_ms: u64) -> bool {
-    own_ms > agreed_ms.saturating_add(SKEW_MS)
+    own_ms > agreed_ms.saturating_add(CLOCK_SKEW_MAX_MS)
 }
 
 /// Milliseconds by which log time is ahead of the agreed time; 0 while that is within the tolerated clock difference.
@@ -132,7 +137,7 @@ pub fn doubt(log_ms: u64, agreed_ms: u64) -> u64 {
     if ahead > DOUBT_MS { ahead } else { 0 }
 }
 
-/// Prepends the stamp to an encoded proposal that has none (`at_ms` is field 1).
+/// Prepends the timestamp `at_ms` to an encoded proposal that has none. The timestamp is protobuf field 1.
 pub fn stamped(at_ms: u64, proposal: impl Buf) -> Bytes {
     let mut bytes = BytesMut::with_capacity(proposal.remaining() + 11);
     prost::encoding::uint64::encode(1, &at_ms, &mut bytes);
@@ -184,13 +189,13 @@ mod tests {
     #[test]
     fn most_clocks_are_those_of_a_majority_of_all_voters() {
         let known = |clocks: &[u64]| clocks.iter().map(|&ms| Some(ms)).collect::<Vec<_>>();
-        assert_eq!(majority(known(&[7])), Some(7), "a cluster of one");
-        assert_eq!(majority(known(&[7, 9_000])), Some(7), "nobody knows which of two is ahead");
-        assert_eq!(majority(known(&[9_000, 7, 8])), Some(8));
-        assert_eq!(majority(known(&[9_000, 9_000, 7, 8])), Some(8));
-        assert_eq!(majority(vec![Some(9_000), Some(8), None]), Some(8), "two of three");
-        assert_eq!(majority(vec![Some(9_000), None, None]), None, "one clock of three decides nothing");
-        assert_eq!(majority(vec![]), None);
+        assert_eq!(majority_floor(known(&[7])), Some(7), "a cluster of one");
+        assert_eq!(majority_floor(known(&[7, 9_000])), Some(7), "nobody knows which of two is ahead");
+        assert_eq!(majority_floor(known(&[9_000, 7, 8])), Some(8));
+        assert_eq!(majority_floor(known(&[9_000, 9_000, 7, 8])), Some(8));
+        assert_eq!(majority_floor(vec![Some(9_000), Some(8), None]), Some(8), "two of three");
+        assert_eq!(majority_floor(vec![Some(9_000), None, None]), None, "one clock of three decides nothing");
+        assert_eq!(majority_floor(vec![]), None);
     }
 
     #[test]

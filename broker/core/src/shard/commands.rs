@@ -1,8 +1,9 @@
-//! Combines concurrent commands of a group into log entries, as publishes are: a single command leaves at once; under
-//! load, waiting commands leave together. Creating many rooms therefore costs few entries.
+//! Batches the concurrent commands of a group into log entries. A single command is proposed at once; under load, the
+//! waiting commands are proposed together. Creating many rooms therefore costs few entries.
 //!
-//! Commands that are still accepted when disks run full ([`space::is_little`]) have a lane of their own. In one entry
-//! with refused commands, a revocation would be refused too; queued behind them, it would wait for their refusal.
+//! Commands that are still accepted when disks are nearly full ([`space::is_allowed_on_full_disk`]) have a queue of
+//! their own. In one entry with refused commands, a revocation would be refused too; queued behind them, it would wait
+//! for their refusal.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -18,56 +19,57 @@ use unibus_raft_store::Committed;
 use unibus_raft_store::distance::extra_depth;
 use unibus_raft_store::env::{Env, InstantOf, now};
 
-use super::budget::Reserved;
+use super::budget::BudgetReservation;
 use super::{Shards, entries, space};
 use crate::failure::Failure;
 
-/// Entries of a lane that one group has in flight from this node before further commands queue up.
-const IN_FLIGHT_MAX: usize = 4;
-/// Commands whose deadlines are farther apart share no entry, as the entry has the earliest deadline.
-const DEADLINES_APART_MAX: Duration = Duration::from_millis(200);
+/// Number of entries from one command queue that may be in flight on a local network before further commands wait.
+const ENTRIES_IN_FLIGHT_MAX: usize = 4;
+/// Two commands share a log entry only if their deadlines are at most this far apart, because the entry gets the
+/// earliest deadline.
+const DEADLINE_SPREAD_MAX: Duration = Duration::from_millis(200);
 /// Overhead charged to the budget for each waiting command, beside its bytes.
-const OVERHEAD_BYTES: usize = 512;
+const COMMAND_OVERHEAD_BYTES: usize = 512;
 
 /// A command that waits for its log entry.
-pub(super) struct Waiting<E: Env> {
+pub(super) struct QueuedCommand<E: Env> {
     proposal: Proposal,
     bytes: usize,
-    /// Time by which the caller must have the outcome, unless entries are moving.
+    /// Time at which the command times out, unless the group's replication is making progress.
     deadline: InstantOf<E>,
     answer: oneshot::Sender<Result<Committed, Failure>>,
-    _reserved: Reserved,
+    _reserved: BudgetReservation,
 }
 
-/// Queues the commands of a group for its drivers. The node's budget for commands bounds the queue; publishes have
-/// another one, so a revocation never waits for a publisher.
-pub(super) struct Commands<E: Env> {
-    little: mpsc::UnboundedSender<Waiting<E>>,
-    other: mpsc::UnboundedSender<Waiting<E>>,
+/// The two command queues of a group. The node's byte budget for commands bounds them. Publishes have a separate
+/// budget, so a revocation never waits for a publisher.
+pub(super) struct CommandQueues<E: Env> {
+    allowed_on_full_disk: mpsc::UnboundedSender<QueuedCommand<E>>,
+    other: mpsc::UnboundedSender<QueuedCommand<E>>,
 }
 
-impl<E: Env> Commands<E> {
-    /// Creates the queues and the receivers that the drivers of the lanes read.
-    pub(super) fn new() -> (Self, [mpsc::UnboundedReceiver<Waiting<E>>; 2]) {
-        let ((little, littles), (other, others)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        (Self { little, other }, [littles, others])
+impl<E: Env> CommandQueues<E> {
+    /// Creates the two queues, and returns their receivers for the tasks that propose the commands.
+    pub(super) fn new() -> (Self, [mpsc::UnboundedReceiver<QueuedCommand<E>>; 2]) {
+        let ((allowed_on_full_disk, littles), (other, others)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        (Self { allowed_on_full_disk, other }, [littles, others])
     }
 
-    fn lane(&self, command: &Command) -> &mpsc::UnboundedSender<Waiting<E>> {
-        if space::is_little(command) { &self.little } else { &self.other }
+    fn queue_for(&self, command: &Command) -> &mpsc::UnboundedSender<QueuedCommand<E>> {
+        if space::is_allowed_on_full_disk(command) { &self.allowed_on_full_disk } else { &self.other }
     }
 }
 
 impl<E: Env> Shards<E> {
     /// Commits a command, in an entry of its own or together with others.
     pub(super) async fn submit(&self, group: GroupId, command: Command) -> Result<Committed, Failure> {
-        let lane = self.slot(group)?.commands.lane(&command);
+        let lane = self.slot(group)?.commands.queue_for(&command);
         let proposal = Proposal { at_ms: 0, command: Some(command) };
         let bytes = proposal.encoded_len();
-        let _reserved = self.inner.command_budget.reserve(bytes + OVERHEAD_BYTES)?;
+        let _reserved = self.inner.command_budget.reserve(bytes + COMMAND_OVERHEAD_BYTES)?;
         let deadline = now::<E>() + self.silence_max();
         let (answer, answered) = oneshot::channel();
-        let waiting = Waiting { proposal, bytes, deadline, answer, _reserved };
+        let waiting = QueuedCommand { proposal, bytes, deadline, answer, _reserved };
         let stopping = || Failure::new(ErrorCode::Draining, "propose: this node is stopping; use another node");
         lane.send(waiting).map_err(|_| stopping())?;
         answered.await.unwrap_or_else(|_| Err(stopping()))
@@ -75,12 +77,12 @@ impl<E: Env> Shards<E> {
 }
 
 /// Takes the commands of the next entry off the queue: as many as fit, at least one.
-fn next_entry<E: Env>(queue: &mut VecDeque<Waiting<E>>) -> Vec<Waiting<E>> {
-    let (mut bytes, mut entry) = (0, Vec::<Waiting<E>>::new());
+fn next_entry<E: Env>(queue: &mut VecDeque<QueuedCommand<E>>) -> Vec<QueuedCommand<E>> {
+    let (mut bytes, mut entry) = (0, Vec::<QueuedCommand<E>>::new());
     while let Some(next) = queue.front() {
         bytes += next.bytes;
         let fits = bytes <= ENTRY_BYTES_TARGET && entry.len() < COMMANDS_PER_ENTRY_MAX;
-        let is_close = |first: &Waiting<E>| next.deadline <= first.deadline + DEADLINES_APART_MAX;
+        let is_close = |first: &QueuedCommand<E>| next.deadline <= first.deadline + DEADLINE_SPREAD_MAX;
         if entry.first().is_some_and(|first| !fits || !is_close(first)) {
             break;
         }
@@ -89,23 +91,28 @@ fn next_entry<E: Env>(queue: &mut VecDeque<Waiting<E>>) -> Vec<Waiting<E>> {
     entry
 }
 
-/// Returns true if `queued` commands may leave while `entries` with `commands` in all are in flight.
+/// Returns true if `queued` waiting commands may be proposed now, while `entries` log entries with a total of
+/// `commands` commands are in flight.
 ///
-/// An entry costs each node a write and an fsync, however small it is. On a local network a few commands therefore wait
-/// behind many, until they are their share of the pipeline or an entry returns.
-fn may_leave(queued: usize, entries: usize, commands: usize, round_trip: Duration) -> bool {
+/// An entry costs each node a write and an fsync, however small it is. On a local network, a few commands therefore
+/// wait behind many, until enough are queued for a fair share of the pipeline, or until an entry is committed.
+fn may_propose_now(queued: usize, entries: usize, commands: usize, round_trip: Duration) -> bool {
     let extra = extra_depth(round_trip);
-    let is_share = queued * (IN_FLIGHT_MAX - 1) >= commands;
-    queued > 0 && (entries <= extra || (entries < IN_FLIGHT_MAX + extra && is_share))
+    let is_share = queued * (ENTRIES_IN_FLIGHT_MAX - 1) >= commands;
+    queued > 0 && (entries <= extra || (entries < ENTRIES_IN_FLIGHT_MAX + extra && is_share))
 }
 
-/// Proposes the commands of one lane of a group until the queue closes.
-pub(super) async fn drive<E: Env>(shards: Shards<E>, group: GroupId, waiting: mpsc::UnboundedReceiver<Waiting<E>>) {
+/// Proposes the commands from one of a group's two queues, until that queue is closed.
+pub(super) async fn drive<E: Env>(
+    shards: Shards<E>,
+    group: GroupId,
+    waiting: mpsc::UnboundedReceiver<QueuedCommand<E>>,
+) {
     let commands = &AtomicUsize::new(0);
-    let take = |queue: &mut VecDeque<Waiting<E>>, entries| {
+    let take = |queue: &mut VecDeque<QueuedCommand<E>>, entries| {
         // The caller has gone, and nothing was proposed for it.
         queue.retain(|waiting| !waiting.answer.is_closed());
-        if !may_leave(queue.len(), entries, commands.load(Relaxed), shards.peers().round_trip()) {
+        if !may_propose_now(queue.len(), entries, commands.load(Relaxed), shards.peers().round_trip()) {
             return None;
         }
 
@@ -121,7 +128,7 @@ pub(super) async fn drive<E: Env>(shards: Shards<E>, group: GroupId, waiting: mp
     entries::drive(waiting, take).await;
 }
 
-async fn propose<E: Env>(shards: Shards<E>, group: GroupId, entry: Vec<Waiting<E>>) {
+async fn propose<E: Env>(shards: Shards<E>, group: GroupId, entry: Vec<QueuedCommand<E>>) {
     let Some(deadline) = entry.iter().map(|waiting| waiting.deadline).min() else { return };
     let (mut commands, answers): (Vec<_>, Vec<_>) =
         entry.into_iter().map(|waiting| (waiting.proposal, (waiting.answer, waiting._reserved))).unzip();
@@ -130,7 +137,7 @@ async fn propose<E: Env>(shards: Shards<E>, group: GroupId, entry: Vec<Waiting<E
         _ => Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch { commands })) },
     };
     let results = match shards.propose_until(group, proposal.encode_to_vec().into(), deadline).await {
-        Ok(committed) => split(group, committed, answers.len()),
+        Ok(committed) => split_reply(group, committed, answers.len()),
         Err(failure) => vec![Err(failure); answers.len()],
     };
     for ((answer, _), result) in answers.into_iter().zip(results) {
@@ -139,7 +146,7 @@ async fn propose<E: Env>(shards: Shards<E>, group: GroupId, entry: Vec<Waiting<E
 }
 
 /// Splits the reply to an entry into one result per command.
-fn split(group: GroupId, committed: Committed, commands: usize) -> Vec<Result<Committed, Failure>> {
+fn split_reply(group: GroupId, committed: Committed, commands: usize) -> Vec<Result<Committed, Failure>> {
     let index = committed.index;
     match committed.reply.reply {
         Some(reply::Reply::CommandBatch(batch)) if batch.replies.len() == commands => {
@@ -164,7 +171,7 @@ mod tests {
     use unibus_raft_store::testing::TestEnv;
 
     use super::*;
-    use crate::shard::budget::Budget;
+    use crate::shard::budget::ByteBudget;
 
     fn committed(reply: reply::Reply) -> Committed {
         Committed { index: 7, reply: Reply { at_ms: 9, reply: Some(reply) } }
@@ -175,9 +182,9 @@ mod tests {
         let began = now::<TestEnv>();
         let waiting = |left_ms: u64| {
             let deadline = began + Duration::from_millis(left_ms);
-            let _reserved = Budget::of_commands().reserve(1).expect("an empty budget");
+            let _reserved = ByteBudget::of_commands().reserve(1).expect("an empty budget");
             let (answer, _) = oneshot::channel();
-            Waiting::<TestEnv> { proposal: Proposal::default(), bytes: 1, deadline, answer, _reserved }
+            QueuedCommand::<TestEnv> { proposal: Proposal::default(), bytes: 1, deadline, answer, _reserved }
         };
         let mut queue: VecDeque<_> = [10, 60, 1_800, 1_850].map(waiting).into();
         assert_eq!(next_entry(&mut queue).len(), 2, "those came together");
@@ -188,10 +195,10 @@ mod tests {
     #[test]
     fn only_a_busy_local_lane_lets_commands_wait_for_others() {
         let local = Duration::ZERO;
-        assert!((0..IN_FLIGHT_MAX).all(|single| may_leave(1, single, single, local)));
-        assert!(!may_leave(100, IN_FLIGHT_MAX, IN_FLIGHT_MAX, local));
-        assert!(!may_leave(9, 1, 30, local) && may_leave(10, 1, 30, local));
-        assert!(may_leave(1, 10, 300, Duration::from_millis(150)));
+        assert!((0..ENTRIES_IN_FLIGHT_MAX).all(|single| may_propose_now(1, single, single, local)));
+        assert!(!may_propose_now(100, ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX, local));
+        assert!(!may_propose_now(9, 1, 30, local) && may_propose_now(10, 1, 30, local));
+        assert!(may_propose_now(1, 10, 300, Duration::from_millis(150)));
     }
 
     #[test]
@@ -200,13 +207,13 @@ mod tests {
         let reject = Reject::new(ErrorCode::Forbidden, "no");
         let refused = Reply { at_ms: 9, reply: Some(reply::Reply::Rejected(reject.clone())) };
         let both = reply::Reply::CommandBatch(CommandBatchReply { replies: vec![done(), refused.clone()] });
-        let results = split(GroupId(1), committed(both.clone()), 2);
+        let results = split_reply(GroupId(1), committed(both.clone()), 2);
         assert_eq!(results[0].as_ref().expect("done").reply, done());
         assert_eq!(results[1].as_ref().expect("its own reply").reply, refused, "one refusal stops no other");
-        assert!(split(GroupId(1), committed(both), 3).iter().all(Result::is_err));
-        let alone = split(GroupId(1), committed(reply::Reply::Done(Done {})), 1);
+        assert!(split_reply(GroupId(1), committed(both), 3).iter().all(Result::is_err));
+        let alone = split_reply(GroupId(1), committed(reply::Reply::Done(Done {})), 1);
         assert_eq!(alone[0].as_ref().expect("done").index, 7);
-        let all = split(GroupId(1), committed(reply::Reply::Rejected(reject)), 2);
+        let all = split_reply(GroupId(1), committed(reply::Reply::Rejected(reject)), 2);
         assert_eq!(all[1].as_ref().expect_err("the entry was refused").code, ErrorCode::Forbidden);
     }
 }

@@ -8,24 +8,25 @@ use unibus_raft_store::env::{Env, Instant, InstantOf, now, timeout};
 
 use super::Shards;
 
-/// Part of the patience kept in reserve, so that the answer itself arrives in time.
-const ANSWER_RESERVE: Duration = Duration::from_millis(150);
-/// Duration of a write from which this node's disk counts as the cause of a delay, whatever the network moves.
-const DISK_STUCK: Duration = Duration::from_secs(1);
+/// Part of a proposal's timeout that is reserved for the response to reach the caller in time.
+const RESPONSE_TIME_RESERVE: Duration = Duration::from_millis(150);
+/// Once a write to this node's disk has taken this long, progress on the network no longer postpones deadlines.
+const DISK_STUCK_AFTER: Duration = Duration::from_secs(1);
 
-/// A deadline that progress postpones.
+/// A deadline that is postponed whenever the work makes progress.
 pub(super) struct Deadline<E: Env> {
     at: InstantOf<E>,
     silence_max: Duration,
 }
 
 impl<E: Env> Deadline<E> {
-    /// Ends `at` a time, or `silence_max` after the last progress if that is later.
+    /// Creates a deadline that passes at `at`, or `silence_max` after the last progress if that is later.
     pub fn new(at: InstantOf<E>, silence_max: Duration) -> Self {
         Self { at, silence_max }
     }
 
-    /// Ends `silence_max` from now, or from the last progress.
+    /// Creates a deadline that passes `silence_max` from now, or `silence_max` after the last progress if that is
+    /// later.
     pub fn after(silence_max: Duration) -> Self {
         Self::new(now::<E>() + silence_max, silence_max)
     }
@@ -34,7 +35,7 @@ impl<E: Env> Deadline<E> {
         self.at.saturating_duration_since(now::<E>())
     }
 
-    /// Takes the time of the last progress into account.
+    /// Moves the deadline to `silence_max` after `progress`, the time of the last progress, if that is later.
     pub fn postpone(&mut self, progress: Option<InstantOf<E>>) {
         self.at = progress.map_or(self.at, |at| self.at.max(at + self.silence_max));
     }
@@ -61,12 +62,13 @@ impl<E: Env> Deadline<E> {
 impl<E: Env> Shards<E> {
     /// The time without progress after which a proposal or a read fails.
     pub(super) fn silence_max(&self) -> Duration {
-        PROPOSE_PATIENCE - ANSWER_RESERVE + self.peers().allowance()
+        PROPOSE_PATIENCE - RESPONSE_TIME_RESERVE + self.peers().allowance()
     }
 
-    /// The last time at which entries of a group moved: from this leader to a majority, or to this follower.
-    pub(super) fn moved_at(&self, group: GroupId) -> Option<InstantOf<E>> {
-        let replica = self.group(group).ok().filter(|replica| replica.disk_waits() < DISK_STUCK)?;
+    /// Returns the last time at which a group's replication made progress: from this leader to a majority, or from the
+    /// leader to this follower. Returns `None` while this node's disk is stuck.
+    pub(super) fn last_replication_progress(&self, group: GroupId) -> Option<InstantOf<E>> {
+        let replica = self.group(group).ok().filter(|replica| replica.disk_waits() < DISK_STUCK_AFTER)?;
         if replica.is_leader() { replica.replicated_at() } else { replica.received_at() }
     }
 }

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 
-/// Queues incoming items and lets `take` make entries of them, until the sender closes.
+/// Queues the items from `waiting`, and calls `take` to turn them into proposed log entries, until the sender closes.
 ///
 /// `take` gets the non-empty queue and the number of entries in flight. It returns the next entry's proposal, or
 /// `None` while the queue has to wait for one of them.

@@ -1,6 +1,6 @@
-//! Decides whether this node should lead anything now. An outlying clock, a disk that hangs or is full, groups that
-//! are still catching up and a shutdown keep leaderships away. Past trouble counts for a while, so that groups are
-//! not handed back and forth.
+//! Decides whether this node is fit to lead any group. It is unfit while its clock is far ahead, its disk hangs or is
+//! full, it is still catching up, or it is shutting down. A past problem counts for a while, so that leaderships do not
+//! move back and forth.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,60 +9,67 @@ use parking_lot::{Mutex, MutexGuard};
 use unibus_proto::id::GroupId;
 use unibus_raft_store::env::{Clock, Env, Instant, InstantOf, now};
 
-use super::stall::Rest;
+use super::stall::LeadershipBackoff;
 use super::{Shards, clock};
 
 /// A disk that takes this long for one write disqualifies its node as a leader: commits go on without it, but
 /// applying entries on the leader does not.
-const DISK_WAITS_MAX: Duration = Duration::from_secs(2);
-/// Time for which a node stays unfit after the last sign of trouble.
-const UNFIT_FOR: Duration = Duration::from_secs(30);
-/// Trouble seen within this time counts as present.
-const PRESENT: Duration = Duration::from_secs(1);
-/// Time after which missing entries count as starvation and no longer as in flight.
-const STARVED_AFTER: Duration = Duration::from_millis(300);
-/// Most entries that a leader may have left to apply and still serve.
-const BEHIND_MAX: u64 = 1_000;
+const DISK_LATENCY_MAX: Duration = Duration::from_secs(2);
+/// A node stays unfit to lead for this long after the last problem with its disk or clock.
+const UNFIT_DURATION: Duration = Duration::from_secs(30);
+/// A problem with the disk or clock counts as ongoing if it was last seen within this time.
+const ONGOING_PROBLEM_WINDOW: Duration = Duration::from_secs(1);
+/// A node without disk space counts as stale once it has lacked committed entries for this long. Until then, the
+/// entries may be in flight.
+const DISK_FULL_STALE_AFTER: Duration = Duration::from_millis(300);
+/// A node declines a leadership if it has more than this many committed entries left to apply.
+const UNAPPLIED_ENTRIES_MAX: u64 = 1_000;
 
-/// The reasons against this node as a leader.
-pub(super) struct Fitness<E: Env>(Mutex<Known<E>>);
+/// The reasons why this node should currently not lead any group.
+pub(super) struct LeaderFitness<E: Env>(Mutex<FitnessState<E>>);
 
-struct Known<E: Env> {
-    declines: Option<String>,
-    /// The trouble found, and when it was last seen.
-    trouble: Option<(InstantOf<E>, String)>,
-    /// The rest after leading without success.
-    rest: Option<Rest<E>>,
-    /// The entries that this node lacks for want of disk space, and since when that is known.
-    starved: Option<(InstantOf<E>, String)>,
-    /// Groups that this node was asked to lead, and until when it keeps them.
-    kept: BTreeMap<GroupId, InstantOf<E>>,
+struct FitnessState<E: Env> {
+    decline_reason: Option<String>,
+    /// When a problem with this node's disk or clock was last seen, and its description.
+    last_problem: Option<(InstantOf<E>, String)>,
+    /// The latest period in which this node leads nothing, because its entries were not committed while it led.
+    backoff: Option<LeadershipBackoff<E>>,
+    /// Since when this node has lacked committed entries because its disk is full, and a message that says so.
+    lacks_entries_since: Option<(InstantOf<E>, String)>,
+    /// The groups that an admin has moved to this node, each with the time until which it keeps their leadership.
+    kept_groups: BTreeMap<GroupId, InstantOf<E>>,
 }
 
-impl<E: Env> Default for Fitness<E> {
+impl<E: Env> Default for LeaderFitness<E> {
     fn default() -> Self {
-        Self(Mutex::new(Known { declines: None, trouble: None, rest: None, starved: None, kept: BTreeMap::new() }))
+        Self(Mutex::new(FitnessState {
+            decline_reason: None,
+            last_problem: None,
+            backoff: None,
+            lacks_entries_since: None,
+            kept_groups: BTreeMap::new(),
+        }))
     }
 }
 
-impl<E: Env> Fitness<E> {
-    fn known(&self) -> MutexGuard<'_, Known<E>> {
+impl<E: Env> LeaderFitness<E> {
+    fn lock_state(&self) -> MutexGuard<'_, FitnessState<E>> {
         self.0.lock()
     }
 }
 
 impl<E: Env> Shards<E> {
-    /// Makes this node refuse leaderships and hand over those that it has, because of `why`; `None` lets it lead
+    /// Makes this node refuse new leaderships and hand over its current ones, for the reason `why`. `None` lets it lead
     /// again.
     pub fn decline_leadership(&self, why: Option<String>) {
-        self.inner.fitness.known().declines = why;
+        self.inner.fitness.lock_state().decline_reason = why;
     }
 
     /// The reason why this node should lead nothing now, if there is one.
     pub fn unfit(&self) -> Option<String> {
-        self.unfit_within(UNFIT_FOR).or_else(|| {
-            let known = self.inner.fitness.known();
-            let rests = known.rest.as_ref().is_some_and(|rest| !rest.is_over());
+        self.unfit_reason_within(UNFIT_DURATION).or_else(|| {
+            let known = self.inner.fitness.lock_state();
+            let rests = known.backoff.as_ref().is_some_and(|backoff| !backoff.is_over());
             rests.then(|| {
                 "entries of its groups were not committed in time, although the other nodes received its heartbeats"
                     .into()
@@ -70,39 +77,44 @@ impl<E: Env> Shards<E> {
         })
     }
 
-    /// Starts a rest, unless one is under way: this node leads without success, and others may not.
-    pub(super) fn rest(&self) {
-        let mut known = self.inner.fitness.known();
-        if known.rest.as_ref().is_none_or(Rest::is_over) {
-            known.rest = Some(Rest::after(known.rest.as_ref()));
+    /// Starts a period in which this node leads nothing, unless one is running. Call it when this node's entries were
+    /// not committed in time, because another leader may do better.
+    pub(super) fn start_leadership_backoff(&self) {
+        let mut known = self.inner.fitness.lock_state();
+        if known.backoff.as_ref().is_none_or(LeadershipBackoff::is_over) {
+            known.backoff = Some(LeadershipBackoff::after(known.backoff.as_ref()));
         }
     }
 
-    /// Like [`unfit`](Self::unfit), without trouble that has passed.
-    pub(super) fn unfit_now(&self) -> Option<String> {
-        self.unfit_within(PRESENT)
+    /// Like [`unfit`](Self::unfit), but ignores problems that have ended.
+    pub(super) fn current_unfit_reason(&self) -> Option<String> {
+        self.unfit_reason_within(ONGOING_PROBLEM_WINDOW)
     }
 
-    fn unfit_within(&self, remembered: Duration) -> Option<String> {
+    fn unfit_reason_within(&self, remembered: Duration) -> Option<String> {
         // Not remembered: the two thresholds already prevent flapping, and the trouble ends when there is space.
         if let Some(why) = self.meta().space().refuses_writes() {
             return Some(format!("its disk is full: {why}"));
         }
-        let known = self.inner.fitness.known();
-        let trouble = known.trouble.as_ref().filter(|(seen, _)| seen.elapsed() < remembered);
-        known.declines.clone().or_else(|| trouble.map(|(_, why)| why.clone()))
+        let known = self.inner.fitness.lock_state();
+        let last_problem = known.last_problem.as_ref().filter(|(seen, _)| seen.elapsed() < remembered);
+        known.decline_reason.clone().or_else(|| last_problem.map(|(_, why)| why.clone()))
     }
 
-    /// The reason why this node may serve stale reads: it takes no entries for want of disk space, and there are
-    /// newer ones.
+    /// Returns a message if this node's replicas are stale because it has no disk space for entries that are already
+    /// committed; otherwise `None`.
     pub fn starved(&self) -> Option<String> {
         // The remembered state is older than what the disk reports.
         self.meta().space().refuses_entries()?;
-        let known = self.inner.fitness.known();
-        known.starved.as_ref().filter(|(since, _)| since.elapsed() >= STARVED_AFTER).map(|(_, why)| why.clone())
+        let known = self.inner.fitness.lock_state();
+        known
+            .lacks_entries_since
+            .as_ref()
+            .filter(|(since, _)| since.elapsed() >= DISK_FULL_STALE_AFTER)
+            .map(|(_, why)| why.clone())
     }
 
-    fn look_for_space(&self) {
+    fn check_disk_starvation(&self) {
         let behind = |group: &GroupId| {
             let status = self.group(*group).ok()?.status();
             (status.committed_index > status.applied_index).then_some(status.committed_index)
@@ -114,28 +126,29 @@ impl<E: Env> Shards<E> {
                 "node {node} cannot store new entries and is behind in group {group}: {why}; use another node"
             ))
         });
-        let mut known = self.inner.fitness.known();
-        known.starved = found.map(|why| {
-            let since = known.starved.as_ref().map_or_else(now::<E>, |(since, _)| *since);
+        let mut known = self.inner.fitness.lock_state();
+        known.lacks_entries_since = found.map(|why| {
+            let since = known.lacks_entries_since.as_ref().map_or_else(now::<E>, |(since, _)| *since);
             (since, why)
         });
     }
 
-    /// Checks the disk, the clock and the space for trouble.
-    pub(super) fn examine(&self) {
-        self.look_for_space();
+    /// Checks for a slow disk, a clock that is ahead, and a lack of disk space, and records what it finds.
+    pub(super) fn check_fitness(&self) {
+        self.check_disk_starvation();
         let waits = self.meta().disk_waits();
-        let why = if waits >= DISK_WAITS_MAX {
+        let why = if waits >= DISK_LATENCY_MAX {
             format!("its disk took {:.1} s for one write of the log", waits.as_secs_f64())
         } else if self.is_clock_ahead() {
             "its wall clock is ahead of most others".to_string()
         } else {
             return;
         };
-        self.inner.fitness.known().trouble = Some((now::<E>(), why));
+        self.inner.fitness.lock_state().last_problem = Some((now::<E>(), why));
     }
 
-    /// The agreed time lags after a pause of this process, so a measured clock must confirm the difference.
+    /// Returns true if this node's wall clock is too far ahead of the agreed time. A peer's measured clock must confirm
+    /// the difference, because the agreed time lags after a pause of this process.
     fn is_clock_ahead(&self) -> bool {
         let own_ms = self.inner.env.clock().now_ms();
         let is_ahead = |other_ms| clock::is_ahead(own_ms, other_ms);
@@ -144,21 +157,22 @@ impl<E: Env> Shards<E> {
             && peers.ids().into_iter().filter_map(|node| peers.measured_clock_of(node)).any(is_ahead)
     }
 
-    /// The reason why this node would not lead `group` now. `urgent` means that the current leader serves nobody.
-    pub(super) fn declines(&self, group: GroupId, urgent: bool) -> Option<String> {
+    /// Returns the reason why this node declines to lead `group` now; `None` if it accepts. `urgent` means that the
+    /// current leader cannot serve clients, in which case past problems of this node are ignored.
+    pub(super) fn reason_to_decline(&self, group: GroupId, urgent: bool) -> Option<String> {
         let Ok(replica) = self.group(group) else { return Some("it does not have the group".into()) };
         let behind = || {
             let status = replica.status();
             let behind = status.committed_index.saturating_sub(status.applied_index);
-            (behind > BEHIND_MAX).then(|| format!("it must first apply {behind} more entries"))
+            (behind > UNAPPLIED_ENTRIES_MAX).then(|| format!("it must first apply {behind} more entries"))
         };
-        let unfit = if urgent { self.unfit_now() } else { self.unfit() };
-        unfit.or_else(|| self.catches_up()).or_else(behind)
+        let unfit = if urgent { self.current_unfit_reason() } else { self.unfit() };
+        unfit.or_else(|| self.still_joining_reason()).or_else(behind)
     }
 
-    /// The groups that a newly added node has yet to join as a voter. Until then it is busy with snapshots, and more
-    /// likely than others to be restarted.
-    fn catches_up(&self) -> Option<String> {
+    /// Returns a reason not to lead if this newly added node does not vote in all groups yet. Until then it is busy
+    /// with snapshots, and more likely than others to be restarted.
+    fn still_joining_reason(&self) -> Option<String> {
         let (votes, groups) =
             (self.inner.slots.iter().filter(|slot| slot.group.votes()).count(), self.inner.slots.len());
         (votes < groups).then(|| {
@@ -169,14 +183,14 @@ impl<E: Env> Shards<E> {
         })
     }
 
-    /// Keeps the leadership of a group for `time`, whatever the ranking says.
-    pub(super) fn keep(&self, group: GroupId, time: Duration) {
-        self.inner.fitness.known().kept.insert(group, now::<E>() + time);
+    /// Makes this node keep the leadership of `group` for `time`, even if another node is the preferred leader.
+    pub(super) fn keep_leadership_for(&self, group: GroupId, time: Duration) {
+        self.inner.fitness.lock_state().kept_groups.insert(group, now::<E>() + time);
     }
 
-    /// Returns true while this node was asked to keep the group.
-    pub(super) fn keeps(&self, group: GroupId) -> bool {
-        self.inner.fitness.known().kept.get(&group).is_some_and(|until| now::<E>() < *until)
+    /// Returns true while this node must keep the leadership of `group` because an admin has moved it here.
+    pub(super) fn keeps_leadership(&self, group: GroupId) -> bool {
+        self.inner.fitness.lock_state().kept_groups.get(&group).is_some_and(|until| now::<E>() < *until)
     }
 
     /// Time since this node started.

@@ -11,14 +11,15 @@ use unibus_raft_store::env::{Env, Instant, InstantOf, now};
 
 use super::Shards;
 
-/// Time for which a new judgement must hold. Nodes notice the start or death of a peer up to 3 s apart.
-const STEADY: Duration = Duration::from_secs(4);
-/// A node becomes far when its majority is half as far again as the best node's, plus this many microseconds. Below
-/// that, spreading the load is worth more. It is near again at half that difference.
+/// A node changes its reported placement only after the measurements have differed from it for this long. Nodes notice
+/// the start or death of a peer up to 3 s apart.
+const PLACEMENT_CHANGE_DELAY: Duration = Duration::from_secs(4);
+/// A node counts as far when its round trip to a majority exceeds 1.5 times the best node's by this many microseconds.
+/// Below that, spreading the load is worth more. The node counts as near again at half the difference.
 const FAR_MARGIN_US: u64 = 20_000;
 
 /// The links that each reachable node reports.
-type Reports = BTreeMap<NodeId, Vec<LinkStatus>>;
+type LinkReports = BTreeMap<NodeId, Vec<LinkStatus>>;
 
 /// This node's placement, and the last time at which the measurements agreed with it.
 pub(super) struct OwnPlacement<E: Env>(Mutex<(Placement, InstantOf<E>)>);
@@ -30,19 +31,20 @@ impl<E: Env> OwnPlacement<E> {
 }
 
 impl<E: Env> Shards<E> {
-    /// This node's place in the network.
+    /// Returns this node's position in the network relative to the others: near a majority, far from it, or partly cut
+    /// off.
     pub fn placement(&self) -> Placement {
         self.inner.placement.0.lock().0
     }
 
-    /// Compares this node's links with those of the others.
+    /// Updates this node's placement by comparing its link measurements with those of the other nodes.
     pub(super) fn review_placement(&self) {
         let mut reports = self.peers().reports(|status| status.links.clone());
         reports.insert(self.node(), self.peers().links());
         let (placement, confirmed) = &mut *self.inner.placement.0.lock();
-        let found = judge(self.node(), *placement, &reports);
+        let found = compute_placement(self.node(), *placement, &reports);
         if found != *placement {
-            if confirmed.elapsed() < STEADY {
+            if confirmed.elapsed() < PLACEMENT_CHANGE_DELAY {
                 return;
             }
             tracing::info!(placement = ?found, "this node's network position relative to the others has changed");
@@ -51,7 +53,7 @@ impl<E: Env> Shards<E> {
         *confirmed = now::<E>();
     }
 
-    /// Moves badly placed nodes to the end of a ranking.
+    /// Moves nodes that are far from a majority or partly cut off to the end of a ranking of leaders.
     pub(super) fn prefer_well_placed(&self, ranking: &mut [NodeId]) {
         let mut placements = self.peers().reports(NodeStatus::placement);
         placements.insert(self.node(), self.placement());
@@ -62,7 +64,7 @@ impl<E: Env> Shards<E> {
     }
 }
 
-fn judge(node: NodeId, current: Placement, reports: &Reports) -> Placement {
+fn compute_placement(node: NodeId, current: Placement, reports: &LinkReports) -> Placement {
     let reached = |links: &Vec<LinkStatus>| links.iter().filter(|link| link.silent_seconds == 0).count();
     if reports.get(&node).map(reached) < reports.values().map(reached).max() {
         return Placement::PartlyCutOff;
@@ -77,7 +79,7 @@ fn judge(node: NodeId, current: Placement, reports: &Reports) -> Placement {
 
 /// The round trip in which a node reaches a majority, in microseconds. Silent nodes count with their last distance,
 /// so that a failure moves no further leaderships.
-fn majority_distance(node: NodeId, reports: &Reports) -> Option<u64> {
+fn majority_distance(node: NodeId, reports: &LinkReports) -> Option<u64> {
     let distance = |link: &LinkStatus| {
         let back = reports.get(&NodeId(link.node_id)).into_iter().flatten().filter(|back| back.node_id == node.0);
         back.chain([link]).map(|link| link.round_trip_us).filter(|measured| *measured > 0).min()
@@ -107,7 +109,7 @@ mod tests {
         };
         let report = |from| (NodeId(from), (1..=3).filter(|to| *to != from).map(|to| link(from, to)).collect());
         let reports = (1..=3).map(report).collect();
-        [1, 2, 3].map(|node| judge(NodeId(node), current, &reports))
+        [1, 2, 3].map(|node| compute_placement(NodeId(node), current, &reports))
     }
 
     #[test]

@@ -34,16 +34,16 @@ use crate::counters::Counters;
 use crate::failure::Failure;
 use barrier::Barrier;
 use batcher::Batcher;
-use budget::Budget;
+use budget::ByteBudget;
 use clock::LogClock;
-use commands::Commands;
-use fitness::Fitness;
+use commands::CommandQueues;
+use fitness::LeaderFitness;
 use geography::OwnPlacement;
 use staleness::Staleness;
 
 /// The groups of this node and the connections to their leaders. Clones share all state.
 pub struct Shards<E: Env> {
-    inner: Arc<Inner<E>>,
+    inner: Arc<ShardsInner<E>>,
 }
 
 impl<E: Env> Clone for Shards<E> {
@@ -52,58 +52,58 @@ impl<E: Env> Clone for Shards<E> {
     }
 }
 
-struct Inner<E: Env> {
+struct ShardsInner<E: Env> {
     env: E,
     node: NodeId,
     peers: Peers<E>,
-    slots: Vec<Slot<E>>,
-    budget: Budget,
-    command_budget: Budget,
+    slots: Vec<GroupSlot<E>>,
+    budget: ByteBudget,
+    command_budget: ByteBudget,
     counters: Arc<Counters>,
-    fitness: Fitness<E>,
+    fitness: LeaderFitness<E>,
     placement: OwnPlacement<E>,
     started: InstantOf<E>,
 }
 
-/// State that the node keeps per group.
-struct Slot<E: Env> {
+/// The state that this node keeps for one Raft group.
+struct GroupSlot<E: Env> {
     group: Group<E>,
     clock: LogClock,
     barrier: Barrier,
     batcher: Batcher,
-    commands: Commands<E>,
+    commands: CommandQueues<E>,
     staleness: Staleness<E>,
     /// Held while the leadership is handed over: openraft silently accepts a second transfer.
-    handing_over: tokio::sync::Mutex<()>,
-    /// Set while a task waits for the next deadlines of the rooms' state.
-    awaits_state: AtomicBool,
+    hand_over_lock: tokio::sync::Mutex<()>,
+    /// True while a task waits for the next deadline of the group's keys, locks or schedules.
+    has_state_timer: AtomicBool,
 }
 
 impl<E: Env> Shards<E> {
-    /// Takes the groups (meta first, then the shards in order) and starts their tasks.
+    /// Starts the background tasks of the Raft groups. `groups` must have meta first, and then the shards in order.
     pub fn start(env: E, node: NodeId, groups: Vec<Group<E>>, peers: Peers<E>, counters: Arc<Counters>) -> Self {
         let mut runs = Vec::new();
         let slots = groups.into_iter().map(|group| {
             let (batcher, publishes) = Batcher::new();
-            let (commands, lanes) = Commands::new();
+            let (commands, lanes) = CommandQueues::new();
             runs.push((publishes, lanes));
-            let (clock, barrier, handing_over) =
+            let (clock, barrier, hand_over_lock) =
                 (LogClock::default(), Barrier::default(), tokio::sync::Mutex::default());
-            Slot {
+            GroupSlot {
                 group,
                 clock,
                 barrier,
                 batcher,
                 commands,
                 staleness: Staleness::new(),
-                handing_over,
-                awaits_state: false.into(),
+                hand_over_lock,
+                has_state_timer: false.into(),
             }
         });
         let slots = slots.collect();
-        let (budget, command_budget) = (Budget::of_publishes(), Budget::of_commands());
-        let (fitness, started) = (Fitness::default(), now::<E>());
-        let inner = Inner {
+        let (budget, command_budget) = (ByteBudget::of_publishes(), ByteBudget::of_commands());
+        let (fitness, started) = (LeaderFitness::default(), now::<E>());
+        let inner = ShardsInner {
             env,
             node,
             peers,
@@ -137,7 +137,7 @@ impl<E: Env> Shards<E> {
         self.inner.slots.len().saturating_sub(1) as u32
     }
 
-    /// All groups, by id.
+    /// Returns the ids of all Raft groups, including meta, in ascending order.
     pub fn ids(&self) -> impl Iterator<Item = GroupId> + use<E> {
         (0..self.inner.slots.len() as u32).map(GroupId)
     }
@@ -152,17 +152,18 @@ impl<E: Env> Shards<E> {
         &self.inner.slots[0].group
     }
 
-    /// The feature level stored in meta: every node knows its commands.
+    /// Returns the cluster's feature level from the local replica of meta. Every node supports the commands of this
+    /// level.
     pub fn feature_level(&self) -> u32 {
         self.meta().view(|machine| machine.cluster()).map_or(0, |cluster| cluster.feature_level)
     }
 
-    /// The shard for a new room.
+    /// Chooses the shard that will store a new room.
     pub fn place_room(&self, room: RoomId) -> GroupId {
         placement::of_room(room, self.count())
     }
 
-    /// The shard of a user's devices.
+    /// Returns the shard that stores a user's devices.
     pub fn of_user(&self, user: &Handle) -> GroupId {
         placement::of_user(user, self.count())
     }
@@ -172,7 +173,7 @@ impl<E: Env> Shards<E> {
         &self.inner.peers
     }
 
-    fn slot(&self, group: GroupId) -> Result<&Slot<E>, Failure> {
+    fn slot(&self, group: GroupId) -> Result<&GroupSlot<E>, Failure> {
         let count = self.inner.slots.len();
         self.inner.slots.get(group.0 as usize).ok_or_else(|| {
             Failure::invalid(format!("group {}: no such group; this cluster has groups 0 to {}", group.0, count - 1))

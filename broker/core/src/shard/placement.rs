@@ -6,19 +6,20 @@
 use unibus_proto::id::{GroupId, Handle, NodeId, RoomId};
 use unibus_proto::signed::sha256;
 
-/// The shard of a new room.
+/// Chooses the shard for a new room, among `shards` shards, by hashing the room's id.
 pub fn of_room(room: RoomId, shards: u32) -> GroupId {
-    highest(b"room\0", &room.0, shards)
+    rendezvous_shard(b"room\0", &room.0, shards)
 }
 
-/// The shard of a user's devices.
+/// Returns the shard that stores a user's devices, among `shards` shards, by hashing the user's handle.
 pub fn of_user(user: &Handle, shards: u32) -> GroupId {
-    highest(b"user\0", user.as_str().as_bytes(), shards)
+    rendezvous_shard(b"user\0", user.as_str().as_bytes(), shards)
 }
 
-/// The nodes in the order in which they should lead `group`: the first one that can, does. First places are spread
-/// evenly over the groups, second places evenly over the groups of each first one, and so on, so that the groups of a
-/// failed node are spread evenly too. `nodes` must be ascending and the same on all nodes.
+/// Returns `nodes` in their order of preference as the leader of `group`: the first one that is able to lead should do
+/// so. First choices are spread evenly over the groups, second choices evenly over the groups with the same first
+/// choice, and so on, so that the groups of a failed node are spread evenly too. `nodes` must be ascending, and the
+/// same on all nodes.
 pub fn ranking(group: GroupId, nodes: &[NodeId]) -> Vec<NodeId> {
     let (mut left, mut number) = (nodes.to_vec(), group.0 as usize);
     let mut ranking = Vec::with_capacity(left.len());
@@ -30,7 +31,7 @@ pub fn ranking(group: GroupId, nodes: &[NodeId]) -> Vec<NodeId> {
     ranking
 }
 
-fn highest(kind: &[u8], key: &[u8], shards: u32) -> GroupId {
+fn rendezvous_shard(kind: &[u8], key: &[u8], shards: u32) -> GroupId {
     let weight = |shard: &u32| sha256(&[kind, &shard.to_le_bytes(), key].concat());
     GroupId((1..=shards).max_by_key(weight).unwrap_or(1))
 }

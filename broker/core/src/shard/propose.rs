@@ -1,8 +1,8 @@
 //! Commits commands: on this node when it leads the group, otherwise forwarded once to the leader.
 //!
-//! An attempt that was certainly not appended is retried until [`PROPOSE_PATIENCE`] is over; then the caller gets the
-//! reason. One that may have been appended is `OutcomeUnknown`, and is never retried here. The patience grows
-//! with the round trip, and starts again whenever entries move.
+//! An attempt that was certainly not appended is retried until the timeout [`PROPOSE_PATIENCE`]; then the caller gets
+//! the reason. An attempt that may have been appended fails with `OutcomeUnknown`, and is never retried here. The
+//! timeout grows with the round trip, and restarts whenever replication makes progress.
 
 use std::time::Duration;
 
@@ -18,38 +18,39 @@ use unibus_raft_store::env::{Env, Instant, InstantOf, Lane, now, sleep};
 use unibus_raft_store::{Committed, ProposeError};
 
 use super::deadline::Deadline;
-use super::space::FULL_HINT;
+use super::space::DISK_FULL_RETRY_DELAY;
 use super::{Shards, clock};
 use crate::cluster::peer::link::LinkError;
-use crate::cluster::peer::{CUT_SILENCE, describe_cut};
+use crate::cluster::peer::{BROKEN_LINK_SILENCE, describe_broken_link};
 use crate::failure::Failure;
 
 /// Pause between two attempts: an election takes about 300 ms.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// Timeout of steps whose real limit is a [`Deadline`].
-pub(super) const UNLIMITED: Duration = Duration::from_secs(24 * 3_600);
-/// Largest command that is forwarded on the link for small requests.
-const SMALL_BYTES: usize = 16 << 10;
-/// Number of missing entries above which a replica is catching up, and callers are better off at another node.
-const BEHIND_MAX: u64 = 64;
-/// Extra time for a leader that hands over: it answers its earlier proposals as soon as its successor has committed
-/// them.
-const MOVED_GRACE: Duration = Duration::from_millis(100);
-/// Time in which a leader whose disk is full hands over, if another node can lead: an election, and the time to learn
-/// of it.
-const FULL_PATIENCE: Duration = Duration::from_millis(700);
+/// A practically infinite timeout, for steps that a [`Deadline`] limits instead.
+pub(super) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+/// Maximum size of a proposal that is forwarded to the leader on the link for small requests.
+const CONTROL_LINK_BYTES_MAX: usize = 16 << 10;
+/// A replica that lacks more than this many entries counts as catching up. Its progress then no longer extends a
+/// caller's timeout, because the caller is better off at another node.
+const NEARLY_CURRENT_LAG_MAX: u64 = 64;
+/// Extra time to wait for the answer of a node that has just lost the leadership. It still answers its earlier
+/// proposals as soon as its successor has committed them.
+const OLD_LEADER_GRACE_PERIOD: Duration = Duration::from_millis(100);
+/// A proposal that the leader refuses for lack of disk space is retried for this long, because the leader may hand
+/// over. The time covers an election and learning its result.
+const DISK_FULL_RETRY_TIMEOUT: Duration = Duration::from_millis(700);
 /// Retry delay suggested to clients while a group has no leader.
-const NO_LEADER_HINT: Duration = Duration::from_millis(300);
+const NO_LEADER_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// A proposal without its time stamp, which each attempt of a leader takes anew.
-enum Unstamped {
+/// A proposal without its timestamp, which the leader adds anew for each attempt.
+enum UnstampedProposal {
     Encoded(Bytes),
-    /// Encoded directly behind the stamp, which saves a copy of a large command.
+    /// A command that is not encoded yet. Encoding it directly behind the timestamp saves a copy of a large command.
     Command(Box<Command>),
 }
 
-impl Unstamped {
-    /// Encodes the proposal: with a stamp for the log, or without one for the leader.
+impl UnstampedProposal {
+    /// Encodes the proposal: with the timestamp `at_ms` for the log, or without one for forwarding to the leader.
     fn encode(&self, at_ms: Option<u64>) -> Bytes {
         match self {
             Self::Encoded(bytes) => at_ms.map_or_else(|| bytes.clone(), |at_ms| clock::stamped(at_ms, &bytes[..])),
@@ -64,13 +65,13 @@ impl Unstamped {
     }
 }
 
-/// The outcome of one attempt.
-enum Attempt {
+/// The outcome of one attempt to commit a proposal.
+enum AttemptOutcome {
     Done(Box<Committed>),
-    /// Certainly not appended; holds the leader, if it is known.
-    Again(Option<NodeId>),
-    /// Certainly not appended: the leader has no disk space. It may be about to hand over.
-    Full(Failure),
+    /// The proposal was certainly not appended, and can be retried. Holds the leader to try next, if it is known.
+    Retry(Option<NodeId>),
+    /// The proposal was certainly not appended, because disk space is lacking. The leader may be about to hand over.
+    DiskFull(Failure),
     Failed(Failure),
 }
 
@@ -95,8 +96,8 @@ impl<E: Env> Shards<E> {
         Ok((index, reply))
     }
 
-    /// Waits until this node has applied `index` of the group. Fails when no entries have moved for `patience` plus
-    /// the allowance for distance.
+    /// Waits until this node has applied `index` of the group. Fails once replication has made no progress for
+    /// `patience` plus the allowance for network latency.
     pub async fn wait_applied(&self, group: GroupId, index: u64, patience: Duration) -> Result<(), Failure> {
         self.wait_applied_until(group, index, Deadline::after(patience + self.peers().allowance())).await
     }
@@ -110,13 +111,14 @@ impl<E: Env> Shards<E> {
         let replica = self.group(group)?;
         let began = now::<E>();
         let progress = || {
-            let is_near = index <= replica.applied_index() + BEHIND_MAX + extra_depth(self.peers().round_trip()) as u64;
+            let is_near = index
+                <= replica.applied_index() + NEARLY_CURRENT_LAG_MAX + extra_depth(self.peers().round_trip()) as u64;
             // Further entries do not help a replica that has this one committed and fails to apply it.
             let status = replica.status();
             let is_on_its_way = status.last_index.min(status.committed_index) < index;
-            self.moved_at(group).filter(|_| is_near && is_on_its_way)
+            self.last_replication_progress(group).filter(|_| is_near && is_on_its_way)
         };
-        deadline.run(replica.wait_applied(index, UNLIMITED), progress).await.and_then(Result::ok).ok_or_else(|| {
+        deadline.run(replica.wait_applied(index, NO_TIMEOUT), progress).await.and_then(Result::ok).ok_or_else(|| {
             let applied = replica.status().applied_index;
             Failure::new(
                 ErrorCode::OutcomeUnknown,
@@ -133,38 +135,39 @@ impl<E: Env> Shards<E> {
 
     /// Commits a batch of publishes. All batches take the same link to the leader, which keeps them in order.
     pub(super) async fn propose_publishes(&self, group: GroupId, batch: PublishBatch) -> Result<Committed, Failure> {
-        let proposal = Unstamped::Command(Box::new(Command::PublishBatch(batch)));
+        let proposal = UnstampedProposal::Command(Box::new(Command::PublishBatch(batch)));
         self.commit(group, proposal, Lane::Log, Deadline::after(self.silence_max())).await
     }
 
-    /// Commits an entry that changes nothing. It has an entry of its own, as it would be refused among other
-    /// commands.
+    /// Commits a no-op and returns its log index. The no-op gets an entry of its own, because in a batch it could be
+    /// refused together with other commands.
     pub async fn propose_nothing(&self, group: GroupId) -> Result<u64, Failure> {
         let nothing = Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch::default())) };
         let deadline = now::<E>() + self.silence_max();
         self.propose_until(group, nothing.encode_to_vec().into(), deadline).await.map(|committed| committed.index)
     }
 
-    /// Commits encoded commands that have no time stamp yet. Fails at `deadline`, unless entries are moving.
+    /// Commits an encoded proposal that has no timestamp yet. Fails at `deadline`, unless replication is making
+    /// progress.
     pub async fn propose_until(
         &self,
         group: GroupId,
         proposal: Bytes,
         deadline: InstantOf<E>,
     ) -> Result<Committed, Failure> {
-        let lane = if proposal.len() <= SMALL_BYTES { Lane::Control } else { Lane::Log };
+        let lane = if proposal.len() <= CONTROL_LINK_BYTES_MAX { Lane::Control } else { Lane::Log };
         let mut deadline = Deadline::new(deadline, self.silence_max());
         if deadline.remaining().is_zero() {
             // The commands may have waited behind slow entries.
-            deadline.postpone(self.moved_at(group));
+            deadline.postpone(self.last_replication_progress(group));
         }
-        self.commit(group, Unstamped::Encoded(proposal), lane, deadline).await
+        self.commit(group, UnstampedProposal::Encoded(proposal), lane, deadline).await
     }
 
     async fn commit(
         &self,
         group: GroupId,
-        mut proposal: Unstamped,
+        mut proposal: UnstampedProposal,
         lane: Lane,
         mut deadline: Deadline<E>,
     ) -> Result<Committed, Failure> {
@@ -177,53 +180,58 @@ impl<E: Env> Shards<E> {
                 return Err(full.unwrap_or_else(|| self.no_leader(group)));
             }
             let attempt = match hint.take().or(self.group(group)?.leader()) {
-                None => Attempt::Again(None),
-                Some(leader) if leader == self.node() => self.attempt_here(group, &proposal, &mut deadline).await,
+                None => AttemptOutcome::Retry(None),
+                Some(leader) if leader == self.node() => self.propose_as_leader(group, &proposal, &mut deadline).await,
                 Some(leader) => {
                     let encoded = proposal.encode(None);
-                    proposal = Unstamped::Encoded(encoded.clone());
+                    proposal = UnstampedProposal::Encoded(encoded.clone());
                     self.forward(leader, group, &encoded, lane, &mut deadline).await
                 }
             };
             match attempt {
-                Attempt::Done(committed) => return Ok(*committed),
-                Attempt::Failed(failure) => return Err(failure),
-                Attempt::Again(leader) => hint = leader,
-                Attempt::Full(failure)
+                AttemptOutcome::Done(committed) => return Ok(*committed),
+                AttemptOutcome::Failed(failure) => return Err(failure),
+                AttemptOutcome::Retry(leader) => hint = leader,
+                AttemptOutcome::DiskFull(failure)
                     if full_since.get_or_insert_with(now::<E>).elapsed()
-                        >= FULL_PATIENCE + self.peers().allowance() =>
+                        >= DISK_FULL_RETRY_TIMEOUT + self.peers().allowance() =>
                 {
                     return Err(failure);
                 }
-                Attempt::Full(failure) => full = Some(failure),
+                AttemptOutcome::DiskFull(failure) => full = Some(failure),
             }
             sleep::<E>(RETRY_PAUSE.min(left)).await;
         }
     }
 
-    async fn attempt_here(&self, group: GroupId, proposal: &Unstamped, deadline: &mut Deadline<E>) -> Attempt {
+    async fn propose_as_leader(
+        &self,
+        group: GroupId,
+        proposal: &UnstampedProposal,
+        deadline: &mut Deadline<E>,
+    ) -> AttemptOutcome {
         let stamped = match self.stamp(group) {
             Ok(at_ms) => proposal.encode(Some(at_ms)),
             // The leader has just started, and is about to learn the agreed time.
-            Err(_) => return Attempt::Again(None),
+            Err(_) => return AttemptOutcome::Retry(None),
         };
-        let Ok(replica) = self.group(group) else { return Attempt::Again(None) };
+        let Ok(replica) = self.group(group) else { return AttemptOutcome::Retry(None) };
         if let Err(failure) = self.check_space(replica, &stamped) {
-            return Attempt::Full(failure);
+            return AttemptOutcome::DiskFull(failure);
         }
         let proposed = now::<E>();
-        let progress = || self.moved_at(group).filter(|_| replica.is_leader());
+        let progress = || self.last_replication_progress(group).filter(|_| replica.is_leader());
         match deadline.run(replica.propose(stamped), progress).await {
             Some(Ok(committed)) => {
                 self.inner.counters.commits.observe(proposed.elapsed());
-                Attempt::Done(Box::new(committed))
+                AttemptOutcome::Done(Box::new(committed))
             }
-            Some(Err(ProposeError::NotLeader { leader })) => Attempt::Again(leader),
-            Some(Err(ProposeError::Unknown(why))) => Attempt::Failed(self.unknown(group, &why)),
+            Some(Err(ProposeError::NotLeader { leader })) => AttemptOutcome::Retry(leader),
+            Some(Err(ProposeError::Unknown(why))) => AttemptOutcome::Failed(self.outcome_unknown_failure(group, &why)),
             Some(Err(ProposeError::Fault(why))) => {
-                Attempt::Failed(Failure::new(ErrorCode::Internal, format!("propose to group {group}: {why}")))
+                AttemptOutcome::Failed(Failure::new(ErrorCode::Internal, format!("propose to group {group}: {why}")))
             }
-            None => Attempt::Failed(self.unknown(group, "not committed in time")),
+            None => AttemptOutcome::Failed(self.outcome_unknown_failure(group, "not committed in time")),
         }
     }
 
@@ -234,29 +242,30 @@ impl<E: Env> Shards<E> {
         proposal: &Bytes,
         lane: Lane,
         deadline: &mut Deadline<E>,
-    ) -> Attempt {
+    ) -> AttemptOutcome {
         let request = Request::Propose(Propose { group: group.0, proposal: proposal.clone() });
         self.inner.counters.forwarded();
         // A leader that can be reached answers by itself once its entries stop moving.
-        let asked = self.ask_leader_on(lane, group, leader, request, UNLIMITED);
+        let asked = self.ask_leader_on(lane, group, leader, request, NO_TIMEOUT);
         let answer = deadline.run(asked, || self.peers().answered_at(leader)).await;
         match answer.unwrap_or_else(|| Err(LinkError::Lost(format!("node {leader} has stopped answering")))) {
             Ok(Response::Proposed(Proposed { index, reply: Some(reply) })) => {
-                Attempt::Done(Box::new(Committed { index, reply }))
+                AttemptOutcome::Done(Box::new(Committed { index, reply }))
             }
-            Ok(Response::Error(error)) => self.refused(leader, group, error),
-            Ok(_) => {
-                Attempt::Failed(self.unknown(group, &format!("node {leader} sent a response of an unexpected type")))
-            }
+            Ok(Response::Error(error)) => self.outcome_of_refusal(leader, group, error),
+            Ok(_) => AttemptOutcome::Failed(
+                self.outcome_unknown_failure(group, &format!("node {leader} sent a response of an unexpected type")),
+            ),
             Err(LinkError::NotSent(why)) => {
                 tracing::debug!(%group, %leader, why, "proposal not forwarded");
-                Attempt::Again(None)
+                AttemptOutcome::Retry(None)
             }
-            Err(LinkError::Lost(why)) => Attempt::Failed(self.unknown(group, &why)),
+            Err(LinkError::Lost(why)) => AttemptOutcome::Failed(self.outcome_unknown_failure(group, &why)),
         }
     }
 
-    /// Sends a request to the leader of a group, and gives up when this node no longer takes it for the leader.
+    /// Sends a request to `leader`, and waits up to `patience` for the answer. Gives up early when this node learns
+    /// that `leader` no longer leads the group.
     pub(crate) async fn ask_leader(
         &self,
         group: GroupId,
@@ -282,17 +291,17 @@ impl<E: Env> Shards<E> {
             biased;
             answered = link.request::<E>(request, patience) => answered,
             () = async {
-                self.leadership_moves(group, leader).await;
-                sleep::<E>(MOVED_GRACE + self.peers().allowance()).await;
+                self.wait_for_leader_change(group, leader).await;
+                sleep::<E>(OLD_LEADER_GRACE_PERIOD + self.peers().allowance()).await;
             } => {
                 Err(LinkError::Lost(format!("node {leader} lost the leadership before it answered")))
             }
         }
     }
 
-    /// Resolves when this node no longer takes `leader` for the group's leader. A dead leader does not answer, and
-    /// its successor is elected long before the patience is over.
-    async fn leadership_moves(&self, group: GroupId, leader: NodeId) {
+    /// Waits until this node learns that `leader` no longer leads the group. A dead leader never answers, and its
+    /// successor is elected long before a request would time out.
+    async fn wait_for_leader_change(&self, group: GroupId, leader: NodeId) {
         let Ok(replica) = self.group(group) else { return };
         let mut watch = replica.watch();
         // A hint may be ahead of this node's knowledge: only a change away from a known leader counts.
@@ -309,31 +318,35 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    fn refused(&self, leader: NodeId, group: GroupId, error: NodeError) -> Attempt {
+    fn outcome_of_refusal(&self, leader: NodeId, group: GroupId, error: NodeError) -> AttemptOutcome {
         match error.code.parse() {
-            Ok(ErrorCode::NotLeader) => Attempt::Again((error.leader != 0).then_some(NodeId(error.leader))),
-            Ok(ErrorCode::DiskFull) => Attempt::Full(Failure::new(ErrorCode::DiskFull, error.message).after(FULL_HINT)),
-            Ok(code) => Attempt::Failed(Failure::new(code, format!("node {leader}: {}", error.message))),
-            Err(()) => Attempt::Failed(self.unknown(group, &format!("node {leader}: {}", error.message))),
+            Ok(ErrorCode::NotLeader) => AttemptOutcome::Retry((error.leader != 0).then_some(NodeId(error.leader))),
+            Ok(ErrorCode::DiskFull) => {
+                AttemptOutcome::DiskFull(Failure::new(ErrorCode::DiskFull, error.message).after(DISK_FULL_RETRY_DELAY))
+            }
+            Ok(code) => AttemptOutcome::Failed(Failure::new(code, format!("node {leader}: {}", error.message))),
+            Err(()) => AttemptOutcome::Failed(
+                self.outcome_unknown_failure(group, &format!("node {leader}: {}", error.message)),
+            ),
         }
     }
 
     /// Carries out a proposal that a peer forwarded; never forwards it again.
     pub(crate) async fn serve_propose(&self, Propose { group, proposal }: Propose) -> Response {
-        let proposal = Unstamped::Encoded(proposal);
-        match self.attempt_here(GroupId(group), &proposal, &mut Deadline::after(self.silence_max())).await {
-            Attempt::Done(committed) => {
+        let proposal = UnstampedProposal::Encoded(proposal);
+        match self.propose_as_leader(GroupId(group), &proposal, &mut Deadline::after(self.silence_max())).await {
+            AttemptOutcome::Done(committed) => {
                 let Committed { index, reply } = *committed;
                 Response::Proposed(Proposed { index, reply: Some(reply) })
             }
-            Attempt::Again(leader) => not_leader(leader, self.node()),
-            Attempt::Full(failure) | Attempt::Failed(failure) => node_error(&failure),
+            AttemptOutcome::Retry(leader) => not_leader(leader, self.node()),
+            AttemptOutcome::DiskFull(failure) | AttemptOutcome::Failed(failure) => node_error(&failure),
         }
     }
 
     /// The failure for a group without a leader, with the cause as this node sees it.
     pub fn no_leader(&self, group: GroupId) -> Failure {
-        let cause = self.quorum_cause(group);
+        let cause = self.describe_quorum(group);
         Failure::new(
             ErrorCode::NoLeader,
             format!(
@@ -341,15 +354,16 @@ impl<E: Env> Shards<E> {
                      group's log, so it is safe to retry"
             ),
         )
-        .after(NO_LEADER_HINT)
+        .after(NO_LEADER_RETRY_DELAY)
     }
 
-    fn unknown(&self, group: GroupId, why: &str) -> Failure {
-        let cause = self.quorum_cause(group);
+    fn outcome_unknown_failure(&self, group: GroupId, why: &str) -> Failure {
+        let cause = self.describe_quorum(group);
         Failure::new(ErrorCode::OutcomeUnknown, format!("propose to group {group}: {why} ({cause})"))
     }
 
-    /// The remedy for nodes that this one does not hear. A node that another one hears is running.
+    /// Returns advice for the operator about the `silent` nodes, which this node does not hear. If another node hears
+    /// one of them, the advice is about the broken link instead of starting the node.
     fn remedy_for_silent(&self, silent: &[NodeId]) -> String {
         let nodes = self.meta().view(|machine| machine.nodes());
         let end =
@@ -357,18 +371,18 @@ impl<E: Env> Shards<E> {
         let links: Vec<_> = self.peers().reports(|status| status.links.clone()).into_values().flatten().collect();
         let own_links = self.peers().links();
         let is_running = |node: &&NodeId| {
-            own_links.iter().any(|link| link.node_id == node.0 && link.silent_seconds >= CUT_SILENCE.as_secs())
+            own_links.iter().any(|link| link.node_id == node.0 && link.silent_seconds >= BROKEN_LINK_SILENCE.as_secs())
                 && links.iter().any(|link| link.node_id == node.0 && link.silent_seconds == 0)
         };
         let running = silent.iter().find(is_running);
         if let Some((own, other)) = end(self.node()).zip(running.copied().and_then(end)) {
-            return describe_cut(own, other);
+            return describe_broken_link(own, other);
         }
         let ids: Vec<String> = silent.iter().map(NodeId::to_string).collect();
         format!("start node {}, or check that the firewalls pass UDP between the nodes' peer ports", ids.join(", "))
     }
 
-    pub(crate) fn quorum_cause(&self, group: GroupId) -> String {
+    pub(crate) fn describe_quorum(&self, group: GroupId) -> String {
         let Ok(replica) = self.group(group) else { return "unknown group".into() };
         let voters = replica.status().voters;
         let (all, needed) = (voters.len(), voters.len() / 2 + 1);
@@ -380,8 +394,8 @@ impl<E: Env> Shards<E> {
             .collect();
         match (all, lost.is_empty()) {
             (0, _) => "this node does not know the group's voters yet".into(),
-            (_, true) if self.full_voters(group).is_some() => {
-                format!("disks are full: {}", self.full_voters(group).unwrap_or_default())
+            (_, true) if self.describe_full_voters(group).is_some() => {
+                format!("disks are full: {}", self.describe_full_voters(group).unwrap_or_default())
             }
             (_, true) => {
                 format!(
@@ -404,7 +418,7 @@ impl<E: Env> Shards<E> {
     }
 }
 
-/// The answer of a node that does not lead the group.
+/// Builds the `NotLeader` response that `node` sends to a peer, with the current leader if it is known.
 pub(crate) fn not_leader(leader: Option<NodeId>, node: NodeId) -> Response {
     Response::Error(NodeError {
         code: ErrorCode::NotLeader.as_str().into(),
@@ -429,7 +443,9 @@ mod tests {
         let groups = vec![PublishGroup { first_number: 7, ..PublishGroup::default() }];
         let command = Command::PublishBatch(PublishBatch { groups });
         let expected = |at_ms| Proposal { at_ms, command: Some(command.clone()) }.encode_to_vec();
-        for proposal in [Unstamped::Encoded(expected(0).into()), Unstamped::Command(Box::new(command.clone()))] {
+        for proposal in
+            [UnstampedProposal::Encoded(expected(0).into()), UnstampedProposal::Command(Box::new(command.clone()))]
+        {
             assert_eq!(proposal.encode(None), expected(0));
             assert_eq!(proposal.encode(Some(1_700_000_000_000)), expected(1_700_000_000_000));
         }

@@ -18,7 +18,7 @@ use crate::cluster::peer::exchange::SILENCE_MAX;
 use crate::failure::Failure;
 
 /// Retry delay suggested to clients that are refused for want of disk space.
-pub(super) const FULL_HINT: Duration = Duration::from_secs(1);
+pub(super) const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl<E: Env> Shards<E> {
     /// Refuses a proposal to a group that this node leads when there is no space for it.
@@ -26,13 +26,13 @@ impl<E: Env> Shards<E> {
         let space = replica.space();
         let takes = match space.level() {
             SpaceLevel::Enough => true,
-            SpaceLevel::Low => takes_little(proposal),
+            SpaceLevel::Low => is_encoded_allowed_on_full_disk(proposal),
             SpaceLevel::Reserve => false,
         };
         let full = |found: String| {
             let group = replica.id();
             Failure::new(ErrorCode::DiskFull, format!("propose to group {group}: {found}; nothing was stored"))
-                .after(FULL_HINT)
+                .after(DISK_FULL_RETRY_DELAY)
         };
         if !takes && let Some(why) = space.refuses_writes() {
             return Err(full(format!("the disk of node {}, the group's leader, is full: {why}", self.node())));
@@ -43,7 +43,7 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    /// Returns true if so many voters of a group take no entries that no leader could commit any.
+    /// Returns true if so many voters of a group lack the disk space for new entries that no leader could commit one.
     pub(super) fn lacks_majority(&self, group: GroupId) -> bool {
         let Ok(replica) = self.group(group) else { return false };
         let mut refusing = self.peers().refusing_entries();
@@ -54,9 +54,9 @@ impl<E: Env> Shards<E> {
         !refusing.is_empty() && 2 * voters.iter().filter(|voter| !refusing.contains(voter)).count() <= voters.len()
     }
 
-    /// Returns true if enough voters of a group are heard, were heard since `since`, and take entries, that this
-    /// leader's entries should be committed. Behind a slow link, voters may be heard only by their answers to
-    /// heartbeats.
+    /// Returns true if this leader should be able to commit entries: a majority of the voters was heard recently and
+    /// after `since`, and a majority has disk space. Behind a slow link, a voter may be heard only through its answers
+    /// to heartbeats.
     pub(super) fn hears_majority(&self, replica: &Group<E>, status: &GroupStatus, since: InstantOf<E>) -> bool {
         let age = SILENCE_MAX.min(since.elapsed());
         let heard = |voter: &&NodeId| **voter == self.node() || self.peers().is_heard(**voter, age);
@@ -69,22 +69,24 @@ impl<E: Env> Shards<E> {
         if refusing.is_empty() {
             return None;
         }
-        self.too_few(replica, |voter| self.peers().is_reachable(voter) && !refusing.contains(&voter))
+        self.describe_space_shortage(replica, |voter| self.peers().is_reachable(voter) && !refusing.contains(&voter))
     }
 
-    /// The reason to refuse messages while a majority still takes entries but has little space: once it takes none,
-    /// commands that free space could not be committed either.
+    /// Returns the reason to refuse a proposal if no majority of the voters has enough disk space, unless the proposal
+    /// is one that full disks allow. Messages are refused early, because once the disks take no entries at all,
+    /// commands that free space cannot be committed either.
     fn low_on_majority(&self, replica: &Group<E>, proposal: &Bytes) -> Option<String> {
         let is_low = |node: &NodeId| self.peers().is_reachable(*node) && self.peers().disk_full(*node).is_some();
         let low: BTreeSet<NodeId> = self.peers().ids().into_iter().filter(is_low).collect();
         if low.is_empty() {
             return None;
         }
-        self.too_few(replica, |voter| !low.contains(&voter)).filter(|_| !takes_little(proposal))
+        self.describe_space_shortage(replica, |voter| !low.contains(&voter))
+            .filter(|_| !is_encoded_allowed_on_full_disk(proposal))
     }
 
-    /// Describes the shortage when this node and the other voters with `space` are no majority.
-    fn too_few(&self, replica: &Group<E>, space: impl Fn(NodeId) -> bool) -> Option<String> {
+    /// Returns a description of the shortage if this node and the voters for which `space` is true are not a majority.
+    fn describe_space_shortage(&self, replica: &Group<E>, space: impl Fn(NodeId) -> bool) -> Option<String> {
         let voters = replica.status().voters;
         let has_space = |voter: &&NodeId| **voter == self.node() || space(**voter);
         let (taking, all) = (voters.iter().filter(has_space).count(), voters.len());
@@ -92,18 +94,18 @@ impl<E: Env> Shards<E> {
             format!(
                 "{taking} of {all} voters have enough disk space, but {} are needed to store new messages: {}",
                 all / 2 + 1,
-                self.full(&voters)
+                self.describe_full_disks(&voters)
             )
         })
     }
 
-    /// The voters of a group that have no space, each with the reason.
-    pub(super) fn full_voters(&self, group: GroupId) -> Option<String> {
-        let said = self.full(&self.group(group).ok()?.status().voters);
+    /// Describes the voters of a group whose disks are full, each with the reason; `None` if there are none.
+    pub(super) fn describe_full_voters(&self, group: GroupId) -> Option<String> {
+        let said = self.describe_full_disks(&self.group(group).ok()?.status().voters);
         (!said.is_empty()).then_some(said)
     }
 
-    fn full(&self, voters: &[NodeId]) -> String {
+    fn describe_full_disks(&self, voters: &[NodeId]) -> String {
         let said = |voter: &NodeId| match *voter == self.node() {
             true => self.meta().space().refuses_writes(),
             false => self.peers().disk_full(*voter),
@@ -113,14 +115,16 @@ impl<E: Env> Shards<E> {
     }
 }
 
-/// Returns true if a proposal is needed when disks run full: it lets workers finish jobs or retention remove messages,
-/// takes access away, or moves nodes. None of these commands stores a body.
-fn takes_little(proposal: &Bytes) -> bool {
-    Proposal::decode(proposal.clone()).is_ok_and(|proposal| proposal.command.is_some_and(|command| is_little(&command)))
+/// Returns true if an encoded proposal is still accepted when disks are nearly full, because it lets workers finish
+/// jobs or retention remove messages, takes access away, or changes nodes. None of these commands stores a message
+/// body.
+fn is_encoded_allowed_on_full_disk(proposal: &Bytes) -> bool {
+    Proposal::decode(proposal.clone())
+        .is_ok_and(|proposal| proposal.command.is_some_and(|command| is_allowed_on_full_disk(&command)))
 }
 
-/// Like [`takes_little`], for a decoded command.
-pub(super) fn is_little(command: &Command) -> bool {
+/// Returns true if a command is still accepted when disks are nearly full. See [`is_encoded_allowed_on_full_disk`].
+pub(super) fn is_allowed_on_full_disk(command: &Command) -> bool {
     match command {
         // Without new bundles it only ends devices, which is how a user locks out a stolen one.
         Command::DeviceListPut(put) => put.bundles.is_empty(),
@@ -171,7 +175,9 @@ pub(super) fn is_little(command: &Command) -> bool {
         | Command::ConsumerRemove(_)
         | Command::ConsumerAck(_)
         | Command::FeatureLevel(_) => true,
-        Command::CommandBatch(batch) => batch.commands.iter().all(|one| one.command.as_ref().is_some_and(is_little)),
+        Command::CommandBatch(batch) => {
+            batch.commands.iter().all(|one| one.command.as_ref().is_some_and(is_allowed_on_full_disk))
+        }
         Command::UserAdd(_)
         | Command::UserAttach(_)
         | Command::RoomReserve(_)
@@ -200,7 +206,7 @@ mod tests {
     use super::*;
 
     fn little(command: Command) -> bool {
-        takes_little(&Proposal { at_ms: 0, command: Some(command) }.encode_to_vec().into())
+        is_encoded_allowed_on_full_disk(&Proposal { at_ms: 0, command: Some(command) }.encode_to_vec().into())
     }
 
     #[test]

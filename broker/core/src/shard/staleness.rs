@@ -10,8 +10,9 @@ use unibus_raft_store::env::{Env, Instant, InstantOf, now};
 use super::Shards;
 use crate::failure::Failure;
 
-/// Time for which a successful read barrier outweighs the readiness check, which learns of a recovery later.
-const PROOF_LASTS: Duration = Duration::from_secs(3);
+/// After a successful read barrier, a replica counts as current for this long, even if the readiness check still
+/// reports it as stale. That check notices a recovery later.
+const BARRIER_PROOF_DURATION: Duration = Duration::from_secs(3);
 
 /// Whether this node's replica of a group is stale.
 pub(super) struct Staleness<E: Env> {
@@ -31,7 +32,7 @@ impl<E: Env> Staleness<E> {
 
     fn reason(&self) -> Option<String> {
         let reason = self.reason.lock().clone()?;
-        self.proven_at.lock().is_none_or(|at| at.elapsed() >= PROOF_LASTS).then_some(reason)
+        self.proven_at.lock().is_none_or(|at| at.elapsed() >= BARRIER_PROOF_DURATION).then_some(reason)
     }
 }
 
@@ -44,7 +45,8 @@ impl<E: Env> Shards<E> {
         std::mem::replace(&mut *slot.staleness.reason.lock(), reason).is_none() && is_stale
     }
 
-    /// Fails with `Draining` if new entries of a group that the caller `needs` do not reach this node.
+    /// Fails with `Draining` if this node's replica is stale in any group for which `needs` returns true, or if the
+    /// node lacks entries because its disk is full. `step` names the operation in the error.
     pub(crate) fn check_current(&self, step: &str, needs: impl Fn(GroupId) -> bool) -> Result<(), Failure> {
         let stale = || {
             let mut slots = self.inner.slots.iter();

@@ -10,54 +10,62 @@ use unibus_raft_store::{Group, GroupStatus};
 
 use super::Shards;
 
-/// Number of looks after which an entry should have been committed, if a majority was heard meanwhile. Looks are
-/// counted instead of time, as a paused node has not looked; at 200 to 400 ms each this is about a second.
-const LOOKS: u32 = 4;
-/// First rest, during which the node leads nothing; doubled each time that a stall soon follows.
-const REST_MIN: Duration = Duration::from_secs(30);
-const REST_MAX: Duration = Duration::from_secs(600);
-/// Bytes per second from which a link is thin and not jammed: a 1 Mbit/s line gives each of two followers more.
-const RATE_MIN: u64 = 40_000;
-/// Bytes per round trip that suffice too: after losses, a long link carries only a few packets in each.
+/// A group counts as stalled when an entry is still uncommitted after this many checks in which a majority was heard.
+/// At 200 to 400 ms per check, this is about a second. Checks are counted instead of time, so that a pause of the
+/// process does not count.
+const CHECKS_UNTIL_STALLED: u32 = 4;
+/// Initial time for which a node leads nothing after a stall. It doubles whenever another stall follows soon.
+const BACKOFF_MIN: Duration = Duration::from_secs(30);
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// Replication rate, in bytes per second, from which a link counts as slow but not jammed. A 1 Mbit/s line gives each
+/// of two followers more than this.
+const REPLICATION_RATE_MIN: u64 = 40_000;
+/// A link that carries this many bytes per round trip does not count as jammed either. After packet loss, a long link
+/// carries only a few packets per round trip.
 const BYTES_PER_ROUND_TRIP_MIN: f64 = 1_200.0;
-/// Time over which the rate is measured between local nodes: about that of [`LOOKS`] looks.
-const RATE_TIME: Duration = Duration::from_secs(1);
+/// Time over which the replication rate is measured on a local network. It is about as long as [`CHECKS_UNTIL_STALLED`]
+/// checks.
+const RATE_WINDOW: Duration = Duration::from_secs(1);
 
 impl<E: Env> Shards<E> {
-    /// Returns true if the entries of a group that this node leads are slow, but on their way to a majority.
+    /// Returns true if the entries of a group that this node leads still make progress towards a majority, so that the
+    /// group is slow but not stalled.
     pub(super) fn is_replicating(&self, replica: &Group<E>) -> bool {
-        let time = RATE_TIME + self.peers().allowance();
-        let rate_min = RATE_MIN.min((BYTES_PER_ROUND_TRIP_MIN / self.peers().round_trip().as_secs_f64()) as u64);
+        let time = RATE_WINDOW + self.peers().allowance();
+        let rate_min =
+            REPLICATION_RATE_MIN.min((BYTES_PER_ROUND_TRIP_MIN / self.peers().round_trip().as_secs_f64()) as u64);
         // A resting node that leads again has found that the links of the others are no better.
         let is_enough = replica.majority_rate(time) >= rate_min || self.unfit().is_some();
         is_enough && replica.replicated_at().is_some_and(|at| at.elapsed() < time)
     }
 }
 
-/// Uncommitted entries of the groups that this node leads; `I` is a point in time.
-pub(super) struct Uncommitted<I>(BTreeMap<GroupId, Waiting<I>>);
+/// Tracks the uncommitted entries of the groups that this node leads, to detect stalls. `I` is the type of an instant.
+pub(super) struct StallDetector<I>(BTreeMap<GroupId, UncommittedEnds<I>>);
 
-/// The uncommitted log ends of one leader's term, one per look, the oldest first.
-struct Waiting<I> {
+/// The last log index of a group at each check in one term, for as long as that index is uncommitted. The oldest comes
+/// first.
+struct UncommittedEnds<I> {
     term: u64,
-    ends: VecDeque<End<I>>,
+    ends: VecDeque<LogEnd<I>>,
 }
 
-struct End<I> {
+struct LogEnd<I> {
     index: u64,
     since: I,
-    looks: u32,
+    checks: u32,
 }
 
-impl<I: Copy> Uncommitted<I> {
+impl<I: Copy> StallDetector<I> {
     pub fn new() -> Self {
         Self(BTreeMap::new())
     }
 
-    /// Records the progress of a group that this node leads; returns true if an entry has waited for too long. A look
-    /// counts only if a majority `was_heard_since` the entry was there: a node that is cut off is not at fault.
-    pub fn look(&mut self, status: &GroupStatus, now: I, was_heard_since: impl Fn(I) -> bool) -> bool {
-        let begin = || Waiting { term: status.term, ends: VecDeque::new() };
+    /// Records the commit progress of a group that this node leads, and returns true if an entry has been uncommitted
+    /// for too many checks. A check counts only if `was_heard_since` says that a majority was heard since the entry was
+    /// first seen, because a leader that is cut off is not at fault.
+    pub fn record_progress(&mut self, status: &GroupStatus, now: I, was_heard_since: impl Fn(I) -> bool) -> bool {
+        let begin = || UncommittedEnds { term: status.term, ends: VecDeque::new() };
         let waiting = self.0.entry(status.group).or_insert_with(begin);
         if waiting.term != status.term {
             *waiting = begin();
@@ -66,30 +74,30 @@ impl<I: Copy> Uncommitted<I> {
         while ends.front().is_some_and(|end| end.index <= status.committed_index) {
             ends.pop_front();
         }
-        ends.iter_mut().filter(|end| was_heard_since(end.since)).for_each(|end| end.looks += 1);
+        ends.iter_mut().filter(|end| was_heard_since(end.since)).for_each(|end| end.checks += 1);
         if ends.back().map_or(status.committed_index, |end| end.index) < status.last_index {
-            ends.push_back(End { index: status.last_index, since: now, looks: 0 });
+            ends.push_back(LogEnd { index: status.last_index, since: now, checks: 0 });
         }
-        ends.front().is_some_and(|end| end.looks >= LOOKS)
+        ends.front().is_some_and(|end| end.checks >= CHECKS_UNTIL_STALLED)
     }
 
-    /// Forgets a group, as when another node leads it.
+    /// Stops tracking a group, for example because another node now leads it.
     pub fn forget(&mut self, group: GroupId) {
         self.0.remove(&group);
     }
 }
 
-/// The time for which a node leads nothing after it led without success.
-pub(super) struct Rest<E: Env> {
+/// A period in which a node leads no group, because its entries were not committed in time while it led.
+pub(super) struct LeadershipBackoff<E: Env> {
     since: InstantOf<E>,
     time: Duration,
 }
 
-impl<E: Env> Rest<E> {
-    /// Starts a rest now. It is longer when the last one ended recently.
+impl<E: Env> LeadershipBackoff<E> {
+    /// Starts a new period now. It is twice as long as `last`, up to a maximum, if `last` ended recently.
     pub fn after(last: Option<&Self>) -> Self {
         let soon = last.filter(|last| last.since.elapsed() < 3 * last.time);
-        Self { since: now::<E>(), time: soon.map_or(REST_MIN, |last| REST_MAX.min(2 * last.time)) }
+        Self { since: now::<E>(), time: soon.map_or(BACKOFF_MIN, |last| BACKOFF_MAX.min(2 * last.time)) }
     }
 
     pub fn is_over(&self) -> bool {
@@ -126,12 +134,12 @@ mod tests {
     }
 
     /// The look at which the group is found to stand still, if a majority was last heard at `heard(look)`.
-    fn found(looks: impl IntoIterator<Item = (u64, u64, u64)>, heard: impl Fn(usize) -> usize) -> Option<usize> {
-        let (mut uncommitted, mut looks) = (Uncommitted::new(), looks.into_iter().enumerate());
+    fn found(checks: impl IntoIterator<Item = (u64, u64, u64)>, heard: impl Fn(usize) -> usize) -> Option<usize> {
+        let (mut uncommitted, mut checks) = (StallDetector::new(), checks.into_iter().enumerate());
         let stands = |(look, (term, last, committed))| {
-            uncommitted.look(&status(term, last, committed), look, |since| heard(look) > since)
+            uncommitted.record_progress(&status(term, last, committed), look, |since| heard(look) > since)
         };
-        looks.position(stands)
+        checks.position(stands)
     }
 
     /// A majority that is heard right before each look.
@@ -141,7 +149,7 @@ mod tests {
 
     #[test]
     fn p11_what_is_not_committed_for_some_looks_is_found() {
-        let at = Some(LOOKS as usize);
+        let at = Some(CHECKS_UNTIL_STALLED as usize);
         assert_eq!(found([(1, 9, 8); 9], always), at);
         assert_eq!(found((0..50).map(|look| (1, 10 * look + 9, 10 * look)), always), None, "behind, but going on");
         assert_eq!(found((0..50).map(|look| (1, 10 * look + 99, 10 * look)), always), at, "going on, far too slowly");
@@ -149,20 +157,28 @@ mod tests {
         let slower = |look: u64| (1, 10 * look + 9, 10 * look.min(20).saturating_sub(3));
         assert_eq!(
             found((0..50).map(slower), always),
-            Some(17 + LOOKS as usize),
+            Some(17 + CHECKS_UNTIL_STALLED as usize),
             "three looks behind, then none goes on"
         );
-        assert_eq!(found((0..50).map(|look| (look / u64::from(LOOKS), 9, 8)), always), None, "new terms begin anew");
+        assert_eq!(
+            found((0..50).map(|look| (look / u64::from(CHECKS_UNTIL_STALLED), 9, 8)), always),
+            None,
+            "new terms begin anew"
+        );
     }
 
     #[test]
     fn a_node_that_is_cut_off_is_not_found_and_one_that_hears_late_is() {
         let stuck = || [(1, 9, 8); 50];
-        assert_eq!(found(stuck(), |look| look.min(20)), Some(LOOKS as usize));
+        assert_eq!(found(stuck(), |look| look.min(20)), Some(CHECKS_UNTIL_STALLED as usize));
         assert_eq!(found(stuck(), |_| 0), None, "cut off when the entry was there");
         let late = 6;
-        assert_eq!(found(stuck(), |look| look.saturating_sub(late)), Some(late + LOOKS as usize));
+        assert_eq!(found(stuck(), |look| look.saturating_sub(late)), Some(late + CHECKS_UNTIL_STALLED as usize));
         let healed = |look: usize| if look < 30 { 0 } else { look };
-        assert_eq!(found(stuck(), healed), Some(30 + LOOKS as usize - 1), "the time before does not count");
+        assert_eq!(
+            found(stuck(), healed),
+            Some(30 + CHECKS_UNTIL_STALLED as usize - 1),
+            "the time before does not count"
+        );
     }
 }

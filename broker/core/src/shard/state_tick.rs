@@ -1,5 +1,5 @@
-//! Proposes the ticks that expire keys and locks and fire schedules. A schedule may fire each second, so these ticks
-//! follow the deadlines more closely than the others.
+//! Proposes the `StateTick` commands that expire keys and locks, and fire schedules. A schedule may fire each second,
+//! so these ticks follow their deadlines more closely than the ticks for retention do.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -15,15 +15,17 @@ use unibus_raft_store::env::{Env, sleep, spawn};
 use super::{Shards, clock};
 use crate::failure::Failure;
 
-/// A leader waits for deadlines that are at most this far away. It looks for further ones once a second.
-const HORIZON: Duration = Duration::from_secs(2);
-/// Longest sleep, after which an earlier deadline that has been added meanwhile is noticed.
-const NAP_MAX: Duration = Duration::from_millis(100);
+/// A leader starts a timer for a deadline once it is at most this far away. It checks for such deadlines once a second.
+const DEADLINE_LOOKAHEAD: Duration = Duration::from_secs(2);
+/// Maximum time to sleep while waiting for a deadline, so that a newly added, earlier deadline is noticed.
+const SLEEP_MAX: Duration = Duration::from_millis(100);
 
 impl<E: Env> Shards<E> {
-    /// Starts a task that ticks at the next deadlines of a group that this node leads, unless one is running.
+    /// Starts a task that proposes a tick at each upcoming deadline of a group's keys, locks and schedules. Does
+    /// nothing if this node does not lead the group, no deadline is near, or the task is already running.
     pub(crate) fn follow_state_deadlines(&self, group: GroupId) -> Result<(), Failure> {
-        if self.until_state_is_due(group)?.is_none() || self.slot(group)?.awaits_state.swap(true, Ordering::Relaxed) {
+        if self.until_state_is_due(group)?.is_none() || self.slot(group)?.has_state_timer.swap(true, Ordering::Relaxed)
+        {
             return Ok(());
         }
         let shards = self.clone();
@@ -32,7 +34,7 @@ impl<E: Env> Shards<E> {
                 tracing::debug!(%group, %failure, "tick of the rooms' state not proposed");
             }
             if let Ok(slot) = shards.slot(group) {
-                slot.awaits_state.store(false, Ordering::Relaxed);
+                slot.has_state_timer.store(false, Ordering::Relaxed);
             }
         });
         Ok(())
@@ -43,17 +45,18 @@ impl<E: Env> Shards<E> {
             if wait.is_zero() {
                 self.tick_state(group).await?;
                 // A postponed schedule stays due. It is tried again with the next look for deadlines.
-                if !self.postponed_devices(group, self.state_times(group)?)?.is_empty() {
+                if !self.postponed_devices(group, self.log_and_agreed_ms(group)?)?.is_empty() {
                     break;
                 }
             } else {
-                sleep::<E>(wait.min(NAP_MAX)).await;
+                sleep::<E>(wait.min(SLEEP_MAX)).await;
             }
         }
         Ok(())
     }
 
-    /// The time until the next deadline; `None` if that is beyond the horizon, or if this node does not lead.
+    /// Returns the time until the group's next key, lock or schedule is due; `None` if that is more than
+    /// [`DEADLINE_LOOKAHEAD`] away, or if this node does not lead the group.
     fn until_state_is_due(&self, group: GroupId) -> Result<Option<Duration>, Failure> {
         let replica = self.group(group)?;
         let deadlines = replica.view(|machine| machine.state_deadlines());
@@ -61,25 +64,26 @@ impl<E: Env> Shards<E> {
             return Ok(None);
         }
         let Some(agreed_ms) = self.agreed_ms(group)? else { return Ok(None) };
-        if self.rewind_to(group)?.is_some() {
+        if self.schedule_rewind_ms(group)?.is_some() {
             return Ok(Some(Duration::ZERO));
         }
         let log_ms = self.stamp(group)?;
         let waits = [(deadlines.log_ms, log_ms), (deadlines.agreed_ms, agreed_ms)];
         let wait_ms = waits.into_iter().filter_map(|(due_ms, now_ms)| Some(due_ms?.saturating_sub(now_ms))).min();
-        Ok(wait_ms.map(Duration::from_millis).filter(|wait| *wait <= HORIZON))
+        Ok(wait_ms.map(Duration::from_millis).filter(|wait| *wait <= DEADLINE_LOOKAHEAD))
     }
 
     /// The time to which schedules must go back because most clocks were set back; `None` if no schedule is ahead.
-    fn rewind_to(&self, group: GroupId) -> Result<Option<u64>, Failure> {
+    fn schedule_rewind_ms(&self, group: GroupId) -> Result<Option<u64>, Failure> {
         let replica = self.group(group)?;
         let ceiling_ms = clock::ceiling(&self.clocks_ms(group, |peers, node| peers.measured_clock_of(node))?);
         Ok(ceiling_ms.filter(|ceiling_ms| replica.view(|machine| machine.has_schedules_ahead(*ceiling_ms))))
     }
 
-    /// Handles the deadlines that have come, and waits until this node has applied that. Any node may call it.
+    /// Proposes a tick that expires the due keys and locks and fires the due schedules, and waits until this node has
+    /// applied it. Any node may call this, not only the leader.
     pub async fn tick_state(&self, group: GroupId) -> Result<(), Failure> {
-        let (log_ms, agreed_ms) = self.state_times(group)?;
+        let (log_ms, agreed_ms) = self.log_and_agreed_ms(group)?;
         let authors = self.group(group)?.view(|machine| machine.due_authors(log_ms, agreed_ms));
         let quotas = (!authors.is_empty()).then(|| self.meta().view(|machine| machine.quotas()));
         let quotas = quotas.filter(|quotas| !quotas.rooms.is_empty());
@@ -87,7 +91,7 @@ impl<E: Env> Shards<E> {
         let postponed = self.postponed_devices(group, (log_ms, agreed_ms))?;
         let devices = authors.into_iter().map(|(_, device)| device).filter(|device| !postponed.contains(device));
         let valid_devices = devices.filter(|device| !revoked_devices.contains(device)).collect();
-        let ceiling_ms = self.rewind_to(group)?.unwrap_or(0);
+        let ceiling_ms = self.schedule_rewind_ms(group)?.unwrap_or(0);
         let tick = StateTick {
             log_ms,
             agreed_ms,
@@ -101,11 +105,12 @@ impl<E: Env> Shards<E> {
     }
 
     /// The log time and the agreed time up to which a tick would handle deadlines now.
-    fn state_times(&self, group: GroupId) -> Result<(u64, u64), Failure> {
+    fn log_and_agreed_ms(&self, group: GroupId) -> Result<(u64, u64), Failure> {
         Ok((self.log_time_now(group), self.agreed_ms(group)?.unwrap_or(0)))
     }
 
-    /// The devices with a due schedule whose message could expire early. Their schedules wait until the time is certain.
+    /// Returns the devices that own a due schedule whose message could expire early, because the nodes are not certain
+    /// of the time. The schedules of these devices wait until the time is certain.
     fn postponed_devices(&self, group: GroupId, (log_ms, agreed_ms): (u64, u64)) -> Result<BTreeSet<Bytes>, Failure> {
         if self.has_certain_stamps(group)? {
             return Ok(BTreeSet::new());
@@ -115,24 +120,25 @@ impl<E: Env> Shards<E> {
         Ok(lifetimes.into_iter().map(|(device, _)| device).collect())
     }
 
-    /// The devices among these authors whose schedules may not fire.
+    /// Returns the devices among `authors` (pairs of user and device id) that were revoked, and whose schedules
+    /// therefore must not fire.
     pub(crate) async fn revoked_devices(&self, authors: &BTreeSet<(String, Bytes)>) -> Result<Vec<Bytes>, Failure> {
         let mut revoked = Vec::new();
         for (user, device) in authors {
             let Ok(user) = user.parse() else { continue };
             let Ok(id) = DeviceId::from_bytes(device) else { continue };
             // The local replica may not have a new device yet.
-            if !self.may_fire(&user, id)? {
+            if !self.may_fire_schedules(&user, id)? {
                 self.barrier(self.of_user(&user)).await?;
-                revoked.extend((!self.may_fire(&user, id)?).then(|| device.clone()));
+                revoked.extend((!self.may_fire_schedules(&user, id)?).then(|| device.clone()));
             }
         }
         Ok(revoked)
     }
 
-    /// True if a device is active or retired, according to the local replica. It is neither once it was revoked, or once
-    /// its user's key was replaced.
-    pub(crate) fn may_fire(&self, user: &Handle, device: DeviceId) -> Result<bool, Failure> {
+    /// Returns true if the schedules of a device may fire: according to the local replica, the device is active or
+    /// retired. They may not fire once the device was revoked, or its user's key was replaced.
+    pub(crate) fn may_fire_schedules(&self, user: &Handle, device: DeviceId) -> Result<bool, Failure> {
         let is_retired = |ended: &EndedDevice| ended.device_id == device.0[..] && ended.reason() == DeviceEnd::Retired;
         Ok(self.group(self.of_user(user))?.view(|machine| {
             let list = || machine.devices(user)?.device_list?.decode_unverified::<DeviceList>().ok();

@@ -1,5 +1,5 @@
-//! Once a second, a group's leader lets time pass in the log (`Tick`) when something can expire, records there that
-//! log time is in doubt, begins wipes that are due, and reports cut segments.
+//! The periodic work of a group's leader. Once a second, it proposes a `Tick` if something is due to expire or log time
+//! is ahead of most clocks, begins the wipes that are due, and records the hashes of completed segments.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use unibus_raft_store::env::{Clock, Env, pause, timeout};
 use super::{Shards, clock};
 use crate::failure::Failure;
 
-/// Most delay of an expiry.
-const PERIOD: Duration = Duration::from_secs(1);
-/// Most ticks of one group in a period, when more expires than one tick may handle.
-const TICKS_MAX: usize = 16;
-/// Most segments sealed in one period.
-const SEALS_MAX: usize = 64;
+/// Interval of the leader's periodic work, and so the maximum delay of an expiry.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of ticks per group and period. Several are needed when more expires than one tick may handle.
+const TICKS_PER_INTERVAL_MAX: usize = 16;
+/// Maximum number of segments whose hashes are recorded per group and period.
+const SEALS_PER_INTERVAL_MAX: usize = 64;
 
 pub(super) async fn run<E: Env>(shards: Shards<E>) {
     loop {
-        pause::<E>(PERIOD).await;
+        pause::<E>(TICK_INTERVAL).await;
         for group in shards.ids() {
             if let Err(failure) = shards.tick(group).await {
                 tracing::debug!(%group, %failure, "tick not proposed");
@@ -46,7 +46,7 @@ impl<E: Env> Shards<E> {
         self.cut_spent_segment(group).await?;
         self.begin_due_wipe(group).await?;
         self.seal_segments(group).await?;
-        for _ in 0..TICKS_MAX {
+        for _ in 0..TICKS_PER_INTERVAL_MAX {
             if !self.expire(group).await? {
                 break;
             }
@@ -71,13 +71,14 @@ impl<E: Env> Shards<E> {
         }
         let is_known = self.feature_level() >= TIME_DOUBT_LEVEL;
         if is_known {
-            self.propose_doubt(group, agreed).await?;
+            self.propose_time_in_doubt(group, agreed).await?;
         }
         Ok(is_known)
     }
 
-    /// Proposes a tick that puts log time in doubt. It carries the time that most clocks agree on, and not log time.
-    async fn propose_doubt(&self, group: GroupId, agreed_ms: u64) -> Result<(), Failure> {
+    /// Proposes a tick that records that log time is ahead of most clocks. The tick's timestamp is `agreed_ms`, the
+    /// time that most clocks agree on, instead of log time.
+    async fn propose_time_in_doubt(&self, group: GroupId, agreed_ms: u64) -> Result<(), Failure> {
         let tick = Proposal { at_ms: agreed_ms, command: Some(Command::Tick(Tick { in_doubt: true })) };
         let (replica, tick) = (self.group(group)?, tick.encode_to_vec().into());
         self.check_space(replica, &tick)?;
@@ -88,8 +89,8 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    /// Cuts the open segment once none of its entries is read any more, so that its space is freed even where
-    /// nothing more is written.
+    /// Closes the segment that is being written once none of its entries is readable any more, so that its space is
+    /// freed even if nothing more is written to the group.
     async fn cut_spent_segment(&self, group: GroupId) -> Result<(), Failure> {
         let spent = self.group(group)?.view(|machine| machine.spent_segment());
         if let Some(segment) = spent.filter(|_| self.feature_level() >= SEGMENT_CUTS_LEVEL) {
@@ -119,8 +120,8 @@ impl<E: Env> Shards<E> {
         Ok(replica.view(|machine| machine.wipes().asked))
     }
 
-    /// Records the log length and hash of cut segments, so that each replica compares them with its own files. The
-    /// oldest comes first, so that all segments before a recorded one are recorded.
+    /// Records the length and hash of completed segments in the log, so that each replica compares them with its own
+    /// files. The oldest comes first, so that all segments before a recorded one are recorded too.
     async fn seal_segments(&self, group: GroupId) -> Result<(), Failure> {
         let replica = self.group(group)?;
         for segment in replica.view(unsealed_segments) {
@@ -141,6 +142,6 @@ fn unsealed_segments<R: Rows>(machine: &Machine<R>) -> Vec<u64> {
     while first > oldest && machine.sealed_segment(first - 1).is_none() {
         first -= 1;
     }
-    let complete = machine.complete_segments(first, SEALS_MAX);
+    let complete = machine.complete_segments(first, SEALS_PER_INTERVAL_MAX);
     complete.into_iter().filter(|(_, is_sealed)| !is_sealed).map(|(segment, _)| segment).collect()
 }

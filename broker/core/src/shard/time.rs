@@ -11,20 +11,22 @@ use super::{Shards, clock};
 use crate::cluster::peer::exchange::Peers;
 use crate::failure::Failure;
 
-/// Retry hint until the clocks of the other nodes are known; they are asked ten times a second.
-const CLOCKS_HINT: Duration = Duration::from_millis(100);
-/// While the time is uncertain, a write may expire early by 1/`EARLY_BY` of its lifetime. A room that keeps a week then
-/// stays writable with clocks that are an hour apart.
-const EARLY_BY: u64 = 100;
+/// Retry delay suggested to clients until the clocks of the other nodes are known. The nodes are asked ten times a
+/// second.
+const UNKNOWN_CLOCKS_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// While the time is uncertain, a write may expire early by 1/`EARLY_EXPIRY_DIVISOR` of its lifetime. A room that keeps
+/// a week then stays writable with clocks that are an hour apart.
+const EARLY_EXPIRY_DIVISOR: u64 = 100;
 
 impl<E: Env> Shards<E> {
     /// Log time for the next entry of a group that this node leads. Fails, with a retry hint, until this node has
     /// heard the clocks of most voters since it started: a single clock may be wrong.
     pub fn stamp(&self, group: GroupId) -> Result<u64, Failure> {
         let clock = self.inner.env.clock();
-        let agreed = self.agreed_ms(group)?.ok_or_else(|| self.no_time(group))?;
+        let agreed = self.agreed_ms(group)?.ok_or_else(|| self.unknown_time_failure(group))?;
         let slot = self.slot(group)?;
-        // The previous leader's stamps may be ahead of this node's, and log time would stand still until those catch up.
+        // The previous leader's stamps may be ahead of this node's, and log time would stand still until those catch
+        // up.
         slot.clock.follow(clock.since_boot(), slot.group.view(|machine| machine.log_time()));
         Ok(slot.clock.stamp(clock.since_boot(), clock.now_ms(), agreed))
     }
@@ -41,15 +43,15 @@ impl<E: Env> Shards<E> {
         self.slot(group).map_or(0, |slot| slot.clock.estimate(self.inner.env.clock().since_boot()))
     }
 
-    /// The time of day: this node's clock, limited to what most clocks allow. It decides when a token or anything
-    /// else with a wall-clock expiry ends.
+    /// Returns the current time in Unix milliseconds: this node's wall clock, clamped to within the tolerated skew of
+    /// most clocks. It decides when tokens and other things with a wall-clock expiry end.
     pub fn time_ms(&self) -> u64 {
         let own = self.inner.env.clock().now_ms();
         self.agreed_ms(GroupId::META).ok().flatten().map_or(own, |agreed| clock::corrected(own, agreed))
     }
 
-    /// The latest that the time of day may be. A node that is not certain of the time follows the slower clock, although
-    /// the faster one may be right.
+    /// Returns an upper bound of the current time, in Unix milliseconds. It can exceed `time_ms` while this node is not
+    /// certain of the time, because the node then follows the slower clock, although the faster one may be right.
     pub(crate) fn latest_time_ms(&self) -> u64 {
         let time_ms = self.time_ms();
         if self.certain_ms(GroupId::META).is_some() {
@@ -67,22 +69,24 @@ impl<E: Env> Shards<E> {
     pub(super) fn agreed_ms(&self, group: GroupId) -> Result<Option<u64>, Failure> {
         let now = self.since_boot();
         let clock = &self.slot(group)?.clock;
-        if clock.certain(now).is_none()
-            && let Some(agreed_ms) = self.slot(GroupId::META)?.clock.certain(now).or_else(|| self.peers().agreed_ms())
+        if clock.certain_agreed_ms(now).is_none()
+            && let Some(agreed_ms) =
+                self.slot(GroupId::META)?.clock.certain_agreed_ms(now).or_else(|| self.peers().agreed_ms())
         {
-            clock.adopt(now, agreed_ms);
+            clock.adopt_agreed_time(now, agreed_ms);
         }
         Ok(clock.agree(now, self.clocks_ms(group, Peers::clock_of)?))
     }
 
-    /// The agreed time, if this node is certain of it.
+    /// Returns the time that most voters' clocks agree on, in Unix milliseconds; `None` unless this node is certain of
+    /// it.
     pub(crate) fn certain_ms(&self, group: GroupId) -> Option<u64> {
         self.agreed_ms(group).ok()?;
-        self.slot(group).ok()?.clock.certain(self.since_boot())
+        self.slot(group).ok()?.clock.certain_agreed_ms(self.since_boot())
     }
 
-    /// Refuses a write that expires after `lifetime_ms` (0 = never) if its stamp could be so far in the past that it
-    /// would expire noticeably early.
+    /// Refuses a write that expires after `lifetime_ms` (0 = never) if the nodes' clocks disagree so much that it could
+    /// expire noticeably early.
     pub(crate) fn admit_lifetime(&self, group: GroupId, lifetime_ms: u64) -> Result<(), Failure> {
         if lifetime_ms == 0 || self.has_certain_stamps(group)? {
             return Ok(());
@@ -93,15 +97,15 @@ impl<E: Env> Shards<E> {
                 "group {group}: node {} has not heard the clocks of a majority: {}; nothing was written; try again in a \
                  moment, or at another node",
                 self.node(),
-                self.quorum_cause(group)
+                self.describe_quorum(group)
             );
-            return Err(Failure::new(ErrorCode::NoLeader, message).after(CLOCKS_HINT));
+            return Err(Failure::new(ErrorCode::NoLeader, message).after(UNKNOWN_CLOCKS_RETRY_DELAY));
         }
         let earliest_ms = clocks.iter().flatten().copied().min().unwrap_or(0);
         let latest_ms = clocks.iter().flatten().copied().max().unwrap_or(0);
         let log_ms = self.group(group)?.view(|machine| machine.log_time());
         let lag_ms = latest_ms.saturating_sub(earliest_ms.max(log_ms));
-        if lag_ms <= (lifetime_ms / EARLY_BY).max(clock::DOUBT_MS) {
+        if lag_ms <= (lifetime_ms / EARLY_EXPIRY_DIVISOR).max(clock::DOUBT_MS) {
             return Ok(());
         }
         let message = format!(
@@ -121,10 +125,12 @@ impl<E: Env> Shards<E> {
             Some(leader) => is_certain(leader),
             None => slot.group.status().voters.into_iter().all(is_certain),
         };
-        Ok(are_leaders_certain && slot.clock.certain(self.since_boot()).or_else(|| self.certain_ms(group)).is_some())
+        Ok(are_leaders_certain
+            && slot.clock.certain_agreed_ms(self.since_boot()).or_else(|| self.certain_ms(group)).is_some())
     }
 
-    /// The clocks of a group's voters; `None` for one that was not heard recently.
+    /// Returns the wall clock of each voter of a group, using `read` for the other nodes; `None` for a voter that was
+    /// not heard recently.
     pub(super) fn clocks_ms(
         &self,
         group: GroupId,
@@ -139,12 +145,12 @@ impl<E: Env> Shards<E> {
         })
     }
 
-    fn no_time(&self, group: GroupId) -> Failure {
+    fn unknown_time_failure(&self, group: GroupId) -> Failure {
         let node = self.node();
         let message = format!(
             "group {group}: its leader, node {node}, has just started and cannot timestamp new entries until it has \
              compared its clock with the other nodes' clocks; nothing was written; try again in a moment"
         );
-        Failure::new(ErrorCode::NoLeader, message).after(CLOCKS_HINT)
+        Failure::new(ErrorCode::NoLeader, message).after(UNKNOWN_CLOCKS_RETRY_DELAY)
     }
 }

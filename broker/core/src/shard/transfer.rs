@@ -1,5 +1,5 @@
-//! Hands a group's leadership to another node. The group takes no writes during an attempt, so the preconditions
-//! are checked first: here that it is a reachable voter, in the group that it is caught up.
+//! Hands a group's leadership to another node. The group accepts no writes during an attempt, so the preconditions are
+//! checked first: this module checks that the new leader is a reachable voter, and the store that it has caught up.
 
 use std::time::Duration;
 
@@ -10,56 +10,59 @@ use unibus_raft_store::Group;
 use unibus_raft_store::env::{Env, now, sleep};
 
 use super::Shards;
-use super::leaders::steps_back;
+use super::leaders::is_drained_or_leaving;
 use crate::failure::Failure;
 
 /// Retry delay suggested during an election, which takes about 300 ms.
-const NO_LEADER_HINT: Duration = Duration::from_millis(300);
-/// Time in which the followers of a new leader answer it: shorter than the election that a hand-over saves.
-const FIRST_ANSWERS: Duration = Duration::from_secs(1);
+const NO_LEADER_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// Time to wait for the followers of a new leader to answer it, before it gives up handing over. This is shorter than
+/// the election that the hand-over saves.
+const FIRST_ANSWERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the leader is checked.
-const LOOK: Duration = Duration::from_millis(10);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<E: Env> Shards<E> {
     /// Moves the leadership of `group` to `to` and waits until it has moved.
     pub async fn transfer(&self, group: GroupId, to: NodeId) -> Result<(), Failure> {
         let slot = self.slot(group)?;
-        let _alone = slot.handing_over.lock().await;
+        let _alone = slot.hand_over_lock.lock().await;
         let replica = &slot.group;
         if replica.leader() == Some(to) {
             return Ok(());
         }
-        self.may_lead(group, to)?;
+        self.check_may_lead(group, to)?;
         let refused =
             |why: String| Failure::new(ErrorCode::NoLeader, format!("transfer of group {group} to node {to}: {why}"));
         replica.transfer_leader(to).await.map_err(refused)?;
-        self.moved(replica, to).await.map_err(refused)
+        self.wait_for_leader(replica, to).await.map_err(refused)
     }
 
     /// Moves the leadership of `group` to the best successor, if there is one. A node that has only just become the
     /// leader waits for its followers' first answers.
-    pub(crate) async fn give_up(&self, group: GroupId) -> Result<(), Failure> {
-        let deadline = now::<E>() + FIRST_ANSWERS + self.peers().allowance();
+    pub(crate) async fn give_up_leadership(&self, group: GroupId) -> Result<(), Failure> {
+        let deadline = now::<E>() + FIRST_ANSWERS_TIMEOUT + self.peers().allowance();
         while let Some(to) = self.best_successor(group) {
             match self.transfer(group, to).await {
-                Err(refused) if refused.code == ErrorCode::NoLeader && now::<E>() < deadline => sleep::<E>(LOOK).await,
+                Err(refused) if refused.code == ErrorCode::NoLeader && now::<E>() < deadline => {
+                    sleep::<E>(LEADER_POLL_INTERVAL).await
+                }
                 moved => return moved,
             }
         }
         Ok(())
     }
 
-    /// Waits until `to` leads a group that this node led.
-    pub(super) async fn moved(&self, replica: &Group<E>, to: NodeId) -> Result<(), String> {
+    /// Waits until `new_leader` leads a group that this node led. Fails after a timeout, or if another node is elected.
+    pub(super) async fn wait_for_leader(&self, replica: &Group<E>, new_leader: NodeId) -> Result<(), String> {
         let deadline = now::<E>() + PROPOSE_PATIENCE + self.peers().allowance();
         loop {
             match replica.leader() {
-                Some(leader) if leader == to => return Ok(()),
+                Some(leader) if leader == new_leader => return Ok(()),
                 Some(leader) if leader != self.node() => return Err(format!("node {leader} was elected instead")),
                 leader if now::<E>() >= deadline => {
                     return Err(format!("node {leader:?} still leads after {PROPOSE_PATIENCE:?}"));
                 }
-                _ => sleep::<E>(LOOK).await,
+                _ => sleep::<E>(LEADER_POLL_INTERVAL).await,
             }
         }
     }
@@ -68,13 +71,13 @@ impl<E: Env> Shards<E> {
     pub fn best_successor(&self, group: GroupId) -> Option<NodeId> {
         let status = self.group(group).ok()?.status();
         let rows = self.meta().view(|machine| machine.node_rows());
-        let able = status.voters.iter().copied().filter(|&voter| self.may_lead(group, voter).is_ok());
-        let able = able.filter(|&voter| !steps_back(&rows, voter));
+        let able = status.voters.iter().copied().filter(|&voter| self.check_may_lead(group, voter).is_ok());
+        let able = able.filter(|&voter| !is_drained_or_leaving(&rows, voter));
         able.max_by_key(|voter| (self.peers().disk_full(*voter).is_none(), status.matched.get(voter).copied()))
     }
 
     /// Checks whether `to` can be the next leader of a group that this node leads.
-    pub(super) fn may_lead(&self, group: GroupId, to: NodeId) -> Result<(), Failure> {
+    pub(super) fn check_may_lead(&self, group: GroupId, to: NodeId) -> Result<(), Failure> {
         let refuse =
             |code, why: String| Err(Failure::new(code, format!("transfer of group {group} to node {to}: {why}")));
         let status = self.group(group)?.status();
@@ -95,7 +98,8 @@ impl<E: Env> Shards<E> {
     }
 }
 
-/// The refusal of a node that does not lead the group; the fact `leader` names the node to ask.
+/// Builds the failure for a transfer request to a node that does not lead the group. Its detail `leader` names the node
+/// to ask instead.
 fn not_leader(group: GroupId, to: NodeId, leader: Option<NodeId>) -> Failure {
     let refused =
         |why: String| Failure::new(ErrorCode::NotLeader, format!("transfer of group {group} to node {to}: {why}"));
@@ -103,6 +107,6 @@ fn not_leader(group: GroupId, to: NodeId, leader: Option<NodeId>) -> Failure {
         Some(leader) => {
             refused(format!("node {leader} leads the group; send the request to that node")).fact("leader", leader)
         }
-        None => refused("no node leads the group; try again after the election".into()).after(NO_LEADER_HINT),
+        None => refused("no node leads the group; try again after the election".into()).after(NO_LEADER_RETRY_DELAY),
     }
 }

@@ -10,61 +10,63 @@ use unibus_raft_store::distance::extra_depth;
 use unibus_raft_store::env::Instant;
 use unibus_raft_store::meter::Meter;
 
-/// The window of an idle shard: one part of a file.
-const BYTES_MIN: usize = 256 << 10;
-/// The window also holds the bytes committed during two round trips, so that it can double with each, and this time.
+/// Minimum size of the window, which is its size in an idle shard. It holds one part of a file.
+const WINDOW_BYTES_MIN: usize = 256 << 10;
+/// The window grows by the bytes that were committed during the last two round trips plus this time. Two round trips
+/// let it double with each round trip.
 const QUEUE_TIME: Duration = Duration::from_millis(250);
-/// Maximum bytes in flight of small publishes that have passed a full window.
-const PASSING_BYTES_MAX: usize = 64 << 10;
+/// Maximum bytes in flight of the small publishes that have overtaken the queue while the window was full.
+const OVERTAKING_BYTES_MAX: usize = 64 << 10;
 
 /// The way in which a batch entered the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Admission {
-    /// From the head of the queue.
-    InTurn,
-    /// Past larger publishes, while the window was full.
-    Passing,
+    /// The batch was taken from the head of the queue.
+    InOrder,
+    /// The batch overtook larger publishes while the window was full.
+    Overtaking,
 }
 
-/// The bytes in flight of one shard; `I` is a point in time.
+/// Limits the bytes of publishes that one shard has in flight. `I` is the type of an instant.
 pub(super) struct Window<I> {
-    /// Indexed by [`Admission`].
+    /// The bytes in flight, indexed by [`Admission`].
     in_flight: [usize; 2],
     committed: Meter<I>,
-    /// Set by a failed batch. The waiting publishes then leave together, instead of failing one window at a time.
-    is_lifted: bool,
+    /// True after a batch has failed. The limit then does not apply, so that the queued publishes are proposed together
+    /// instead of failing one window at a time.
+    is_limit_suspended: bool,
 }
 
-/// The number of batches in flight up to which a batch leaves without being full.
-pub(super) fn depth(round_trip: Duration) -> usize {
+/// Returns how many batches may be in flight before the next one must be full to be proposed.
+pub(super) fn pipeline_depth(round_trip: Duration) -> usize {
     BATCHES_IN_FLIGHT + extra_depth(round_trip)
 }
 
 impl<I: Instant> Window<I> {
     pub fn new() -> Self {
-        Self { in_flight: [0; 2], committed: Meter::default(), is_lifted: false }
+        Self { in_flight: [0; 2], committed: Meter::default(), is_limit_suspended: false }
     }
 
-    /// The bytes that may still be admitted in this way.
-    pub fn room(&self, admission: Admission, round_trip: Duration) -> usize {
+    /// Returns the number of bytes that the window still has space for, with this kind of admission.
+    pub fn available_bytes(&self, admission: Admission, round_trip: Duration) -> usize {
         let size = match admission {
-            _ if self.is_lifted => usize::MAX,
-            Admission::InTurn => BYTES_MIN + self.committed.within(2 * round_trip + QUEUE_TIME) as usize,
-            Admission::Passing => PASSING_BYTES_MAX,
+            _ if self.is_limit_suspended => usize::MAX,
+            Admission::InOrder => WINDOW_BYTES_MIN + self.committed.within(2 * round_trip + QUEUE_TIME) as usize,
+            Admission::Overtaking => OVERTAKING_BYTES_MAX,
         };
         size.saturating_sub(self.in_flight[admission as usize])
     }
 
-    /// Records the departure of a batch. `is_last` says that the queue is now empty.
-    pub fn enter(&mut self, admission: Admission, bytes: usize, is_last: bool) {
+    /// Records that a batch was proposed. `is_last` means that the queue is now empty.
+    pub fn record_proposed(&mut self, admission: Admission, bytes: usize, is_last: bool) {
         self.in_flight[admission as usize] += bytes;
-        self.is_lifted &= !is_last;
+        self.is_limit_suspended &= !is_last;
     }
 
-    /// Records the outcome of a batch.
-    pub fn leave(&mut self, admission: Admission, bytes: usize, is_committed: bool) {
+    /// Records that a batch is no longer in flight, and whether it was committed.
+    pub fn record_finished(&mut self, admission: Admission, bytes: usize, is_committed: bool) {
         self.in_flight[admission as usize] -= bytes;
-        self.is_lifted = !is_committed;
+        self.is_limit_suspended = !is_committed;
         if is_committed {
             self.committed.add(bytes as u64);
         }

@@ -1,8 +1,8 @@
 //! Joins a blank node to an existing cluster (`join = true` in its configuration, or a spare).
 //!
-//! The node promises its directory to itself, fsynced, and asks the members to be admitted until an admin agrees,
-//! or for a spare the leader of meta. Then the groups' leaders send it their logs, and it is ready once it votes in all
-//! groups.
+//! The node first fsyncs a promise file, which binds its data directory to the plan. It then asks the members to admit
+//! it until an admin agrees, or, for a spare, until the leader of meta agrees. The groups' leaders then send it their
+//! logs, and it is ready once it votes in all groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -20,18 +20,18 @@ use unibus_raft_store::env::{Env, sleep, timeout};
 use unibus_raft_store::identity::Promise;
 use unibus_raft_store::obstacle::{Cause, Obstacle, Refusal};
 
-use super::{Formation, FormationError, PAUSE};
-use crate::cluster::healing::{ROUND_PAUSE, Search};
+use super::{Formation, FormationError, POLL_INTERVAL};
+use crate::cluster::healing::{INQUIRY_INTERVAL, PeerSearch};
 use crate::cluster::members::{Members, join};
 
 impl<E: Env> Formation<E> {
-    /// Joins a cluster that already exists; returns when this node votes in every group. A node that runs from a
-    /// bundle has a `search`.
+    /// Joins an existing cluster, and returns when this node votes in every group. `search` is set if the node runs
+    /// from a bundle.
     pub(crate) async fn run_join(
         &self,
         groups: &[Group<E>],
         members: &Members<E>,
-        search: Option<&Search<E>>,
+        search: Option<&PeerSearch<E>>,
     ) -> Result<(), FormationError> {
         if self.promise().is_none() {
             let initializer = self.identity.directory;
@@ -42,20 +42,20 @@ impl<E: Env> Formation<E> {
                 Some(search) if search.is_spare => self.ask_as_spare(search, members).await?,
                 _ => self.ask_until_accepted(members).await?,
             }
-            self.vote_everywhere(groups).await;
+            self.wait_until_voter_in_all_groups(groups).await;
             let formed = groups.first().map(|meta| meta.members().collect());
-            let _writing = self.writing.lock().await;
+            let _writing = self.promise_write_lock.lock().await;
             if let Some(promise) = self.promise() {
                 self.save(Promise { formed, ..promise }).await?;
             }
         }
-        self.wait_for(None);
+        self.set_waiting_for(None);
         Ok(())
     }
 
-    /// Asks until the leader of meta has admitted this spare.
-    async fn ask_as_spare(&self, search: &Search<E>, members: &Members<E>) -> Result<(), FormationError> {
-        let Some(own) = self.own() else { return Err(FormationError::OtherPlan(self.dir.clone())) };
+    /// Asks the cluster repeatedly to admit this node as a spare, until the leader of meta has done so.
+    async fn ask_as_spare(&self, search: &PeerSearch<E>, members: &Members<E>) -> Result<(), FormationError> {
+        let Some(own) = self.own_planned_node() else { return Err(FormationError::OtherPlan(self.dir.clone())) };
         let taken = Some(Spare { node_id: own.node_id, sign_key: own.sign_key });
         let inquiry = Inquiry { name: own.name, held: Vec::new(), taken };
         while !members.has_us() {
@@ -71,16 +71,16 @@ impl<E: Env> Formation<E> {
                     self.dir.display()
                 ),
             };
-            self.wait_for(Some(what));
-            sleep::<E>(ROUND_PAUSE).await;
+            self.set_waiting_for(Some(what));
+            sleep::<E>(INQUIRY_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Asks each member independently and repeatedly: a silent one, perhaps the lost node that this one replaces,
-    /// delays neither the others nor their answers.
+    /// Asks the cluster's members to admit this node, until one accepts or refuses. Each member is asked independently,
+    /// so that a silent one, perhaps the lost node that this one replaces, delays no other.
     async fn ask_until_accepted(&self, members: &Members<E>) -> Result<(), FormationError> {
-        let Some(own) = self.own() else { return Err(FormationError::OtherPlan(self.dir.clone())) };
+        let Some(own) = self.own_planned_node() else { return Err(FormationError::OtherPlan(self.dir.clone())) };
         let ask = async |peer, pause| {
             sleep::<E>(pause).await;
             (peer, join::ask(&self.env, &self.identity, peer, own.clone()).await)
@@ -99,7 +99,7 @@ impl<E: Env> Formation<E> {
             }
             let Some((peer, answer)) = self.next_answer(&mut answers).await else { continue };
             if peers.contains(&peer) {
-                answers.push(ask(peer, PAUSE));
+                answers.push(ask(peer, POLL_INTERVAL));
             } else {
                 asked.remove(&peer);
             }
@@ -112,23 +112,24 @@ impl<E: Env> Formation<E> {
                     return Err(FormationError::Refused { node: self.identity.node, by: peer, why });
                 }
                 Ok((_, why, _)) => drop(said.insert(peer, why)),
-                Err(obstacle) => drop(said.insert(peer, self.explain(peer, &obstacle))),
+                Err(obstacle) => drop(said.insert(peer, self.describe_obstacle(peer, &obstacle))),
             }
             let distinct: BTreeSet<&str> = said.values().map(String::as_str).collect();
-            self.wait_for(Some(distinct.into_iter().collect::<Vec<_>>().join("; ")));
+            self.set_waiting_for(Some(distinct.into_iter().collect::<Vec<_>>().join("; ")));
         }
         Ok(())
     }
 
-    /// The next answer; `None` if there is none for a while, as the log may tell more by then.
+    /// Waits briefly for the next of `answers`. Returns `None` if none arrives, so that the caller can check whether
+    /// the log has admitted this node meanwhile.
     async fn next_answer<T: Send>(&self, answers: &mut FuturesUnordered<impl Future<Output = T> + Send>) -> Option<T> {
         if answers.is_empty() {
-            sleep::<E>(PAUSE).await;
+            sleep::<E>(POLL_INTERVAL).await;
         }
-        timeout::<E, _>(PAUSE, answers.next()).await.flatten()
+        timeout::<E, _>(POLL_INTERVAL, answers.next()).await.flatten()
     }
 
-    async fn vote_everywhere(&self, groups: &[Group<E>]) {
+    async fn wait_until_voter_in_all_groups(&self, groups: &[Group<E>]) {
         loop {
             // While a change is joint, the group also needs a majority of its old voters, so no other node may stop.
             let moved = groups.iter().filter(|group| group.votes() && group.membership().is_settled()).count();
@@ -145,12 +146,12 @@ impl<E: Env> Formation<E> {
             {
                 what += &format!("; the other nodes must reach {} over UDP at {}", own.name, own.peer_address);
             }
-            self.wait_for(Some(what));
-            sleep::<E>(PAUSE).await;
+            self.set_waiting_for(Some(what));
+            sleep::<E>(POLL_INTERVAL).await;
         }
     }
 
-    fn own(&self) -> Option<PlannedNode> {
+    fn own_planned_node(&self) -> Option<PlannedNode> {
         let planned = self.plan.planned_nodes().into_iter().find(|node| node.node_id == self.identity.node.0)?;
         let directory: DirectoryId = self.identity.directory;
         Some(PlannedNode { directory_id: directory.to_bytes(), ..planned })

@@ -26,7 +26,7 @@ use unibus_raft_store::stream::open_stream;
 use unibus_raft_store::types::Member;
 use unibus_raft_store::{Group, Identity};
 
-use crate::cluster::members::join::ASK_PATIENCE;
+use crate::cluster::members::join::JOIN_REQUEST_TIMEOUT;
 use crate::cluster::plan::Plan;
 use crate::shard::Shards;
 
@@ -34,15 +34,15 @@ mod join;
 mod serve;
 
 /// Pause between two rounds of requests, and between two checks for completion.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The reason why this node takes no part.
+/// The reason why this node cannot form or join its cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum FormationError {
-    /// The promise cannot be read or written.
+    /// The promise file, which binds the data directory to a cluster, cannot be read or written.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The directory is not the one that the cluster knows.
+    /// The cluster already exists, and knows this node with a different data directory.
     #[error(
         "data directory {}: this directory is new or was wiped. Node {formed_by} reports that the cluster already \
          exists and that node {node} used another directory. A node that has lost its data must not vote under its \
@@ -53,12 +53,12 @@ pub enum FormationError {
     NotOurs {
         /// The data directory.
         path: PathBuf,
-        /// This node.
+        /// The id of this node.
         node: NodeId,
-        /// The node that reported it.
+        /// The node that reported that the cluster already exists.
         formed_by: NodeId,
     },
-    /// The node was started with another plan than the one in its promise.
+    /// The node was started with a different plan than the one with which its data directory was first used.
     #[error(
         "data directory {}: this directory was first used with another plan, that is, with a different [cluster] \
          section in node.toml. Start the node with its original node.toml. If the original cluster never formed, you \
@@ -69,16 +69,16 @@ pub enum FormationError {
     /// The cluster refuses to admit the node.
     #[error("node {node} asked to join the cluster, but node {by} refused: {why}")]
     Refused {
-        /// This node.
+        /// The id of this node.
         node: NodeId,
         /// The node that refused.
         by: NodeId,
-        /// The reason.
+        /// The reason that the other node gave for its refusal.
         why: String,
     },
 }
 
-/// This node's part in the formation of its cluster.
+/// The state of this node while it forms a new cluster with the other nodes, or joins an existing one.
 pub struct Formation<E: Env> {
     env: E,
     dir: PathBuf,
@@ -86,16 +86,18 @@ pub struct Formation<E: Env> {
     plan: Plan,
     /// True if the cluster already exists, so that this node does not take part in forming one.
     join: bool,
-    /// Held while the promise is being written.
-    writing: Mutex<()>,
+    /// A lock that is held while the promise file is being written.
+    promise_write_lock: Mutex<()>,
     promise: RwLock<Option<Promise>>,
     waiting_for: RwLock<Option<String>>,
-    /// Set until the cluster has the first admin from this node's bundle, or any other user.
-    founding: RwLock<Option<String>>,
+    /// What the node waits for until the cluster has a user, normally the first admin from this node's bundle;
+    /// otherwise `None`.
+    first_admin_wait: RwLock<Option<String>>,
 }
 
 impl<E: Env> Formation<E> {
-    /// Reads the promise in the directory.
+    /// Loads the state of the formation from the promise file in `dir`. Fails if an unfinished formation began with
+    /// another plan.
     pub async fn load(
         env: E,
         dir: PathBuf,
@@ -106,7 +108,8 @@ impl<E: Env> Formation<E> {
         Self::load_as(env, dir, identity, plan, join, false).await
     }
 
-    /// Like [`load`](Self::load). A spare is not tied to a plan, because its bundle may change while it joins.
+    /// Like [`load`](Self::load), but skips the comparison of plans if `is_spare`, because a spare's bundle may change
+    /// while it joins.
     pub(crate) async fn load_as(
         env: E,
         dir: PathBuf,
@@ -129,43 +132,45 @@ impl<E: Env> Formation<E> {
             identity,
             plan,
             join,
-            writing: Mutex::new(()),
+            promise_write_lock: Mutex::new(()),
             promise: RwLock::new(promise),
             waiting_for: RwLock::new(waiting_for),
-            founding: RwLock::default(),
+            first_admin_wait: RwLock::default(),
         })
     }
 
     /// Describes what the node waits for; `None` once it belongs to a cluster.
     pub fn waiting_for(&self) -> Option<String> {
-        self.waiting_for.read().clone().or_else(|| self.founding.read().clone())
+        self.waiting_for.read().clone().or_else(|| self.first_admin_wait.read().clone())
     }
 
     /// Sets or clears a condition that the node waits for after the cluster has formed.
-    pub(crate) fn set_founding(&self, what: Option<String>) {
-        *self.founding.write() = what;
+    pub(crate) fn set_first_admin_wait(&self, what: Option<String>) {
+        *self.first_admin_wait.write() = what;
     }
 
-    /// Takes part until this node belongs to the formed cluster and has applied its first command.
+    /// Takes part in forming the cluster. Returns when this node is a member and has applied the cluster's first
+    /// command.
     pub async fn run(&self, groups: &[Group<E>], shards: &Shards<E>) -> Result<(), FormationError> {
-        if self.initializes() {
+        if self.is_initializer() {
             let members = self.collect_promises().await?;
             self.initialize(groups, &members).await;
             self.register(shards, &members).await;
         } else {
             self.await_formation(groups, shards).await?;
         }
-        self.wait_for(None);
+        self.set_waiting_for(None);
         Ok(())
     }
 
-    /// Collects and records the directories of all nodes: from then on no other cluster can form.
+    /// Runs on the initializer: waits until all planned nodes have agreed to form the cluster, and durably records
+    /// their directory ids. From then on, no other cluster can form.
     async fn collect_promises(&self) -> Result<BTreeMap<NodeId, DirectoryId>, FormationError> {
         let own = Promise { plan_hash: self.plan.hash(), initializer: self.identity.directory, formed: None };
         if self.promise().is_none() {
             // The initializer's disk may have been wiped, and its cluster formed long ago.
             if let Some(why) = self.refuse_if_formed().await? {
-                self.wait_for(Some(format!("the other nodes of the plan, but {why}")));
+                self.set_waiting_for(Some(format!("the other nodes of the plan, but {why}")));
             }
             self.save(own.clone()).await?;
         }
@@ -176,17 +181,17 @@ impl<E: Env> Formation<E> {
             let (mut members, mut missing) = (BTreeMap::from([(self.identity.node, own.initializer)]), Vec::new());
             for (peer, answer) in self.ask_all(own.initializer.to_bytes()).await {
                 match answer.and_then(|answer| read_promise(&answer)) {
-                    Ok(Said::Promised(directory)) => drop(members.insert(peer, directory)),
-                    Ok(Said::Formed) => return Err(self.not_ours(peer)),
-                    Err(obstacle) => missing.push(self.explain(peer, &obstacle)),
+                    Ok(FormationAnswer::Promised(directory)) => drop(members.insert(peer, directory)),
+                    Ok(FormationAnswer::Formed) => return Err(self.wrong_directory_error(peer)),
+                    Err(obstacle) => missing.push(self.describe_obstacle(peer, &obstacle)),
                 }
             }
             if missing.is_empty() {
-                let _writing = self.writing.lock().await;
+                let _writing = self.promise_write_lock.lock().await;
                 self.save(Promise { formed: Some(members), ..own.clone() }).await?;
             } else {
-                self.wait_for(Some(missing.join("; ")));
-                sleep::<E>(PAUSE).await;
+                self.set_waiting_for(Some(missing.join("; ")));
+                sleep::<E>(POLL_INTERVAL).await;
             }
         }
     }
@@ -194,72 +199,75 @@ impl<E: Env> Formation<E> {
     async fn initialize(&self, groups: &[Group<E>], members: &BTreeMap<NodeId, DirectoryId>) {
         for group in groups {
             while !group.is_initialized() {
-                self.wait_for(Some("its groups to be initialized".into()));
+                self.set_waiting_for(Some("its groups to be initialized".into()));
                 let members = members.iter().map(|(&node, &directory)| (node, Member { directory })).collect();
                 match group.initialize(members).await {
                     Ok(()) => break,
                     Err(error) => tracing::warn!(%error, "initialize a group"),
                 }
-                sleep::<E>(PAUSE).await;
+                sleep::<E>(POLL_INTERVAL).await;
             }
         }
     }
 
-    /// Puts the nodes into the registry, through the leader of meta.
+    /// Writes the planned nodes and their directory ids to the registry of nodes in meta. Retries until that succeeds.
     async fn register(&self, shards: &Shards<E>, members: &BTreeMap<NodeId, DirectoryId>) {
         let mut nodes = self.plan.planned_nodes();
         for node in &mut nodes {
             node.directory_id = members.get(&NodeId(node.node_id)).map(|id| id.to_bytes()).unwrap_or_default();
         }
         let init = ClusterInit { cluster_id: self.plan.cluster.to_bytes(), shards: self.plan.shards, nodes };
-        while !registered(shards) {
-            self.wait_for(Some("a majority of the nodes, to register the cluster".into()));
+        while !is_cluster_registered(shards) {
+            self.set_waiting_for(Some("a majority of the nodes, to register the cluster".into()));
             if let Err(error) = shards.propose_and_see(GroupId::META, Command::ClusterInit(init.clone())).await {
                 tracing::debug!(?error, "register the cluster");
-                sleep::<E>(PAUSE).await;
+                sleep::<E>(POLL_INTERVAL).await;
             }
         }
     }
 
     async fn await_formation(&self, groups: &[Group<E>], shards: &Shards<E>) -> Result<(), FormationError> {
-        let initializer = self.describe(self.plan.initializer());
+        let initializer = self.describe_node(self.plan.initializer());
         let mut refused = String::new();
-        while !registered(shards) {
+        while !is_cluster_registered(shards) {
             match self.promise() {
                 None => {
-                    self.wait_for(Some(format!("{initializer} to invite this node to form the cluster{refused}")));
+                    self.set_waiting_for(Some(format!(
+                        "{initializer} to invite this node to form the cluster{refused}"
+                    )));
                     let said = self.refuse_if_formed().await?;
                     refused = said.map_or_else(String::new, |why| format!(", but {why}"));
                 }
-                Some(_) if self.leads_members(shards) => {
+                Some(_) if self.leads_planned_members(shards) => {
                     let members = shards.meta().members().collect();
                     self.initialize(groups, &members).await;
                     self.register(shards, &members).await;
                 }
-                Some(_) => self.wait_for(Some(format!(
+                Some(_) => self.set_waiting_for(Some(format!(
                     "{initializer} to form the cluster, which requires all nodes to be running"
                 ))),
             }
-            sleep::<E>(PAUSE).await;
+            sleep::<E>(POLL_INTERVAL).await;
         }
-        self.confirm(shards).await
+        self.confirm_membership(shards).await
     }
 
-    /// Returns true if this node leads meta with the nodes of the plan. The initializer may then have stopped before
-    /// the registration and never come back; any node may register them, repeatedly.
-    fn leads_members(&self, shards: &Shards<E>) -> bool {
+    /// Returns true if this node leads meta, and meta's members are the nodes of the plan. This node then registers
+    /// them itself, because the initializer may have stopped for good before doing so. Registering twice is harmless.
+    fn leads_planned_members(&self, shards: &Shards<E>) -> bool {
         let members: BTreeMap<_, _> = shards.meta().members().collect();
         let is_own = members.get(&self.identity.node) == Some(&self.identity.directory);
         is_own && shards.meta().is_leader() && self.plan.nodes.iter().map(|node| &node.id).eq(members.keys())
     }
 
-    /// Compares the membership with this directory, and records the members.
-    async fn confirm(&self, shards: &Shards<E>) -> Result<(), FormationError> {
+    /// Checks that the formed cluster knows this node with its current data directory, and records the members in the
+    /// promise file.
+    async fn confirm_membership(&self, shards: &Shards<E>) -> Result<(), FormationError> {
         let members: BTreeMap<_, _> = shards.meta().members().collect();
         if members.get(&self.identity.node) != Some(&self.identity.directory) {
-            return Err(self.not_ours(self.plan.initializer()));
+            return Err(self.wrong_directory_error(self.plan.initializer()));
         }
-        let _writing = self.writing.lock().await;
+        let _writing = self.promise_write_lock.lock().await;
         match self.promise() {
             Some(promise) if promise.formed.is_none() => {
                 self.save(Promise { formed: Some(members), ..promise }).await?;
@@ -269,19 +277,20 @@ impl<E: Env> Formation<E> {
         Ok(())
     }
 
-    /// Fails when a cluster has formed without this node. Returns an obstacle, if there is one: the refusal of a peer
-    /// with other settings, or else silence between the initializer and another node.
+    /// Asks the other nodes, and fails if a cluster has formed without this node. Otherwise returns what hinders the
+    /// formation, if anything: a peer's refusal because of different settings, or else silence between the initializer
+    /// and another node.
     async fn refuse_if_formed(&self) -> Result<Option<String>, FormationError> {
         let mut refused = None;
         let mut silent = None;
         for (peer, answer) in self.ask_all(Bytes::new()).await {
             match answer.and_then(|answer| read_promise(&answer)) {
                 // During the requests, this node may have promised itself to a peer and become a member.
-                Ok(Said::Formed) if self.promise().is_none() => return Err(self.not_ours(peer)),
+                Ok(FormationAnswer::Formed) if self.promise().is_none() => return Err(self.wrong_directory_error(peer)),
                 Err(Obstacle { cause: Cause::Refused(Refusal::Settings), text, .. }) => {
                     refused.get_or_insert(text);
                 }
-                Err(obstacle) if self.initializes() || peer == self.plan.initializer() => {
+                Err(obstacle) if self.is_initializer() || peer == self.plan.initializer() => {
                     silent = silent.or_else(|| self.explain_silence(peer, &obstacle));
                 }
                 _ => {}
@@ -296,7 +305,7 @@ impl<E: Env> Formation<E> {
         let asked = others.map(|peer| {
             let request = request.clone();
             async move {
-                let answer = timeout::<E, _>(ASK_PATIENCE, self.ask(peer, request)).await;
+                let answer = timeout::<E, _>(JOIN_REQUEST_TIMEOUT, self.ask(peer, request)).await;
                 (peer, answer.unwrap_or_else(|| Err(Obstacle::timeout())))
             }
         });
@@ -312,7 +321,7 @@ impl<E: Env> Formation<E> {
         FormationResponse::decode(frame).map_err(Obstacle::other)
     }
 
-    fn initializes(&self) -> bool {
+    fn is_initializer(&self) -> bool {
         self.identity.node == self.plan.initializer()
     }
 
@@ -326,7 +335,7 @@ impl<E: Env> Formation<E> {
         Ok(())
     }
 
-    fn wait_for(&self, what: Option<String>) {
+    fn set_waiting_for(&self, what: Option<String>) {
         let mut waiting_for = self.waiting_for.write();
         if *waiting_for != what {
             match &what {
@@ -337,7 +346,7 @@ impl<E: Env> Formation<E> {
         }
     }
 
-    fn describe(&self, node: NodeId) -> String {
+    fn describe_node(&self, node: NodeId) -> String {
         match self.plan.node(node) {
             Some(planned) => format!("{} (node {node} at {})", planned.name, planned.peer_address),
             None => format!("node {node}"),
@@ -345,15 +354,16 @@ impl<E: Env> Formation<E> {
     }
 
     /// Describes a peer and the reason why a request to it failed.
-    fn explain(&self, peer: NodeId, obstacle: &Obstacle) -> String {
+    fn describe_obstacle(&self, peer: NodeId, obstacle: &Obstacle) -> String {
         format!(
             "{}: {}",
-            self.describe(peer),
+            self.describe_node(peer),
             self.explain_silence(peer, obstacle).as_deref().unwrap_or(&obstacle.text)
         )
     }
 
-    /// Names the two nodes, their ports and the remedy, if a request failed because nothing came back.
+    /// If a request to `peer` got no response at all, returns a message with both nodes' names, their ports and the
+    /// remedy.
     fn explain_silence(&self, peer: NodeId, obstacle: &Obstacle) -> Option<String> {
         if obstacle.cause != Cause::Silent {
             return None;
@@ -372,7 +382,7 @@ impl<E: Env> Formation<E> {
         Some((&planned.name, address::split(&planned.peer_address)?.1))
     }
 
-    fn not_ours(&self, formed_by: NodeId) -> FormationError {
+    fn wrong_directory_error(&self, formed_by: NodeId) -> FormationError {
         FormationError::NotOurs { path: self.dir.clone(), node: self.identity.node, formed_by }
     }
 }
@@ -384,20 +394,22 @@ pub async fn is_edited<E: Env>(env: &E, dir: &Path, plan: &Plan) -> bool {
     Promise::load(env, dir).await.is_ok_and(|promise| promise.is_some_and(|it| it.plan_hash != plan.hash()))
 }
 
-/// Returns true if this node has applied the registration and knows the members from Raft.
-fn registered<E: Env>(shards: &Shards<E>) -> bool {
+/// Returns true if this node has applied the command that registers the cluster, and knows the Raft membership of meta.
+fn is_cluster_registered<E: Env>(shards: &Shards<E>) -> bool {
     shards.meta().view(|machine| machine.cluster().is_some()) && shards.meta().is_initialized()
 }
 
-enum Said {
+enum FormationAnswer {
     Promised(DirectoryId),
     Formed,
 }
 
-fn read_promise(answer: &FormationResponse) -> Result<Said, Obstacle> {
+fn read_promise(answer: &FormationResponse) -> Result<FormationAnswer, Obstacle> {
     match answer.state() {
-        State::Promised => DirectoryId::from_bytes(&answer.directory_id).map(Said::Promised).map_err(Obstacle::other),
-        State::Formed => Ok(Said::Formed),
+        State::Promised => {
+            DirectoryId::from_bytes(&answer.directory_id).map(FormationAnswer::Promised).map_err(Obstacle::other)
+        }
+        State::Formed => Ok(FormationAnswer::Formed),
         State::Refused => Err(Obstacle::other(&answer.message)),
         State::Unspecified => Err(Obstacle::other("the node sent a response that this version does not understand")),
     }

@@ -1,5 +1,5 @@
-//! Answers other nodes while the cluster forms: which streams are accepted, and to which initializer this node
-//! promises itself.
+//! Answers other nodes while the cluster forms: decides which streams to accept, and with which initializer this node
+//! agrees to form the cluster.
 
 use prost::Message;
 use unibus_proto::id::{DirectoryId, NodeId};
@@ -12,8 +12,9 @@ use unibus_raft_store::identity::{IdentityError, Promise};
 use super::Formation;
 
 impl<E: Env> Formation<E> {
-    /// Decides whether to accept a stream of `peer`, whose data directory is `directory`. `known` tells whether the
-    /// membership has the two, if this node knows one.
+    /// Decides whether to accept a stream from `peer`, whose data directory has the id `directory`. `known` says
+    /// whether the Raft membership contains that node with that directory; it is `None` if this node has no membership
+    /// yet.
     pub fn admit(
         &self,
         peer: NodeId,
@@ -36,7 +37,7 @@ impl<E: Env> Formation<E> {
             (.., Some(_)) if self.join => Ok(()),
             (_, Some(false), _) => other("the directory recorded in the membership, which is on another disk"),
             // The initializer records the members before any group exists.
-            (.., None, Some(promise)) if self.initializes() && promise.formed.is_none() => {
+            (.., None, Some(promise)) if self.is_initializer() && promise.formed.is_none() => {
                 Err("forming: the cluster is not initialized yet".into())
             }
             (.., None, Some(promise)) if peer == self.plan.initializer() && promise.initializer != directory => {
@@ -47,7 +48,7 @@ impl<E: Env> Formation<E> {
         }
     }
 
-    /// This node's progress towards a cluster, by its promise.
+    /// Returns how far this node has got in forming a cluster, according to its promise file.
     pub(crate) fn stage(&self) -> Stage {
         match self.promise() {
             _ if self.join => Stage::Formed,
@@ -82,7 +83,7 @@ impl<E: Env> Formation<E> {
             directory_id: self.identity.directory.to_bytes(),
             message,
         };
-        let _writing = self.writing.lock().await;
+        let _writing = self.promise_write_lock.lock().await;
         let promise = self.promise();
         if promise.as_ref().is_some_and(|promise| promise.formed.is_some()) {
             return Ok(answer(State::Formed, String::new()));

@@ -1,5 +1,6 @@
-//! Answers inquiries. The leader of meta offers a spare to a blank node, and admits the spare once the node has
-//! written that id into its directory. It checks the same conditions both times, and remembers nothing in between.
+//! Answers the inquiries of nodes that look for their cluster. The leader of meta offers a spare identity to a node
+//! with a blank disk, and admits the spare once the node has written that id into its directory. The leader checks the
+//! same conditions both times, and keeps no state in between.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use unibus_proto::row::NodeRow;
 use unibus_proto::v1::{NodeState, Spare};
 use unibus_raft_store::env::{Duplex, Env, FrameRx, FrameTx};
 
-use super::search::{NO_MAJORITY, ROUND_PAUSE};
+use super::search::{INQUIRY_INTERVAL, NO_MAJORITY_REMEDY};
 use crate::cluster::members::decide::has_live_majority;
 use crate::cluster::members::{Members, id_of, state};
 use crate::shard::Shards;
@@ -23,7 +24,8 @@ use crate::shard::Shards;
 /// process with the same name does not displace a node that has its data.
 pub const SILENCE_MIN: Duration = Duration::from_secs(10);
 
-/// Answers the inquiry of `peer`, whose data directory is `directory`. `stage` is this node's own.
+/// Answers one inquiry from `peer`, whose data directory has the id `directory`. `stage` is this node's own progress in
+/// forming the cluster.
 pub(crate) async fn serve<E: Env>(
     members: &Members<E>,
     shards: &Shards<E>,
@@ -40,19 +42,19 @@ pub(crate) async fn serve<E: Env>(
     {
         let outcome = match &inquiry.taken {
             Some(spare) if spare.node_id != peer.0 => return,
-            Some(spare) => admit(shards, &rows, &inquiry.name, spare, directory).await,
+            Some(spare) => admit_spare(shards, &rows, &inquiry.name, spare, directory).await,
             None if rows.iter().all(|row| id_of(row) != peer) => {
                 response.offer = peer.0;
                 Err(format!("the bundle of the running cluster, which has never had a node {peer}"))
             }
-            None => offer(shards, &rows, &inquiry).map(|spare| response.offer = spare),
+            None => choose_spare(shards, &rows, &inquiry).map(|spare| response.offer = spare),
         };
         response.waiting_for = outcome.err().unwrap_or_default();
     } else if let Some(holder) = spare_holder(&members.registry().nodes, &inquiry.name).map(id_of)
         && shards.peers().is_reachable(holder)
     {
         // A second process with the leader's name cannot ask the leader.
-        response.waiting_for = still_running(holder, &inquiry.name);
+        response.waiting_for = still_running_message(holder, &inquiry.name);
     }
     response.registry = Some(members.registry());
 
@@ -61,7 +63,7 @@ pub(crate) async fn serve<E: Env>(
     }
 }
 
-/// The current registry, if this node leads meta with a majority.
+/// Returns the up-to-date registry of nodes; `None` unless this node leads meta and a majority confirms that.
 async fn rows_if_leader<E: Env>(shards: &Shards<E>) -> Option<Vec<NodeRow>> {
     if !shards.meta().is_leader() {
         return None;
@@ -69,13 +71,18 @@ async fn rows_if_leader<E: Env>(shards: &Shards<E>) -> Option<Vec<NodeRow>> {
     // The log may hold an uncommitted admission of the next spare, whose disk was lost at once.
     let last_index = shards.meta().status().last_index;
     shards.barrier(GroupId::META).await.ok()?;
-    shards.wait_applied(GroupId::META, last_index, ROUND_PAUSE).await.ok()?;
+    shards.wait_applied(GroupId::META, last_index, INQUIRY_INTERVAL).await.ok()?;
     Some(shards.meta().view(|machine| machine.node_rows())).filter(|rows| !rows.is_empty())
 }
 
-/// The spare that a blank node may take, or the condition that it has to wait for.
-fn offer<E: Env>(shards: &Shards<E>, rows: &[NodeRow], Inquiry { name, held, .. }: &Inquiry) -> Result<u64, String> {
-    let lost = replaceable(shards, rows, name)?;
+/// Returns the id of the spare identity that the inquiring blank node may take. The error describes what the node must
+/// wait for.
+fn choose_spare<E: Env>(
+    shards: &Shards<E>,
+    rows: &[NodeRow],
+    Inquiry { name, held, .. }: &Inquiry,
+) -> Result<u64, String> {
+    let lost = replaceable_row(shards, rows, name)?;
     if let Some(spare) = lost.spares.iter().find(|spare| held.contains(spare)) {
         return Ok(spare.node_id);
     }
@@ -98,7 +105,7 @@ fn offer<E: Env>(shards: &Shards<E>, rows: &[NodeRow], Inquiry { name, held, .. 
     ))
 }
 
-async fn admit<E: Env>(
+async fn admit_spare<E: Env>(
     shards: &Shards<E>,
     rows: &[NodeRow],
     name: &str,
@@ -110,7 +117,7 @@ async fn admit<E: Env>(
         // The registry in the response tells the spare which directory was admitted.
         return Ok(());
     }
-    let lost = replaceable(shards, rows, name)?;
+    let lost = replaceable_row(shards, rows, name)?;
     if !lost.spares.contains(spare) {
         return Err(format!(
             "another spare, because spare {id} was withdrawn; empty this node's data directory, which holds no data \
@@ -127,8 +134,9 @@ async fn admit<E: Env>(
     Ok(())
 }
 
-/// The row of the node `name` if a spare may replace it now, or else the condition to wait for.
-fn replaceable<'a, E: Env>(shards: &Shards<E>, rows: &'a [NodeRow], name: &str) -> Result<&'a NodeRow, String> {
+/// Returns the registry row of the node `name` if a spare may replace that node now. The error describes what the spare
+/// must wait for.
+fn replaceable_row<'a, E: Env>(shards: &Shards<E>, rows: &'a [NodeRow], name: &str) -> Result<&'a NodeRow, String> {
     let lost = spare_holder(rows, name).ok_or_else(|| {
         format!(
             "an admin: {name} was removed from the cluster, and its spares are void. Stop this node, or create a new \
@@ -139,10 +147,10 @@ fn replaceable<'a, E: Env>(shards: &Shards<E>, rows: &'a [NodeRow], name: &str) 
         check_silent(shards, id_of(lost), name)?;
     }
 
-    let alive = shards.alive();
+    let alive = shards.live_nodes();
     let memberships: Vec<_> = shards.ids().filter_map(|id| Some(shards.group(id).ok()?.membership())).collect();
     if !memberships.iter().flat_map(|group| &group.voters).all(|voters| has_live_majority(voters, &alive)) {
-        return Err(format!("a majority in every Raft group. {NO_MAJORITY}"));
+        return Err(format!("a majority in every Raft group. {NO_MAJORITY_REMEDY}"));
     }
     if let Some(obstacle) = healing_obstacle(rows, lost) {
         return Err(format!("{obstacle}; see `unibusctl node list`"));
@@ -161,7 +169,7 @@ fn check_silent<E: Env>(shards: &Shards<E>, node: NodeId, name: &str) -> Result<
     let mut reported = peers.reports(|status| status.links.clone()).into_values().flatten();
     let is_heard = peers.is_reachable(node) || reported.any(|link| link.node_id == node.0 && link.silent_seconds == 0);
     if node == shards.node() || is_heard {
-        return Err(still_running(node, name));
+        return Err(still_running_message(node, name));
     }
     let seconds = SILENCE_MIN.as_secs();
     match links.iter().any(|link| link.node_id == node.0 && link.silent_seconds >= seconds) {
@@ -170,7 +178,7 @@ fn check_silent<E: Env>(shards: &Shards<E>, node: NodeId, name: &str) -> Result<
     }
 }
 
-fn still_running(node: NodeId, name: &str) -> String {
+fn still_running_message(node: NodeId, name: &str) -> String {
     format!(
         "{name} (node {node}) to fall silent: it is still running, or was a moment ago. If this process is a second \
          {name}, stop it"

@@ -1,5 +1,6 @@
-//! A node with a blank data directory. It has no store and writes nothing, so the old disk or a restored backup can
-//! still take the directory's place. It uses its planned id only for inquiries, which no member counts as a sign of life.
+//! Chooses the id of a node whose data directory is blank. Such a node has no store and writes nothing, so the old disk
+//! or a restored backup can still take the directory's place. It uses its planned id only for inquiries, which no
+//! member counts as a sign of life.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -17,13 +18,13 @@ use unibus_raft_store::identity::Promise;
 use unibus_raft_store::stream::accept_stream;
 
 use super::Provisions;
-use super::search::{Answers, ROUND_PAUSE, Search};
+use super::search::{INQUIRY_INTERVAL, InquiryAnswers, PeerSearch};
 use crate::cluster::plan::Plan;
 
-/// A node that has no identity yet.
-pub(crate) struct Blank<'a, E: Env> {
-    /// The search, under the planned id.
-    pub search: Search<E>,
+/// A node whose data directory is blank, while it finds out under which id it may start.
+pub(crate) struct BlankNode<'a, E: Env> {
+    /// Finds and queries the other nodes, using this node's id from the plan.
+    pub search: PeerSearch<E>,
     pub dir: &'a Path,
     pub plan: &'a Plan,
     /// True if the node was planned for an existing cluster, and so never forms one.
@@ -31,9 +32,9 @@ pub(crate) struct Blank<'a, E: Env> {
     pub provisions: &'a Provisions,
 }
 
-impl<E: Env> Blank<'_, E> {
+impl<E: Env> BlankNode<'_, E> {
     /// Waits until the node may take an id, and reports each new reason for waiting. Cancel safe.
-    pub async fn choose(&self, waiting: &(dyn Fn(String) + Send + Sync)) -> NodeId {
+    pub async fn choose_id(&self, waiting: &(dyn Fn(String) + Send + Sync)) -> NodeId {
         tokio::select! {
             biased;
             id = self.ask_until_decided(waiting) => id,
@@ -42,8 +43,8 @@ impl<E: Env> Blank<'_, E> {
     }
 
     async fn ask_until_decided(&self, waiting: &(dyn Fn(String) + Send + Sync)) -> NodeId {
-        let Search { env, name, .. } = &self.search;
-        let own = self.provisions.lists().into_iter().find(|list| list.name == *name).unwrap_or_default();
+        let PeerSearch { env, name, .. } = &self.search;
+        let own = self.provisions.spares_by_node().into_iter().find(|list| list.name == *name).unwrap_or_default();
         let inquiry = Inquiry { name: name.clone(), held: own.spares, taken: None };
         let mut registry = Registry::default();
         let mut reported = String::new();
@@ -72,12 +73,13 @@ impl<E: Env> Blank<'_, E> {
                     reported = what;
                 }
             }
-            sleep::<E>(ROUND_PAUSE).await;
+            sleep::<E>(INQUIRY_INTERVAL).await;
         }
     }
 
-    /// The id to take, or the condition to wait for.
-    fn decide(&self, answers: &Answers, registry: &Registry, inquiry: &Inquiry) -> Result<NodeId, String> {
+    /// Returns the node id to start under, given the other nodes' answers. The error describes what this node must wait
+    /// for.
+    fn decide(&self, answers: &InquiryAnswers, registry: &Registry, inquiry: &Inquiry) -> Result<NodeId, String> {
         let planned = self.search.identity.node;
         let is_offered = |id: u64| answers.responses().any(|response| response.offer == id);
         if let Some(spare) = inquiry.held.iter().find(|spare| is_offered(spare.node_id)) {
@@ -96,7 +98,7 @@ impl<E: Env> Blank<'_, E> {
         self.check_may_form(answers).map(|()| planned)
     }
 
-    fn check_may_form(&self, answers: &Answers) -> Result<(), String> {
+    fn check_may_form(&self, answers: &InquiryAnswers) -> Result<(), String> {
         let found = answers.describe();
         if self.join || self.search.env.clock().now_ms() >= self.provisions.form_until_ms {
             let otherwise = match self.join {

@@ -18,18 +18,21 @@ use unibus_proto::v1::{NodeSpares, Spare};
 
 pub use admission::SILENCE_MIN;
 pub(crate) use admission::serve;
-pub(crate) use blank::Blank;
+pub(crate) use blank::BlankNode;
 pub use search::is_blank;
-pub(crate) use search::{ROUND_PAUSE, Search};
+pub(crate) use search::{INQUIRY_INTERVAL, PeerSearch};
 
 use crate::cluster::plan::{Plan, PlanNode};
 
-/// The public part of a node bundle beside the plan, and the permission to form a cluster.
+/// What a node from a bundle needs beside the plan: the spare identities, the first admin, and the deadline for forming
+/// a cluster. It contains no secrets.
 #[derive(Clone, Debug, Default)]
 pub struct Provisions {
-    /// The spares of all nodes, used ones included, by id. Each has the name and the addresses of its node.
+    /// The spare identities of all nodes, including used ones, ordered by id. Each has the name and addresses of its
+    /// node.
     pub spares: Vec<PlanNode>,
-    /// The admin of a cluster that has no user yet. The spares are registered together with this admin.
+    /// The first admin, who is added if the cluster has no user yet. The spares are registered together with this
+    /// admin.
     pub admin: Option<FirstAdmin>,
     /// The time until which a blank node may form a cluster, in milliseconds since the Unix epoch; 0 = never.
     pub form_until_ms: u64,
@@ -45,14 +48,16 @@ pub struct FirstAdmin {
 }
 
 impl Provisions {
-    /// The peer address of every id that the other nodes may have. `own` is this node's planned id or one of its spares.
+    /// The peer address of every id that the other nodes may have. `own` is this node's planned id or one of its
+    /// spares.
     pub fn addresses(&self, plan: &Plan, own: NodeId) -> BTreeMap<NodeId, String> {
         let name = self.name_of(plan, own);
         let others = plan.nodes.iter().chain(&self.spares).filter(|node| node.name != name);
         others.map(|node| (node.id, node.peer_address.clone())).collect()
     }
 
-    /// The plan with the spare `own` in the place of its node; `None` if `own` is no spare.
+    /// Returns a copy of `plan` in which the spare identity `own` replaces its planned node; `None` if `own` is not a
+    /// spare.
     pub(crate) fn plan_of_spare(&self, plan: &Plan, own: NodeId) -> Option<Plan> {
         let spare = self.spares.iter().find(|spare| spare.id == own)?;
         let mut plan = plan.clone();
@@ -62,8 +67,8 @@ impl Provisions {
         Some(plan)
     }
 
-    /// The spares by node, as the cluster registers them.
-    pub(crate) fn lists(&self) -> Vec<NodeSpares> {
+    /// Returns the spare identities grouped by the name of their node, in the form in which the cluster registers them.
+    pub(crate) fn spares_by_node(&self) -> Vec<NodeSpares> {
         let mut lists: BTreeMap<&str, Vec<Spare>> = BTreeMap::new();
         for node in &self.spares {
             let spare = Spare { node_id: node.id.0, sign_key: Bytes::copy_from_slice(&node.sign_key) };

@@ -1,5 +1,5 @@
-//! Finds the other nodes. A connection needs the id of its peer, and any peer may have become one of its spares, so
-//! all ids of a name are tried.
+//! Finds the other nodes of a cluster that runs from a bundle. A connection needs the id of its peer, and any peer may
+//! have switched to one of its spare identities, so all ids that belong to a node's name are tried.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,26 +18,27 @@ use unibus_raft_store::obstacle::{Cause, Refusal};
 use unibus_raft_store::stream::{StreamError, open_stream};
 
 use super::Provisions;
-use crate::cluster::members::join::ASK_PATIENCE;
+use crate::cluster::members::join::JOIN_REQUEST_TIMEOUT;
 use crate::cluster::members::{Members, has_left, id_of};
 use crate::cluster::peer::exchange::Peers;
 use crate::cluster::plan::{Plan, PlanNode};
 
 /// Pause between two rounds of inquiries. Each wrong id costs the peer a handshake.
-pub(crate) const ROUND_PAUSE: Duration = Duration::from_millis(500);
-/// Delay between the attempts at the ids of one name: many handshakes on a local network.
-const NEXT_ID_AFTER: Duration = Duration::from_millis(50);
+pub(crate) const INQUIRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay before the next possible id of a node is tried. It is long enough for many handshakes on a local network.
+const NEXT_ID_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time by which a peer that is down delays the start of this node.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which a node that hears no member looks for their successors.
-const ISOLATED_PERIOD: Duration = Duration::from_secs(3);
+/// Interval at which a node that hears no other member checks whether they run under new ids.
+const ISOLATED_SEARCH_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The remedy for a cluster without a majority.
-pub(super) const NO_MAJORITY: &str = "Start the nodes that are down, or put their disks back. If most disks are lost for \
-    good, run `unibus-node recover` on a node that still has its data, or restore a backup with `unibus-node restore`";
+/// The advice that error messages give for a cluster without a majority.
+pub(super) const NO_MAJORITY_REMEDY: &str = "Start the nodes that are down, or put their disks back. If most disks are \
+    lost for good, run `unibus-node recover` on a node that still has its data, or restore a backup with `unibus-node \
+    restore`";
 
-/// A node's search for the others.
-pub(crate) struct Search<E: Env> {
+/// Finds the other nodes of a bundle, whichever of their ids they currently run under, and sends them inquiries.
+pub(crate) struct PeerSearch<E: Env> {
     pub(super) env: E,
     pub(super) identity: Identity,
     /// This node's name.
@@ -45,15 +46,15 @@ pub(crate) struct Search<E: Env> {
     /// True if this node runs as a spare.
     pub is_spare: bool,
     /// The planned nodes, followed by the spares.
-    bundled: Vec<PlanNode>,
+    bundled_nodes: Vec<PlanNode>,
 }
 
-/// The answers of one round, by the name of the node.
-pub(crate) struct Answers(pub(super) BTreeMap<String, Result<InquiryResponse, Miss>>);
+/// The other nodes' answers to one round of inquiries, by node name.
+pub(crate) struct InquiryAnswers(pub(super) BTreeMap<String, Result<InquiryResponse, InquiryFailure>>);
 
 /// The reason why an inquiry has no response.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Miss {
+pub(super) enum InquiryFailure {
     #[error("does not answer on its UDP peer port")]
     Silent,
     #[error("has a name that cannot be looked up in DNS")]
@@ -68,7 +69,7 @@ pub(super) enum Miss {
     Refused(String),
 }
 
-impl From<StreamError> for Miss {
+impl From<StreamError> for InquiryFailure {
     fn from(error: StreamError) -> Self {
         tracing::debug!(%error, "a node was not reached under one of its ids");
         match (Cause::of_stream(&error), error) {
@@ -82,16 +83,16 @@ impl From<StreamError> for Miss {
     }
 }
 
-impl<E: Env> Search<E> {
+impl<E: Env> PeerSearch<E> {
     pub fn new(env: E, identity: Identity, plan: &Plan, provisions: &Provisions) -> Self {
         let name = provisions.name_of(plan, identity.node);
-        let bundled = plan.nodes.iter().chain(&provisions.spares).cloned().collect();
+        let bundled_nodes = plan.nodes.iter().chain(&provisions.spares).cloned().collect();
         let is_spare = provisions.spares.iter().any(|spare| spare.id == identity.node);
-        Self { env, identity, name, is_spare, bundled }
+        Self { env, identity, name, is_spare, bundled_nodes }
     }
 
     /// The ids that each other node may have, beginning with the likeliest.
-    fn contacts(&self, registry: &Registry) -> BTreeMap<String, Vec<NodeId>> {
+    fn possible_ids(&self, registry: &Registry) -> BTreeMap<String, Vec<NodeId>> {
         let rows = &registry.nodes;
         let mut contacts: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for node in rows.iter().filter(|row| !has_left(rows, row)).filter_map(|row| row.node.clone()) {
@@ -102,7 +103,7 @@ impl<E: Env> Search<E> {
             let is_registered = rows.iter().flat_map(|row| &row.spares).any(|spare| spare.node_id == node.id.0);
             is_registered || rows.is_empty()
         };
-        for node in self.bundled.iter().filter(is_valid) {
+        for node in self.bundled_nodes.iter().filter(is_valid) {
             contacts.entry(node.name.clone()).or_default().push(node.id);
         }
         contacts.remove(&self.name);
@@ -111,18 +112,18 @@ impl<E: Env> Search<E> {
 
     /// The addresses that the network must know for a round of inquiries.
     pub fn addresses(&self, registry: &Registry) -> BTreeMap<NodeId, String> {
-        let ids: Vec<NodeId> = self.contacts(registry).into_values().flatten().collect();
+        let ids: Vec<NodeId> = self.possible_ids(registry).into_values().flatten().collect();
         let mut addresses: BTreeMap<_, _> =
-            self.bundled.iter().map(|node| (node.id, node.peer_address.clone())).collect();
+            self.bundled_nodes.iter().map(|node| (node.id, node.peer_address.clone())).collect();
         addresses.extend(registry.nodes.iter().filter_map(|row| Some((id_of(row), row.node.clone()?.peer_address))));
         addresses.retain(|id, _| ids.contains(id));
         addresses
     }
 
-    /// The id under which each planned node runs, or its planned id if it does not answer. The store needs the ids
-    /// before it can read the registry, to repair its log and to detect an old copy of its directory.
+    /// Returns the id under which each planned node currently runs, or its planned id if it does not answer. The store
+    /// needs these ids before it can read the registry, to repair its log and to detect an old copy of its directory.
     pub async fn current_ids(&self, plan: &Plan) -> Vec<NodeId> {
-        let mut contacts = self.contacts(&Registry::default());
+        let mut contacts = self.possible_ids(&Registry::default());
         let mut searches = Vec::new();
         for node in &plan.nodes {
             searches.push(self.current_id(node.id, contacts.remove(&node.name).unwrap_or_default()));
@@ -137,16 +138,19 @@ impl<E: Env> Search<E> {
         let connect = |id| {
             async move { self.env.net().connect(id, Lane::Control).await.map(|_| id).map_err(StreamError::Net) }.boxed()
         };
-        timeout::<E, _>(START_TIMEOUT, first::<E, _>(ids, connect)).await.and_then(Result::ok).unwrap_or(planned)
+        timeout::<E, _>(START_TIMEOUT, first_to_connect::<E, _>(ids, connect))
+            .await
+            .and_then(Result::ok)
+            .unwrap_or(planned)
     }
 
     /// Sends an inquiry to all other nodes.
-    pub async fn ask_all(&self, registry: &Registry, inquiry: &Inquiry) -> Answers {
+    pub async fn ask_all(&self, registry: &Registry, inquiry: &Inquiry) -> InquiryAnswers {
         let mut asked = Vec::new();
-        for (name, ids) in self.contacts(registry) {
-            asked.push(async move { (name, ask(&self.env, &self.identity, ids, inquiry).await) });
+        for (name, ids) in self.possible_ids(registry) {
+            asked.push(async move { (name, send_inquiry(&self.env, &self.identity, ids, inquiry).await) });
         }
-        let mut answers = Answers(join_all(asked).await.into_iter().collect());
+        let mut answers = InquiryAnswers(join_all(asked).await.into_iter().collect());
 
         // Without a registry, this node may have asked one that was removed after the bundle was written.
         let registries: Vec<Registry> = answers.responses().filter_map(|it| it.registry.clone()).collect();
@@ -154,11 +158,11 @@ impl<E: Env> Search<E> {
         answers
     }
 
-    /// Fetches the registry whenever this node hears no member: they may all have new ids, or this node may have been
-    /// replaced. A node that is still forming its cluster needs none. Never returns.
-    pub async fn follow(&self, members: &Members<E>, peers: &Peers<E>, join: bool) {
+    /// Asks the other nodes for the registry whenever this node hears no member, because they may all have new ids, or
+    /// this node may have been replaced. Skips that while the node is still forming its cluster. Never returns.
+    pub async fn refresh_registry_while_isolated(&self, members: &Members<E>, peers: &Peers<E>, join: bool) {
         loop {
-            sleep::<E>(ISOLATED_PERIOD).await;
+            sleep::<E>(ISOLATED_SEARCH_INTERVAL).await;
             if peers.reachable() == 0 && (join || members.has_us()) {
                 members.learn(self.ask_all(&members.registry(), &Inquiry::default()).await.registry());
             }
@@ -166,7 +170,7 @@ impl<E: Env> Search<E> {
     }
 }
 
-impl Answers {
+impl InquiryAnswers {
     pub(super) fn responses(&self) -> impl Iterator<Item = &InquiryResponse> {
         self.0.values().flatten()
     }
@@ -178,15 +182,16 @@ impl Answers {
 
     /// Returns true if a node runs a version that has no spares.
     pub(super) fn has_outdated(&self) -> bool {
-        self.0.values().any(|answer| matches!(answer, Err(Miss::Outdated)))
+        self.0.values().any(|answer| matches!(answer, Err(InquiryFailure::Outdated)))
     }
 
     /// Returns true if certificates are the reason why no node has responded.
     pub(super) fn is_untrusted(&self) -> bool {
-        self.responses().next().is_none() && self.0.values().any(|answer| matches!(answer, Err(Miss::Untrusted)))
+        self.responses().next().is_none()
+            && self.0.values().any(|answer| matches!(answer, Err(InquiryFailure::Untrusted)))
     }
 
-    /// The condition that a node has to wait for before it can rejoin its cluster.
+    /// Describes what this node must wait for before it can rejoin its cluster, judging by the answers.
     pub fn obstacle(&self) -> String {
         if self.is_untrusted() {
             return format!(
@@ -205,7 +210,8 @@ impl Answers {
         match self.responses().find(|response| !response.waiting_for.is_empty()) {
             Some(leader) => leader.waiting_for.clone(),
             None => format!(
-                "a majority of the cluster's nodes, which this node needs because it has no data ({}). {NO_MAJORITY}",
+                "a majority of the cluster's nodes, which this node needs because it has no data ({}). \
+                 {NO_MAJORITY_REMEDY}",
                 self.describe()
             ),
         }
@@ -233,46 +239,49 @@ fn has_removed(Registry { nodes, .. }: &Registry, name: &str) -> bool {
 
 /// Returns true if `peer` answers that it is waiting with a blank data directory.
 pub async fn is_blank<E: Env>(env: &E, identity: &Identity, peer: NodeId) -> bool {
-    ask(env, identity, vec![peer], &Inquiry::default()).await.is_ok_and(|response| response.stage() == Stage::Blank)
+    send_inquiry(env, identity, vec![peer], &Inquiry::default())
+        .await
+        .is_ok_and(|response| response.stage() == Stage::Blank)
 }
 
 /// Sends an inquiry to the first of `ids` that answers.
-async fn ask<E: Env>(
+async fn send_inquiry<E: Env>(
     env: &E,
     identity: &Identity,
     ids: Vec<NodeId>,
     inquiry: &Inquiry,
-) -> Result<InquiryResponse, Miss> {
+) -> Result<InquiryResponse, InquiryFailure> {
     let asking = async {
         let open = |id| open_stream(env, identity, id, Purpose::Inquiry(InquiryStream {}), Lane::Control).boxed();
-        let (mut tx, mut rx) = first::<E, _>(ids, open).await?;
-        tx.send(vec![inquiry.encode_to_vec().into()]).await.map_err(|_| Miss::Silent)?;
-        let frame = rx.recv().await.ok().flatten().ok_or(Miss::Silent)?;
+        let (mut tx, mut rx) = first_to_connect::<E, _>(ids, open).await?;
+        tx.send(vec![inquiry.encode_to_vec().into()]).await.map_err(|_| InquiryFailure::Silent)?;
+        let frame = rx.recv().await.ok().flatten().ok_or(InquiryFailure::Silent)?;
         tx.finish().await.ok();
-        InquiryResponse::decode(frame).map_err(|_| Miss::Silent)
+        InquiryResponse::decode(frame).map_err(|_| InquiryFailure::Silent)
     };
-    timeout::<E, _>(ASK_PATIENCE, asking).await.unwrap_or(Err(Miss::Silent))
+    timeout::<E, _>(JOIN_REQUEST_TIMEOUT, asking).await.unwrap_or(Err(InquiryFailure::Silent))
 }
 
-/// Starts an attempt for one id after the other, until one reaches its node.
-fn first<'a, E: Env, T: Send + 'a>(
+/// Runs `attempt` for each of `ids`, with staggered starts. Returns the result of the first attempt that reaches the
+/// node.
+fn first_to_connect<'a, E: Env, T: Send + 'a>(
     ids: Vec<NodeId>,
     attempt: impl Fn(NodeId) -> BoxFuture<'a, Result<T, StreamError>>,
-) -> BoxFuture<'a, Result<T, Miss>> {
+) -> BoxFuture<'a, Result<T, InquiryFailure>> {
     let mut attempts = FuturesUnordered::new();
     for (at, id) in (0u32..).zip(ids) {
         let attempt = attempt(id);
         attempts.push(async move {
-            sleep::<E>(NEXT_ID_AFTER * at).await;
-            attempt.await.map_err(Miss::from)
+            sleep::<E>(NEXT_ID_DELAY * at).await;
+            attempt.await.map_err(InquiryFailure::from)
         });
     }
     Box::pin(async move {
-        let mut miss = Miss::OtherId;
+        let mut miss = InquiryFailure::OtherId;
         while let Some(outcome) = attempts.next().await {
             match outcome {
-                Err(Miss::OtherId) => {}
-                Err(unreached @ (Miss::Silent | Miss::Unresolved)) => miss = unreached,
+                Err(InquiryFailure::OtherId) => {}
+                Err(unreached @ (InquiryFailure::Silent | InquiryFailure::Unresolved)) => miss = unreached,
                 reached => return reached,
             }
         }

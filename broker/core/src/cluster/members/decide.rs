@@ -1,9 +1,9 @@
-//! Decides the next step of a group's membership. A pure function of the registry, the group as its leader sees it,
-//! and the live nodes; it returns one step, a wait, or nothing.
+//! Decides the next change of a group's membership. The decision is a pure function of the registry, the group as its
+//! leader sees it, and the live nodes. It is one step to take, a reason to wait, or that nothing is left to do.
 //!
-//! The order keeps a group safe at each point: a new node first learns, then votes, and the node that it replaces
-//! leaves only once the new one votes. Voters change only where both the old and the new voters have a live majority,
-//! so that the change can be committed and the group keeps serving.
+//! The order of the steps keeps a group safe at each point: a new node first becomes a learner and then a voter, and
+//! the node that it replaces leaves only once the new one votes. Voters change only if both the old and the new voters
+//! have a live majority, so that the change can be committed and the group keeps serving.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,21 +14,21 @@ use unibus_raft_store::membership::{GroupMembership, MembershipStep};
 
 use super::{directory_of, id_of, state};
 
-/// Largest lag, in entries, at which a learner becomes a voter: replicating the rest takes milliseconds.
-const LAG_MAX: u64 = 256;
+/// Maximum number of entries by which a learner may lag when it becomes a voter. Replicating them takes milliseconds.
+const PROMOTION_LAG_MAX: u64 = 256;
 
-/// The next action for a group.
+/// What to do next about a group's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The membership is as wanted.
+    /// The group's membership already matches the registry of nodes.
     Settled,
-    /// Take this step.
+    /// The group's leader should make this change to the membership.
     Step(MembershipStep),
-    /// Nothing can be done now; holds the reason.
+    /// No change is possible now, for the given reason.
     Wait(String),
 }
 
-/// The wanted membership: the registry, in the shape that decisions need.
+/// The membership that every group should have according to the registry: the nodes that stay, and those that leave.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
     members: BTreeMap<NodeId, DirectoryId>,
@@ -36,7 +36,7 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// Reads the rows of the registry.
+    /// Builds the target membership from the rows of the registry of nodes.
     pub fn new(rows: &[NodeRow]) -> Self {
         let by_id: BTreeMap<NodeId, &NodeRow> = rows.iter().map(|row| (id_of(row), row)).collect();
         let mut wanted = Self::default();
@@ -52,18 +52,19 @@ impl Wanted {
         wanted
     }
 
-    /// The nodes that are to leave.
+    /// Returns the nodes that are being removed from the cluster.
     pub fn leaving(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.leaving.keys().copied()
     }
 
-    /// Returns true if a membership is the wanted one.
+    /// Returns true if a group's membership equals this target, and no change is in progress.
     pub fn is_met(&self, group: &GroupMembership) -> bool {
         group.is_settled() && group.target_voters().iter().eq(self.members.keys()) && group.members == self.members
     }
 }
 
-/// The node that takes the place of a leaving one. A successor that leaves too has its own successor.
+/// Returns the node that replaces the leaving node of `row`. If that replacement is leaving too, follows the chain of
+/// replacements.
 fn successor(rows: &BTreeMap<NodeId, &NodeRow>, row: &NodeRow) -> Option<NodeId> {
     let mut next = row.replaced_by;
     for _ in 0..rows.len() {
@@ -76,7 +77,7 @@ fn successor(rows: &BTreeMap<NodeId, &NodeRow>, row: &NodeRow) -> Option<NodeId>
     None
 }
 
-/// The next step of a group that `leader` leads.
+/// Decides the next step that brings the membership of a group closer to `wanted`. `leader` is the group's leader.
 pub fn next(wanted: &Wanted, group: &GroupMembership, leader: NodeId, alive: &BTreeSet<NodeId>) -> Decision {
     if !group.committed {
         return Decision::Wait("a change of its membership is being committed".into());
@@ -87,26 +88,30 @@ pub fn next(wanted: &Wanted, group: &GroupMembership, leader: NodeId, alive: &BT
     if wanted.is_met(group) {
         return Decision::Settled;
     }
-    let steps = [to_learn(wanted, group), to_vote(wanted, group, alive), to_leave(wanted, group, leader, alive)];
+    let steps = [
+        decide_add_learner(wanted, group),
+        decide_promotion(wanted, group, alive),
+        decide_removal(wanted, group, leader, alive),
+    ];
     // Possible steps go before waits.
     let (can, wait): (Vec<_>, Vec<_>) =
         steps.into_iter().flatten().partition(|decision| matches!(decision, Decision::Step(_)));
     can.into_iter().chain(wait).next().unwrap_or(Decision::Settled)
 }
 
-/// Adds a wanted node that the group does not know as a learner.
-fn to_learn(wanted: &Wanted, group: &GroupMembership) -> Option<Decision> {
+/// Returns the step that adds a missing node to the group as a learner; `None` if no node is missing.
+fn decide_add_learner(wanted: &Wanted, group: &GroupMembership) -> Option<Decision> {
     let (node, directory) = wanted.members.iter().find(|(node, _)| !group.members.contains_key(*node))?;
     Some(Decision::Step(MembershipStep::AddLearner(*node, *directory)))
 }
 
-/// Makes a wanted learner a voter.
-fn to_vote(wanted: &Wanted, group: &GroupMembership, alive: &BTreeSet<NodeId>) -> Option<Decision> {
+/// Returns the step that promotes a learner to a voter, or the reason to wait; `None` if no learner should vote.
+fn decide_promotion(wanted: &Wanted, group: &GroupMembership, alive: &BTreeSet<NodeId>) -> Option<Decision> {
     let voters = group.target_voters();
     let mut waits = None;
     for &node in wanted.members.keys().filter(|node| group.members.contains_key(*node) && !voters.contains(*node)) {
         let matched = group.matched.get(&node).copied().unwrap_or(0);
-        if matched + LAG_MAX < group.last_index || !alive.contains(&node) {
+        if matched + PROMOTION_LAG_MAX < group.last_index || !alive.contains(&node) {
             let away = if alive.contains(&node) { "" } else { ", and it is not reachable" };
             let text = format!("node {node} has only reached entry {matched} of {}{away}", group.last_index);
             waits.get_or_insert(Decision::Wait(text));
@@ -121,8 +126,13 @@ fn to_vote(wanted: &Wanted, group: &GroupMembership, alive: &BTreeSet<NodeId>) -
     waits
 }
 
-/// Removes a node that is to leave.
-fn to_leave(wanted: &Wanted, group: &GroupMembership, leader: NodeId, alive: &BTreeSet<NodeId>) -> Option<Decision> {
+/// Returns the step that removes a leaving node from the group, or the reason to wait; `None` if no node should leave.
+fn decide_removal(
+    wanted: &Wanted,
+    group: &GroupMembership,
+    leader: NodeId,
+    alive: &BTreeSet<NodeId>,
+) -> Option<Decision> {
     let voters = group.target_voters();
     let mut waits = None;
     for node in group.members.keys().filter(|node| !wanted.members.contains_key(*node)) {
@@ -149,7 +159,8 @@ fn to_leave(wanted: &Wanted, group: &GroupMembership, leader: NodeId, alive: &BT
     waits
 }
 
-/// Changes the voters, if both the old and the new ones have a live majority.
+/// Returns the step that changes the voters if both the old and the new voters have a live majority, and otherwise the
+/// reason to wait.
 fn change(
     voters: &BTreeSet<NodeId>,
     add: BTreeSet<NodeId>,

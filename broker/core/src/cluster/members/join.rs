@@ -1,4 +1,4 @@
-//! A node that is not a member yet asks to be admitted. Every member remembers the requests, so that an admin finds
+//! Handles the requests of new nodes to join the cluster. Every member remembers the requests, so that an admin finds
 //! them on any node.
 //!
 //! The asking node fsyncs a promise before it names its directory: from then on it accepts Raft traffic, and only
@@ -21,36 +21,37 @@ use unibus_raft_store::stream::{StreamError, open_stream};
 
 use super::{Members, directory_of, id_of, removed_text, state};
 
-/// Most nodes that may ask at the same time; more is a mistake in a script.
-const ASKERS_MAX: usize = 16;
-/// A node that has not asked again within this time is forgotten. It outlasts one request that times out.
-const ASKED_LATELY: Duration = ASK_PATIENCE.saturating_add(Duration::from_secs(2));
-/// A node that does not answer within this time is asked again. At 300 ms, this allows for the four round trips of a
+/// Maximum number of nodes that may wait to join at the same time. More would be a mistake in a script.
+const JOINING_NODES_MAX: usize = 16;
+/// A request to join is forgotten unless the node repeats it within this time, which outlasts one request that times
+/// out.
+const JOIN_REQUEST_LIFETIME: Duration = JOIN_REQUEST_TIMEOUT.saturating_add(Duration::from_secs(2));
+/// Timeout for a request to form or join a cluster. At a round trip of 300 ms, it allows for the four round trips of a
 /// first request, and for several lost packets at a second each.
-pub(crate) const ASK_PATIENCE: Duration = Duration::from_secs(6);
-/// Requests on one stream: a node asks once on each.
-const REQUESTS_MAX: usize = 16;
+pub(crate) const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// Maximum number of join requests that are served on one stream. A node normally sends only one.
+const REQUESTS_PER_STREAM_MAX: usize = 16;
 
 /// The nodes that ask to be admitted, and when each last asked.
-pub(super) struct Askers<E: Env>(BTreeMap<NodeId, (PlannedNode, InstantOf<E>)>);
+pub(super) struct JoinRequests<E: Env>(BTreeMap<NodeId, (PlannedNode, InstantOf<E>)>);
 
-impl<E: Env> Default for Askers<E> {
+impl<E: Env> Default for JoinRequests<E> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
 impl<E: Env> Members<E> {
-    /// The nodes that ask to be admitted, by id.
+    /// Returns the nodes that have recently asked to join the cluster, ordered by id.
     pub fn askers(&self) -> Vec<PlannedNode> {
-        let mut askers = self.askers.lock();
-        askers.0.retain(|_, (_, at)| at.elapsed() < ASKED_LATELY);
-        askers.0.values().map(|(node, _)| node.clone()).collect()
+        let mut join_requests = self.join_requests.lock();
+        join_requests.0.retain(|_, (_, at)| at.elapsed() < JOIN_REQUEST_LIFETIME);
+        join_requests.0.values().map(|(node, _)| node.clone()).collect()
     }
 
     /// Answers a join stream that `peer` opened from the directory `directory`.
     pub async fn serve_join(&self, peer: NodeId, directory: DirectoryId, (mut tx, mut rx): Duplex<E::Net>) {
-        for _ in 0..REQUESTS_MAX {
+        for _ in 0..REQUESTS_PER_STREAM_MAX {
             let Ok(Some(frame)) = rx.recv().await else { break };
             let Ok(JoinRequest { node: Some(node) }) = JoinRequest::decode(frame) else { return };
             let is_its_own = node.node_id == peer.0 && node.directory_id == directory.0[..];
@@ -74,7 +75,7 @@ impl<E: Env> Members<E> {
         }
         match registry.nodes.iter().find(|row| id_of(row) == peer) {
             None => {
-                self.remember(peer, &node);
+                self.record_join_request(peer, &node);
                 let name = &node.name;
                 waiting(format!(
                     "an admin to add this node with `unibusctl node add {name}`, or `unibusctl node replace OLD \
@@ -96,13 +97,16 @@ impl<E: Env> Members<E> {
         }
     }
 
-    fn remember(&self, peer: NodeId, node: &PlannedNode) {
-        let mut askers = self.askers.lock();
-        askers.0.retain(|_, (_, at)| at.elapsed() < ASKED_LATELY);
-        if askers.0.len() >= ASKERS_MAX && !askers.0.contains_key(&peer) {
-            return tracing::warn!(%peer, "{ASKERS_MAX} nodes are already waiting to join; ignoring this request");
+    fn record_join_request(&self, peer: NodeId, node: &PlannedNode) {
+        let mut join_requests = self.join_requests.lock();
+        join_requests.0.retain(|_, (_, at)| at.elapsed() < JOIN_REQUEST_LIFETIME);
+        if join_requests.0.len() >= JOINING_NODES_MAX && !join_requests.0.contains_key(&peer) {
+            return tracing::warn!(
+                %peer,
+                "{JOINING_NODES_MAX} nodes are already waiting to join; ignoring this request"
+            );
         }
-        if askers.0.insert(peer, (node.clone(), now::<E>())).is_none() {
+        if join_requests.0.insert(peer, (node.clone(), now::<E>())).is_none() {
             tracing::info!(%peer, name = node.name, "a node asks to join the cluster");
         }
     }
@@ -133,5 +137,5 @@ pub(crate) async fn ask<E: Env>(
         tx.finish().await.ok();
         JoinResponse::decode(frame).map_err(Obstacle::other)
     };
-    timeout::<E, _>(ASK_PATIENCE, asking).await.unwrap_or_else(|| Err(Obstacle::timeout()))
+    timeout::<E, _>(JOIN_REQUEST_TIMEOUT, asking).await.unwrap_or_else(|| Err(Obstacle::timeout()))
 }

@@ -30,33 +30,34 @@ use unibus_raft_store::env::Env;
 use unibus_raft_store::obstacle::REMOVED;
 use unibus_raft_store::{Group, Identity, Store};
 
-use join::Askers;
+use join::JoinRequests;
 
-/// The known state of the cluster's nodes.
+/// This node's view of the cluster's membership: the registry of nodes, and the nodes that ask to join.
 pub struct Members<E: Env> {
     identity: Identity,
     store: Store<E>,
     meta: Group<E>,
     planned: Vec<PlannedNode>,
     /// The addresses of all ids that the other nodes have in this node's bundle.
-    bundled: BTreeMap<NodeId, String>,
+    bundled_addresses: BTreeMap<NodeId, String>,
     /// The newest registry received from another node.
-    told: RwLock<Registry>,
-    askers: Mutex<Askers<E>>,
-    /// The reason why this node no longer takes part.
-    removed: RwLock<Option<String>>,
-    /// On the leader of meta: the reasons for which the current changes wait.
-    moving: RwLock<Vec<String>>,
+    registry_from_peers: RwLock<Registry>,
+    join_requests: Mutex<JoinRequests<E>>,
+    /// The reason why this node no longer takes part in the cluster; `None` while it does.
+    removal_reason: RwLock<Option<String>>,
+    /// Descriptions of the pending membership changes, and of what they wait for. Only the leader of meta has any.
+    pending_changes: RwLock<Vec<String>>,
 }
 
-/// The standing of a node that opens a stream, according to the registry.
+/// Whether the registry of nodes allows a peer to open a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// A member, on its own disk.
+    /// The stream is allowed: the peer is a member with its registered data directory, or the stream needs no
+    /// membership.
     Member,
-    /// Must not take part; the reason begins with a stable lower-case word.
+    /// The stream is refused. The reason begins with a stable lower-case word, which the peer can match.
     Refused(String),
-    /// There is no registry yet.
+    /// The cluster has no registry of nodes yet, so the formation must decide.
     Unformed,
 }
 
@@ -68,22 +69,24 @@ impl<E: Env> Members<E> {
             store: store.clone(),
             meta: store.group(GroupId::META)?,
             planned,
-            bundled: BTreeMap::new(),
-            told: RwLock::default(),
-            askers: Mutex::default(),
-            removed: RwLock::default(),
-            moving: RwLock::default(),
+            bundled_addresses: BTreeMap::new(),
+            registry_from_peers: RwLock::default(),
+            join_requests: Mutex::default(),
+            removal_reason: RwLock::default(),
+            pending_changes: RwLock::default(),
         })
     }
 
-    /// Lets this node dial these ids even while its registry lacks them.
-    pub(crate) fn with_bundled(self, bundled: BTreeMap<NodeId, String>) -> Self {
-        Self { bundled, ..self }
+    /// Sets the addresses of the node ids in the bundle, so that this node can connect to them even while its registry
+    /// lacks them.
+    pub(crate) fn with_bundled(self, bundled_addresses: BTreeMap<NodeId, String>) -> Self {
+        Self { bundled_addresses, ..self }
     }
 
-    /// The newest registry that this node knows; of version 0 while it knows none.
+    /// Returns the newest registry of nodes that this node knows, from meta or from a peer. Its version is 0 while none
+    /// is known.
     pub fn registry(&self) -> Registry {
-        let told = self.told.read();
+        let told = self.registry_from_peers.read();
         let version = self.meta.view(|machine| machine.nodes_version());
         if told.version > version {
             return told.clone();
@@ -94,20 +97,20 @@ impl<E: Env> Members<E> {
 
     /// The version of [`registry`](Self::registry), without copying it.
     pub fn version(&self) -> u64 {
-        let told = self.told.read().version;
+        let told = self.registry_from_peers.read().version;
         told.max(self.meta.view(|machine| machine.nodes_version()))
     }
 
     /// Stores the registry that a member sent, if it is newer.
     pub fn learn(&self, registry: Option<&Registry>) {
         let Some(registry) = registry else { return };
-        let mut told = self.told.write();
+        let mut told = self.registry_from_peers.write();
         if registry.version > told.version {
             *told = registry.clone();
         }
     }
 
-    /// The wanted state of a node; `None` when the node is not known.
+    /// Returns the state that the registry prescribes for `node`; `None` if the node is not registered.
     pub fn state_of(&self, node: NodeId) -> Option<NodeState> {
         self.registry().nodes.iter().find(|row| id_of(row) == node).map(state)
     }
@@ -119,7 +122,8 @@ impl<E: Env> Members<E> {
         self.registry().nodes.iter().any(is_us)
     }
 
-    /// The nodes to connect to, including those of the plan that the registry does not contain.
+    /// Returns the cluster's current nodes, to which this node keeps connections: the registered nodes that have not
+    /// left, and the planned nodes that are not in the registry.
     pub fn present(&self) -> BTreeMap<NodeId, PlannedNode> {
         let mut present: BTreeMap<_, _> =
             self.planned.iter().map(|node| (NodeId(node.node_id), node.clone())).collect();
@@ -162,21 +166,22 @@ impl<E: Env> Members<E> {
     /// The reason why this node no longer takes part: it was removed, has an older copy of its directory, or has
     /// committed other entries than the others.
     pub fn removed(&self) -> Option<String> {
-        self.removed.read().clone()
+        self.removal_reason.read().clone()
     }
 
-    /// The reasons for which the current changes wait; filled on the leader of meta only.
+    /// Returns descriptions of the pending membership changes, and of what they wait for. Only the leader of meta has
+    /// any.
     pub fn moving(&self) -> Vec<String> {
-        self.moving.read().clone()
+        self.pending_changes.read().clone()
     }
 
     /// Returns true if this node runs from a bundle that has other nodes.
     pub(crate) fn is_bundled(&self) -> bool {
-        !self.bundled.is_empty()
+        !self.bundled_addresses.is_empty()
     }
 
-    fn set_moving(&self, moving: Vec<String>) {
-        *self.moving.write() = moving;
+    fn set_pending_changes(&self, pending_changes: Vec<String>) {
+        *self.pending_changes.write() = pending_changes;
     }
 }
 
@@ -190,7 +195,7 @@ pub fn id_of(row: &NodeRow) -> NodeId {
     NodeId(row.node.as_ref().map_or(0, |node| node.node_id))
 }
 
-/// The wanted state of the row's node; a voter where none is set.
+/// Returns the state that a registry row prescribes for its node. An unspecified state means `Voter`.
 pub fn state(row: &NodeRow) -> NodeState {
     match row.state() {
         NodeState::Unspecified => NodeState::Voter,

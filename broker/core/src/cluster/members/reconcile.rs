@@ -22,41 +22,44 @@ use crate::service::Service;
 use crate::shard::Shards;
 use crate::shard::propose::{node_error, not_leader};
 
-/// Pause between two rounds while a change is under way.
-const PERIOD: Duration = Duration::from_millis(100);
-/// Pause between two rounds while there is none.
-const IDLE: Duration = Duration::from_millis(500);
-/// Interval at which the log reports the remaining work, beside each step: its description changes with every entry
-/// that a learner gets.
-const TELL_EVERY: Duration = Duration::from_secs(10);
-/// A leader that does not answer within this time is asked again in the next round.
-const ASK_PATIENCE: Duration = Duration::from_secs(2);
-/// A step is two committed entries; after this time its outcome is read from the group.
-const STEP_PATIENCE: Duration = Duration::from_secs(5);
+/// Pause between two rounds of the reconciler while a membership change is in progress.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+/// Pause between two rounds of the reconciler while no membership change is in progress.
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between two log messages about pending changes. Their description changes with every entry that a
+/// learner receives. Completed steps are always logged.
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Timeout for asking a group's leader for its membership. After a timeout, the leader is asked again in the next
+/// round.
+const MEMBERSHIP_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for one membership change, which commits two entries. After a timeout, the next round reads the outcome from
+/// the group.
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reconciles whenever this node leads meta; never returns.
+/// Makes the groups' memberships match the registry of nodes, whenever this node leads meta. Never returns.
 pub async fn run<E: Env>(members: Arc<Members<E>>, service: Service<E>) {
     let mut told: Option<(InstantOf<E>, Vec<String>)> = None;
     loop {
-        let moving = round(&members, service.shards()).await;
-        let period = if moving.is_empty() { IDLE } else { PERIOD };
+        let moving = reconcile_once(&members, service.shards()).await;
+        let period = if moving.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
         if moving.is_empty() {
             told = None;
-        } else if told.as_ref().is_none_or(|(at, what)| at.elapsed() >= TELL_EVERY && *what != moving) {
+        } else if told.as_ref().is_none_or(|(at, what)| at.elapsed() >= PROGRESS_LOG_INTERVAL && *what != moving) {
             moving.iter().for_each(|what| tracing::info!(what, "membership changes are still pending"));
             told = Some((now::<E>(), moving.clone()));
         }
         if members.moving() != moving {
-            members.set_moving(moving);
+            members.set_pending_changes(moving);
         }
         pause::<E>(period).await;
     }
 }
 
 /// Takes one step in each group that needs one; returns descriptions of the remaining work.
-async fn round<E: Env>(members: &Members<E>, shards: &Shards<E>) -> Vec<String> {
+async fn reconcile_once<E: Env>(members: &Members<E>, shards: &Shards<E>) -> Vec<String> {
     let meta = shards.meta();
-    if meta.leader() != Some(shards.node()) || members.registry().version == 0 || is_met_here(members, shards) {
+    if meta.leader() != Some(shards.node()) || members.registry().version == 0 || is_reconciled_locally(members, shards)
+    {
         return Vec::new();
     }
     // The decision must not rest on older state than that of another leader of meta.
@@ -64,8 +67,8 @@ async fn round<E: Env>(members: &Members<E>, shards: &Shards<E>) -> Vec<String> 
         return vec![format!("meta: {failure}")];
     }
     let wanted = Wanted::new(&meta.view(|machine| machine.node_rows()));
-    let alive = shards.alive();
-    let steps = shards.ids().map(|group| move_group(shards, group, &wanted, &alive));
+    let alive = shards.live_nodes();
+    let steps = shards.ids().map(|group| reconcile_group(shards, group, &wanted, &alive));
     let outcomes = futures::future::join_all(steps).await;
     let mut moving: Vec<String> = outcomes.iter().filter_map(|outcome| outcome.as_ref().err().cloned()).collect();
     let present: BTreeSet<NodeId> = outcomes.into_iter().filter_map(Result::ok).flatten().collect();
@@ -83,15 +86,17 @@ async fn round<E: Env>(members: &Members<E>, shards: &Shards<E>) -> Vec<String> 
     moving
 }
 
-/// Returns true if nothing is to be done according to this node's own replicas, which cost nothing to ask.
-fn is_met_here<E: Env>(members: &Members<E>, shards: &Shards<E>) -> bool {
+/// Returns true if all local replicas already have the membership that the registry prescribes. This check needs no
+/// network request.
+fn is_reconciled_locally<E: Env>(members: &Members<E>, shards: &Shards<E>) -> bool {
     let wanted = Wanted::new(&members.registry().nodes);
     let met = |group: GroupId| shards.group(group).is_ok_and(|replica| wanted.is_met(&replica.membership()));
     wanted.leaving().next().is_none() && shards.ids().all(met)
 }
 
-/// Takes a group one step further. Returns its members when it is as wanted, otherwise the remaining work.
-async fn move_group<E: Env>(
+/// Takes one step towards the membership `wanted` in a group. Returns the group's members if it already has that
+/// membership, and otherwise a description of the remaining work as the error.
+async fn reconcile_group<E: Env>(
     shards: &Shards<E>,
     group: GroupId,
     wanted: &Wanted,
@@ -129,7 +134,7 @@ fn describe(step: &MembershipStep) -> String {
 
 impl<E: Env> Shards<E> {
     /// This node and the peers that it heard recently.
-    pub(crate) fn alive(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn live_nodes(&self) -> BTreeSet<NodeId> {
         let others = self.peers().ids().into_iter().filter(|&node| self.peers().is_reachable(node));
         others.chain([self.node()]).collect()
     }
@@ -150,7 +155,10 @@ impl<E: Env> Shards<E> {
         let query = Request::MembershipQuery(MembershipQuery { group: group.0 });
         let answer = match leader == self.node() {
             true => self.serve_membership_query(group),
-            false => self.ask_leader(group, leader, query, ASK_PATIENCE).await.map_err(|error| error.to_string())?,
+            false => self
+                .ask_leader(group, leader, query, MEMBERSHIP_QUERY_TIMEOUT)
+                .await
+                .map_err(|error| error.to_string())?,
         };
         match answer {
             Response::MembershipReport(report) => GroupMembership::decode(&report).map_err(|error| error.to_string()),
@@ -170,7 +178,9 @@ impl<E: Env> Shards<E> {
             true => self.serve_membership_change(change).await,
             false => {
                 let request = Request::MembershipChange(change);
-                self.ask_leader(group, leader, request, STEP_PATIENCE).await.map_err(|error| error.to_string())?
+                self.ask_leader(group, leader, request, MEMBERSHIP_CHANGE_TIMEOUT)
+                    .await
+                    .map_err(|error| error.to_string())?
             }
         };
         match answer {
@@ -199,14 +209,14 @@ impl<E: Env> Shards<E> {
             Err(failure) => return node_error(&failure),
         };
         let unknown = |why: String| node_error(&Failure::new(ErrorCode::OutcomeUnknown, why));
-        match timeout::<E, _>(STEP_PATIENCE, replica.change_membership(expected, step)).await {
+        match timeout::<E, _>(MEMBERSHIP_CHANGE_TIMEOUT, replica.change_membership(expected, step)).await {
             Some(Ok(())) => Response::MembershipChanged(MembershipChanged {}),
             Some(Err(MembershipError::NotLeader { leader })) => not_leader(leader, self.node()),
             Some(Err(error @ MembershipError::Changed(_))) => {
                 node_error(&Failure::new(ErrorCode::SequenceMismatch, error.to_string()))
             }
             Some(Err(error @ MembershipError::Unknown(_))) => unknown(error.to_string()),
-            None => unknown(format!("not committed within {STEP_PATIENCE:?}")),
+            None => unknown(format!("not committed within {MEMBERSHIP_CHANGE_TIMEOUT:?}")),
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Reacts to a new registry: the node connects to new nodes, cuts off removed ones, and leads nothing while it is
-//! drained. It stops when it was removed itself, or must not take part with its directory.
+//! Applies changes of the registry of nodes: connects to new nodes, disconnects from removed ones, and hands over all
+//! leaderships while this node is drained. The watch ends when this node is removed, or its data directory is barred
+//! from the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use super::{Members, has_left, id_of, removed_text};
 use crate::service::Service;
 
 /// Interval at which the registry is checked: a removed node is cut off within this time.
-const PERIOD: Duration = Duration::from_millis(100);
+const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Watches the registry until this node must no longer take part; returns the reason.
 pub async fn run<E: Env>(env: E, members: Arc<Members<E>>, service: Service<E>) -> String {
@@ -22,37 +23,40 @@ pub async fn run<E: Env>(env: E, members: Arc<Members<E>>, service: Service<E>) 
         let found = members.version();
         if version != Some(found) {
             (version, own) = (Some(found), members.state_of(members.identity.node));
-            apply(&env, &members, &service);
+            update_peers(&env, &members, &service);
         }
-        if let Some(why) =
-            members.store.barred().map(|barred| barred.to_string()).or_else(|| removal(&members, &service, own))
+        if let Some(why) = members
+            .store
+            .barred()
+            .map(|barred| barred.to_string())
+            .or_else(|| find_removal_reason(&members, &service, own))
         {
-            *members.removed.write() = Some(why.clone());
+            *members.removal_reason.write() = Some(why.clone());
             return why;
         }
         if matches!(own, Some(NodeState::Draining | NodeState::Removing)) {
-            lead_nothing(&members, &service).await;
+            hand_over_all_groups(&members, &service).await;
         }
-        pause::<E>(PERIOD).await;
+        pause::<E>(REGISTRY_POLL_INTERVAL).await;
     }
 }
 
-fn apply<E: Env>(env: &E, members: &Members<E>, service: &Service<E>) {
+fn update_peers<E: Env>(env: &E, members: &Members<E>, service: &Service<E>) {
     let mut present = members.present();
     present.remove(&members.identity.node);
     service.shards().peers().set(present.keys().copied());
     members.store.set_peers(present.keys().copied().collect());
 
     let rows = members.registry().nodes;
-    let mut addresses = members.bundled.clone();
+    let mut addresses = members.bundled_addresses.clone();
     addresses.retain(|id, _| rows.iter().all(|row| id_of(row) != *id));
     addresses.extend(present.into_iter().map(|(id, node)| (id, node.peer_address)));
     env.net().set_peers(addresses);
 }
 
-/// The reason why this node is no longer a member, from the registry or from a member, which says so only of nodes
-/// that were removed for good.
-fn removal<E: Env>(members: &Members<E>, service: &Service<E>, state: Option<NodeState>) -> Option<String> {
+/// Returns the reason why this node is no longer a member; `None` if it still is. The reason comes from the registry,
+/// or from a peer's refusal, which reports only permanent removals.
+fn find_removal_reason<E: Env>(members: &Members<E>, service: &Service<E>, state: Option<NodeState>) -> Option<String> {
     let own = members.identity.node;
     let peers = service.shards().peers();
     let told = peers.obstacles().into_iter().find_map(|obstacle| match obstacle.cause {
@@ -66,7 +70,7 @@ fn removal<E: Env>(members: &Members<E>, service: &Service<E>, state: Option<Nod
     rows.iter().find(|row| id_of(row) == own && has_left(&rows, row)).map(|row| removed_text(own, row)).or(told)
 }
 
-async fn lead_nothing<E: Env>(members: &Members<E>, service: &Service<E>) {
+async fn hand_over_all_groups<E: Env>(members: &Members<E>, service: &Service<E>) {
     let (own, shards) = (members.identity.node, service.shards());
     let led = shards.ids().filter(|&group| shards.group(group).is_ok_and(|it| it.leader() == Some(own)));
     let transfers = led.filter_map(|group| Some(hand_over(service, group, shards.best_successor(group)?)));

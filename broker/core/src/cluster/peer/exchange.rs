@@ -1,4 +1,4 @@
-//! Knowledge of the other nodes: each second, nodes exchange wall clock and status.
+//! Tracks the state of the other nodes. Once a second, each node exchanges its wall clock and status with each peer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -16,37 +16,39 @@ use unibus_raft_store::{Identity, distance};
 use super::link::{Link, LinkError};
 
 /// Time between two exchanges with a peer.
-const PERIOD: Duration = Duration::from_secs(1);
-/// Silence after which a local peer counts as unreachable: two exchanges missed.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+/// A peer on a local network counts as unreachable after this much silence, which is two missed status exchanges.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Exchanges whose shortest round trip is the distance of a peer.
-const DISTANCE_SAMPLES: usize = 4;
-/// Bytes per second below which this node's own traffic fills no queue: a quarter of a 1 Mbit/s line.
-const QUIET_RATE: u64 = 32_000;
+/// Number of recent round trips that are kept per peer. The shortest of them counts as the latency to that peer.
+const ROUND_TRIP_SAMPLES: usize = 4;
+/// Send rate, in bytes per second, below which this node's own traffic does not lengthen round trips: a quarter of a 1
+/// Mbit/s line.
+const QUIET_SEND_RATE_MAX: u64 = 32_000;
 
 /// The other nodes: the links to them and their last status. Clones share all state.
 pub struct Peers<E: Env> {
-    inner: Arc<Inner<E>>,
+    inner: Arc<PeersInner<E>>,
 }
 
-struct Inner<E: Env> {
+struct PeersInner<E: Env> {
     env: E,
     identity: Identity,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer<E>>>>,
-    talk: OnceLock<Talk>,
+    callbacks: OnceLock<ExchangeCallbacks>,
 }
 
-/// Callbacks of the exchange: they build this node's message, handle the answer, and report urgent changes.
-struct Talk {
-    say: Box<dyn Fn() -> Exchange + Send + Sync>,
-    hear: Box<dyn Fn(&Exchange) + Send + Sync>,
+/// The callbacks of the status exchange. They build this node's message, handle a peer's message, and read the state
+/// whose changes are sent at once.
+struct ExchangeCallbacks {
+    build_message: Box<dyn Fn() -> Exchange + Send + Sync>,
+    handle_message: Box<dyn Fn(&Exchange) + Send + Sync>,
     urgent: Box<dyn Fn() -> Urgent + Send + Sync>,
 }
 
 /// State that is sent to the peers at once when it changes, and not only with the next exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Urgent {
-    /// Disk space of this node.
+    /// How much free disk space this node has.
     pub space: SpaceLevel,
     /// True if this node is ready.
     pub is_ready: bool,
@@ -60,29 +62,30 @@ impl<E: Env> Clone for Peers<E> {
 
 struct Peer<E: Env> {
     link: Arc<Link>,
-    /// Carries forwarded publishes, so that small requests do not wait behind them.
+    /// The link for forwarded publishes, which is separate so that small requests do not wait behind them.
     data_link: Arc<Link>,
-    added: InstantOf<E>,
-    heard: Mutex<Heard<E>>,
+    added_at: InstantOf<E>,
+    heard: Mutex<PeerObservations<E>>,
 }
 
-struct Heard<E: Env> {
-    at: Option<InstantOf<E>>,
+struct PeerObservations<E: Env> {
+    last_heard_at: Option<InstantOf<E>>,
     round_trip: Duration,
-    /// Time of the last answer to an exchange of this node.
-    answered: Option<InstantOf<E>>,
-    /// The last round trips that no traffic of this node has lengthened.
-    distances: VecDeque<Duration>,
+    /// Time at which the peer last answered a status exchange that this node started.
+    last_answer_at: Option<InstantOf<E>>,
+    /// The most recent round-trip times that this node's own traffic has not lengthened, newest first.
+    recent_round_trips: VecDeque<Duration>,
     /// The peer's wall clock.
     clock: Option<Reading>,
-    /// The last reading from a round trip. The peer's own requests may have waited for any time.
+    /// The peer's wall clock from its last answer to this node. It is more reliable than a clock in the peer's own
+    /// requests, which may have been delayed for any time.
     measured_clock: Option<Reading>,
-    /// The agreed time as the peer has sent it with `clock`; see [`Exchange::agreed_ms`].
+    /// The time that most clocks agree on, as the peer reported it together with `clock`; see [`Exchange::agreed_ms`].
     agreed_ms: Option<u64>,
     status: Option<NodeStatus>,
 }
 
-/// A time of day, and the time since boot at which a clock showed it ([`Clock::since_boot`], which nobody sets).
+/// A reading of a wall clock, with the monotonic time ([`Clock::since_boot`]) at which it was taken.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reading {
     /// Milliseconds since the Unix epoch.
@@ -92,7 +95,7 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// The clock's time at a later moment, assuming that it was not set meanwhile.
+    /// Extrapolates the reading to `now` (time since boot), assuming that the clock was not set meanwhile.
     pub fn carried_to(&self, now: Duration) -> u64 {
         self.ms.saturating_add(self.age(now).as_millis() as u64)
     }
@@ -106,7 +109,7 @@ impl Reading {
 impl<E: Env> Peers<E> {
     /// Opens the links to all nodes but this one.
     pub fn connect(env: &E, identity: Identity, nodes: impl IntoIterator<Item = NodeId>) -> Self {
-        let inner = Inner { env: env.clone(), identity, peers: RwLock::default(), talk: OnceLock::new() };
+        let inner = PeersInner { env: env.clone(), identity, peers: RwLock::default(), callbacks: OnceLock::new() };
         let peers = Self { inner: Arc::new(inner) };
         peers.set(nodes);
         peers
@@ -134,33 +137,43 @@ impl<E: Env> Peers<E> {
         spawn::<E>(run);
         let (data_link, run) = Link::on_lane(self.inner.env.clone(), self.inner.identity, node, Lane::Log);
         spawn::<E>(run);
-        let heard = Heard {
-            at: None,
+        let heard = PeerObservations {
+            last_heard_at: None,
             round_trip: Duration::ZERO,
-            answered: None,
-            distances: VecDeque::new(),
+            last_answer_at: None,
+            recent_round_trips: VecDeque::new(),
             clock: None,
             measured_clock: None,
             agreed_ms: None,
             status: None,
         };
-        let peer = Arc::new(Peer { link, data_link, added: now::<E>(), heard: Mutex::new(heard) });
-        if self.inner.talk.get().is_some() {
+        let peer = Arc::new(Peer { link, data_link, added_at: now::<E>(), heard: Mutex::new(heard) });
+        if self.inner.callbacks.get().is_some() {
             spawn::<E>(self.clone().exchange_with(peer.clone()));
         }
         peer
     }
 
-    /// Exchanges clock and status with each peer while it is one, each in a task of its own. Only the first call
-    /// counts.
+    /// Starts a task for each current and future peer that exchanges clock and status with it. `build_message` builds
+    /// this node's message, `handle_message` gets the peer's, and a change in the result of `urgent` triggers an
+    /// exchange at once. Later calls are ignored.
     pub fn exchange_with_all(
         &self,
-        say: impl Fn() -> Exchange + Send + Sync + 'static,
-        hear: impl Fn(&Exchange) + Send + Sync + 'static,
+        build_message: impl Fn() -> Exchange + Send + Sync + 'static,
+        handle_message: impl Fn(&Exchange) + Send + Sync + 'static,
         urgent: impl Fn() -> Urgent + Send + Sync + 'static,
     ) {
         let peers = self.inner.peers.read();
-        if self.inner.talk.set(Talk { say: Box::new(say), hear: Box::new(hear), urgent: Box::new(urgent) }).is_err() {
+        if self
+            .inner
+            .callbacks
+            .set(ExchangeCallbacks {
+                build_message: Box::new(build_message),
+                handle_message: Box::new(handle_message),
+                urgent: Box::new(urgent),
+            })
+            .is_err()
+        {
             return;
         }
         for peer in peers.values() {
@@ -169,14 +182,14 @@ impl<E: Env> Peers<E> {
     }
 
     async fn exchange_with(self, peer: Arc<Peer<E>>) {
-        let Some(talk) = self.inner.talk.get() else { return };
+        let Some(callbacks) = self.inner.callbacks.get() else { return };
         while !peer.link.is_closed() {
-            let (sent, said) = (now::<E>(), (talk.urgent)());
-            match peer.link.request::<E>(Request::Exchange((talk.say)()), SILENCE_MAX).await {
+            let (sent, said) = (now::<E>(), (callbacks.urgent)());
+            match peer.link.request::<E>(Request::Exchange((callbacks.build_message)()), SILENCE_MAX).await {
                 Ok(Response::Exchange(answer)) => {
-                    (talk.hear)(&answer);
-                    peer.learn(&self.inner.env, answer, sent.elapsed());
-                    self.note_distance(&peer, sent.elapsed());
+                    (callbacks.handle_message)(&answer);
+                    peer.record_answer(&self.inner.env, answer, sent.elapsed());
+                    self.record_round_trip(&peer, sent.elapsed());
                 }
                 Err(LinkError::Lost(_)) => {
                     peer.link.reset();
@@ -185,27 +198,28 @@ impl<E: Env> Peers<E> {
                 Ok(_) | Err(LinkError::NotSent(_)) => {}
             }
             // Until a peer was heard once, its state is unknown.
-            let period = if peer.heard().at.is_some() { PERIOD } else { PERIOD / 10 };
+            let period = if peer.heard().last_heard_at.is_some() { EXCHANGE_INTERVAL } else { EXCHANGE_INTERVAL / 10 };
             loop {
-                pause::<E>(PERIOD / 10).await;
-                if sent.elapsed() >= period || (talk.urgent)() != said {
+                pause::<E>(EXCHANGE_INTERVAL / 10).await;
+                if sent.elapsed() >= period || (callbacks.urgent)() != said {
                     break;
                 }
             }
         }
     }
 
-    /// Under load, a longer round trip shows a queue and not a distance, so only shorter ones count then.
-    fn note_distance(&self, peer: &Peer<E>, round_trip: Duration) {
+    /// Records a sample of the round-trip time to a peer. While this node sends much, only a new minimum is recorded,
+    /// because longer round trips then measure queueing.
+    fn record_round_trip(&self, peer: &Peer<E>, round_trip: Duration) {
         let net = self.inner.env.net();
         if net.path(peer.link.peer()).is_none() {
             return;
         }
         let send_rate: u64 = self.ids().into_iter().filter_map(|node| net.path(node)).map(|path| path.send_rate).sum();
-        let distances = &mut peer.heard().distances;
-        if send_rate < QUIET_RATE || distances.iter().all(|known| round_trip < *known) {
-            distances.push_front(round_trip);
-            distances.truncate(DISTANCE_SAMPLES);
+        let recent_round_trips = &mut peer.heard().recent_round_trips;
+        if send_rate < QUIET_SEND_RATE_MAX || recent_round_trips.iter().all(|known| round_trip < *known) {
+            recent_round_trips.push_front(round_trip);
+            recent_round_trips.truncate(ROUND_TRIP_SAMPLES);
         }
     }
 
@@ -215,7 +229,8 @@ impl<E: Env> Peers<E> {
         peers.keys().map(|node| distance::round_trip(&self.inner.env, *node)).max().unwrap_or_default()
     }
 
-    /// The time to add to timeouts that suit a local network, for the farthest peer.
+    /// Returns the allowance for network latency: the time to add to a timeout that suits a local network, so that it
+    /// suits the farthest peer.
     pub fn allowance(&self) -> Duration {
         distance::allowance(self.round_trip())
     }
@@ -227,7 +242,7 @@ impl<E: Env> Peers<E> {
 
     /// The last time at which a peer answered an exchange, which shows that both directions work.
     pub fn answered_at(&self, node: NodeId) -> Option<InstantOf<E>> {
-        self.peer(node)?.heard().answered
+        self.peer(node)?.heard().last_answer_at
     }
 
     /// This node's measurements of its links.
@@ -235,19 +250,23 @@ impl<E: Env> Peers<E> {
         let describe = |peer: &Arc<Peer<E>>| {
             let node = peer.link.peer();
             let heard = peer.heard();
-            let silence = heard.at.unwrap_or(peer.added).elapsed();
+            let silence = heard.last_heard_at.unwrap_or(peer.added_at).elapsed();
             let loss = self.inner.env.net().path(node).map_or(0.0, |path| path.loss);
             LinkStatus {
                 node_id: node.0,
-                silent_seconds: if heard.is_within(self.silence_max(node)) { 0 } else { silence.as_secs().max(1) },
-                round_trip_us: heard.distances.iter().min().map_or(0, |distance| distance.as_micros() as u64),
+                silent_seconds: if heard.was_heard_within(self.silence_max(node)) {
+                    0
+                } else {
+                    silence.as_secs().max(1)
+                },
+                round_trip_us: heard.recent_round_trips.iter().min().map_or(0, |distance| distance.as_micros() as u64),
                 loss_per_thousand: (loss * 1_000.0).round() as u32,
             }
         };
         self.all().iter().map(describe).collect()
     }
 
-    /// Reads a part of the last status of each reachable peer.
+    /// Applies `read` to the last status of each reachable peer, and returns the results by node id.
     pub fn reports<T>(&self, read: impl Fn(&NodeStatus) -> T) -> BTreeMap<NodeId, T> {
         let reachable = self.all().into_iter().filter(|peer| self.is_reachable(peer.link.peer()));
         reachable.filter_map(|peer| Some((peer.link.peer(), read(peer.heard().status.as_ref()?)))).collect()
@@ -261,12 +280,12 @@ impl<E: Env> Peers<E> {
         self.inner.peers.read().values().cloned().collect()
     }
 
-    /// The peers, by id.
+    /// Returns the ids of all peers in ascending order.
     pub fn ids(&self) -> Vec<NodeId> {
         self.inner.peers.read().keys().copied().collect()
     }
 
-    /// The reasons why peers have no link, for those without one.
+    /// Returns, for each peer whose link is down, the reason why.
     pub fn refusals(&self) -> Vec<String> {
         self.obstacles().into_iter().map(|obstacle| obstacle.text).collect()
     }
@@ -286,16 +305,16 @@ impl<E: Env> Peers<E> {
         self.peer(node).map(|peer| peer.link.clone())
     }
 
-    /// Records a message that a peer sent on its own stream. The round trip of this node's own exchanges measures the
-    /// peer's clock better, so the clock is taken from here only while they fail.
+    /// Records the status that a peer sent in a request of its own. The peer's clock is taken from it only if there is
+    /// no recent reading, because this node's own exchanges measure that clock better.
     pub fn heard_from(&self, node: NodeId, said: Exchange) {
         let Some(peer) = self.peer(node) else { return };
-        if let Some(talk) = self.inner.talk.get() {
-            (talk.hear)(&said);
+        if let Some(callbacks) = self.inner.callbacks.get() {
+            (callbacks.handle_message)(&said);
         }
         let since_boot = self.inner.env.clock().since_boot();
         let mut heard = peer.heard();
-        heard.at = Some(now::<E>());
+        heard.last_heard_at = Some(now::<E>());
         if heard.clock.is_none_or(|clock| clock.age(since_boot) > SILENCE_MAX) {
             heard.clock = Some(Reading { ms: said.now_ms, at: since_boot });
             heard.agreed_ms = said.agreed_ms;
@@ -310,7 +329,7 @@ impl<E: Env> Peers<E> {
 
     /// Returns true if a peer was heard within `age`.
     pub fn is_heard(&self, node: NodeId, age: Duration) -> bool {
-        self.peer(node).is_some_and(|peer| peer.heard().is_within(age))
+        self.peer(node).is_some_and(|peer| peer.heard().was_heard_within(age))
     }
 
     /// The reason why a peer accepts no new messages as a leader, from its last status.
@@ -335,20 +354,21 @@ impl<E: Env> Peers<E> {
     /// A peer's current wall clock; `None` if it was not read recently, as it may have been set since.
     pub fn clock_of(&self, node: NodeId) -> Option<u64> {
         let clock = self.peer(node)?.heard().clock?;
-        self.carried(node, clock)
+        self.extrapolate_if_recent(node, clock)
     }
 
-    /// Like [`clock_of`](Self::clock_of), without readings that are too early if this process has stood still.
+    /// Like [`clock_of`](Self::clock_of), but uses only answers to this node's own requests. The clock in a peer's
+    /// request is outdated if this process was paused before reading it.
     pub(crate) fn measured_clock_of(&self, node: NodeId) -> Option<u64> {
         let clock = self.peer(node)?.heard().measured_clock?;
-        self.carried(node, clock)
+        self.extrapolate_if_recent(node, clock)
     }
 
-    /// The agreed time according to a peer that is certain of it, and was heard recently.
+    /// Returns the time that most clocks agree on, as reported by any recently heard peer that is certain of it.
     pub(crate) fn agreed_ms(&self) -> Option<u64> {
         self.all().iter().find_map(|peer| {
             let agreed = peer.heard().agreed()?;
-            self.carried(peer.link.peer(), agreed)
+            self.extrapolate_if_recent(peer.link.peer(), agreed)
         })
     }
 
@@ -357,7 +377,7 @@ impl<E: Env> Peers<E> {
         self.peer(node).is_some_and(|peer| peer.heard().agreed_ms == Some(0)) && self.is_reachable(node)
     }
 
-    fn carried(&self, node: NodeId, clock: Reading) -> Option<u64> {
+    fn extrapolate_if_recent(&self, node: NodeId, clock: Reading) -> Option<u64> {
         let since_boot = self.inner.env.clock().since_boot();
         (clock.age(since_boot) <= self.silence_max(node)).then(|| clock.carried_to(since_boot))
     }
@@ -370,7 +390,7 @@ impl<E: Env> Peers<E> {
         let offset = |reading: Reading| reading.carried_to(clock.since_boot()) as i64 - clock.now_ms() as i64;
         Some(NodeStatus {
             node_id: node.0,
-            reachable: heard.is_within(self.silence_max(node)),
+            reachable: heard.was_heard_within(self.silence_max(node)),
             round_trip_us: heard.round_trip.as_micros() as u64,
             clock_offset_ms: heard.clock.map_or(0, offset),
             ..heard.status.clone().unwrap_or_default()
@@ -379,10 +399,10 @@ impl<E: Env> Peers<E> {
 }
 
 impl<E: Env> Peer<E> {
-    fn learn(&self, env: &E, answer: Exchange, round_trip: Duration) {
+    fn record_answer(&self, env: &E, answer: Exchange, round_trip: Duration) {
         let mut heard = self.heard();
-        heard.at = Some(now::<E>());
-        heard.answered = heard.at;
+        heard.last_heard_at = Some(now::<E>());
+        heard.last_answer_at = heard.last_heard_at;
         heard.round_trip = round_trip;
         // If this process was suspended while the answer waited, the answer does not tell the current time.
         if round_trip <= SILENCE_MAX {
@@ -394,17 +414,17 @@ impl<E: Env> Peer<E> {
         heard.status = answer.status;
     }
 
-    fn heard(&self) -> MutexGuard<'_, Heard<E>> {
+    fn heard(&self) -> MutexGuard<'_, PeerObservations<E>> {
         self.heard.lock()
     }
 }
 
-impl<E: Env> Heard<E> {
+impl<E: Env> PeerObservations<E> {
     fn agreed(&self) -> Option<Reading> {
         Some(Reading { ms: self.agreed_ms.filter(|ms| *ms > 0)?, at: self.clock?.at })
     }
 
-    fn is_within(&self, age: Duration) -> bool {
-        self.at.is_some_and(|at| at.elapsed() < age)
+    fn was_heard_within(&self, age: Duration) -> bool {
+        self.last_heard_at.is_some_and(|at| at.elapsed() < age)
     }
 }

@@ -25,13 +25,13 @@ use unibus_raft_store::env::{Duplex, Env, FrameRx, FrameTx, Lane, Net, NetError,
 use unibus_raft_store::obstacle::{Cause, Obstacle};
 use unibus_raft_store::stream::open_stream;
 
-/// Most unanswered requests to one peer.
-const IN_FLIGHT_MAX: usize = 1_024;
-/// Most requests of one peer that are served concurrently.
-const SERVED_MAX: usize = 1_024;
+/// Maximum number of unanswered requests to one peer.
+const REQUESTS_IN_FLIGHT_MAX: usize = 1_024;
+/// Maximum number of requests from one peer that are served concurrently.
+const CONCURRENT_REQUESTS_MAX: usize = 1_024;
 /// Time limit for one attempt to connect.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
-/// Pause between two attempts: short, because forwarded publishes wait for it.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause between two attempts to connect. It is short, because forwarded publishes wait for the connection.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The reason why a request to a peer has no answer.
@@ -48,19 +48,19 @@ pub enum LinkError {
 /// The client side of the link to one peer.
 pub struct Link {
     peer: NodeId,
-    state: Mutex<State>,
+    state: Mutex<LinkState>,
     outgoing: mpsc::Sender<(u64, Frame)>,
     reset: mpsc::Sender<()>,
-    /// Closed when the peer is no longer a member.
-    open: Semaphore,
-    /// Returns the time to add to timeouts at the distance of the peer.
+    /// A semaphore that is closed when the peer is no longer a member, which ends the link's task.
+    close_signal: Semaphore,
+    /// Returns the time to add to timeouts for the network latency to the peer.
     allowance: Box<dyn Fn() -> Duration + Send + Sync>,
 }
 
 /// An encoded request or response.
 struct Frame {
     bytes: Bytes,
-    /// True for a status, which differs little from the previous one.
+    /// True if the frame is a status exchange, which differs little from the previous one and so compresses well.
     is_status: bool,
 }
 
@@ -71,22 +71,22 @@ impl Frame {
 }
 
 #[derive(Default)]
-struct State {
-    /// The reason why there is no stream; `None` while there is one.
+struct LinkState {
+    /// The reason why the link is down; `None` while it is connected.
     down: Option<Obstacle>,
     last_id: u64,
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, PendingRequest>,
 }
 
-struct Waiting {
+struct PendingRequest {
     sent: bool,
     answer: oneshot::Sender<Result<Response, LinkError>>,
 }
 
-/// Forgets a request whose caller no longer waits.
-struct Forget<'a>(&'a Link, u64);
+/// A guard that removes a request from the link's pending requests when its caller stops waiting.
+struct PendingRequestGuard<'a>(&'a Link, u64);
 
-impl Drop for Forget<'_> {
+impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
         self.0.state().waiting.remove(&self.1);
     }
@@ -111,16 +111,22 @@ impl Link {
     ) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
         let measured = env.clone();
         let allowance = Box::new(move || allowance(round_trip(&measured, peer)));
-        let (outgoing, frames) = mpsc::channel(IN_FLIGHT_MAX);
+        let (outgoing, frames) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
         let (reset, resets) = mpsc::channel(1);
-        let state = State { down: Some(Obstacle::other("not connected yet")), ..State::default() };
-        let link =
-            Arc::new(Self { peer, state: Mutex::new(state), outgoing, reset, open: Semaphore::new(0), allowance });
+        let state = LinkState { down: Some(Obstacle::other("not connected yet")), ..LinkState::default() };
+        let link = Arc::new(Self {
+            peer,
+            state: Mutex::new(state),
+            outgoing,
+            reset,
+            close_signal: Semaphore::new(0),
+            allowance,
+        });
         let run = Arc::clone(&link).run(env, identity, lane, frames, resets);
         (link, run)
     }
 
-    /// The peer.
+    /// Returns the id of the node at the other end of the link.
     pub fn peer(&self) -> NodeId {
         self.peer
     }
@@ -129,7 +135,7 @@ impl Link {
     pub async fn request<E: Env>(&self, request: Request, patience: Duration) -> Result<Response, LinkError> {
         let (answer, answered) = oneshot::channel();
         let id = self.register(answer)?;
-        let _forget = Forget(self, id);
+        let _forget = PendingRequestGuard(self, id);
         let patience = patience + (self.allowance)();
         let is_status = matches!(request, Request::Exchange(_));
         let bytes = NodeRequest { id, request: Some(request) }.encode_to_vec().into();
@@ -139,7 +145,7 @@ impl Link {
         match timeout::<E, _>(patience, answered).await {
             Some(Ok(answer)) => answer,
             Some(Err(_)) => Err(LinkError::Lost("the link was dropped".into())),
-            None => Err(self.overdue(id, patience)),
+            None => Err(self.timeout_error(id, patience)),
         }
     }
 
@@ -150,20 +156,20 @@ impl Link {
 
     /// Ends the link for good.
     pub fn close(&self) {
-        self.open.close();
+        self.close_signal.close();
     }
 
     /// Returns true if the link was closed.
     pub fn is_closed(&self) -> bool {
-        self.open.is_closed()
+        self.close_signal.is_closed()
     }
 
-    /// The reason why there is no stream; `None` while there is one.
+    /// Returns the reason why the link is down; `None` while it is connected.
     pub fn down(&self) -> Option<String> {
         self.obstacle().map(|obstacle| obstacle.text)
     }
 
-    /// Like [`down`](Self::down), with the cause.
+    /// Like [`down`](Self::down), but also returns the machine-readable cause.
     pub(crate) fn obstacle(&self) -> Option<Obstacle> {
         self.state().down.clone()
     }
@@ -173,23 +179,23 @@ impl Link {
         if let Some(obstacle) = &state.down {
             return Err(LinkError::NotSent(obstacle.text.clone()));
         }
-        if state.waiting.len() >= IN_FLIGHT_MAX {
+        if state.waiting.len() >= REQUESTS_IN_FLIGHT_MAX {
             return Err(LinkError::NotSent(format!(
-                "the request was not sent: {IN_FLIGHT_MAX} requests to node {} are already in flight, which is the \
-                 limit",
+                "the request was not sent: {REQUESTS_IN_FLIGHT_MAX} requests to node {} are already in flight, which \
+                 is the limit",
                 self.peer
             )));
         }
         state.last_id += 1;
         let id = state.last_id;
-        state.waiting.insert(id, Waiting { sent: false, answer });
+        state.waiting.insert(id, PendingRequest { sent: false, answer });
         Ok(id)
     }
 
-    fn overdue(&self, id: u64, patience: Duration) -> LinkError {
+    fn timeout_error(&self, id: u64, patience: Duration) -> LinkError {
         let why = format!("node {} did not answer within {:.1} s", self.peer, patience.as_secs_f64());
         match self.state().waiting.remove(&id) {
-            Some(Waiting { sent: false, .. }) => LinkError::NotSent(why),
+            Some(PendingRequest { sent: false, .. }) => LinkError::NotSent(why),
             _ => LinkError::Lost(why),
         }
     }
@@ -202,20 +208,20 @@ impl Link {
         mut frames: mpsc::Receiver<(u64, Frame)>,
         mut resets: mpsc::Receiver<()>,
     ) {
-        while !self.open.is_closed() {
+        while !self.close_signal.is_closed() {
             let purpose = Purpose::Node(NodeStream {});
             let opening = open_stream::<E>(&env, &identity, self.peer, purpose, lane);
-            let obstacle = match peer_timeout(&env, self.peer, CONNECT_PATIENCE, opening).await {
-                Some(Ok(stream)) => Obstacle::other(self.carry::<E>(stream, &mut frames, &mut resets).await),
+            let obstacle = match peer_timeout(&env, self.peer, CONNECT_TIMEOUT, opening).await {
+                Some(Ok(stream)) => Obstacle::other(self.run_stream::<E>(stream, &mut frames, &mut resets).await),
                 Some(Err(error)) => error.into(),
-                None => Obstacle::new(Cause::Silent, format!("no connection within {CONNECT_PATIENCE:?}")),
+                None => Obstacle::new(Cause::Silent, format!("no connection within {CONNECT_TIMEOUT:?}")),
             };
             self.went_down(obstacle);
             sleep::<E>(RECONNECT_PAUSE).await;
         }
     }
 
-    async fn carry<E: Env>(
+    async fn run_stream<E: Env>(
         &self,
         (tx, rx): Duplex<E::Net>,
         frames: &mut mpsc::Receiver<(u64, Frame)>,
@@ -229,7 +235,7 @@ impl Link {
             why = self.read_answers(rx) => why,
             why = self.write_requests(tx, frames) => why,
             _ = resets.recv() => "the peer did not answer".into(),
-            _ = self.open.acquire() => "the peer is no longer a member".into(),
+            _ = self.close_signal.acquire() => "the peer is no longer a member".into(),
         }
     }
 
@@ -275,7 +281,7 @@ impl Link {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LinkState> {
         self.state.lock()
     }
 }
@@ -295,7 +301,7 @@ pub async fn serve<E: Env>(peer: NodeId, (tx, rx): Duplex<E::Net>, answer: impl 
         biased;
         why = read_requests::<E>(rx, requests_tx) => why,
         why = write_responses::<E>(tx, responses) => why,
-        why = work(peer, answer, requests, responses_tx) => why,
+        why = answer_requests(peer, answer, requests, responses_tx) => why,
     };
     tracing::debug!(%peer, why, "stream of peer ended");
 }
@@ -325,7 +331,7 @@ async fn write_responses<E: Env>(mut tx: <E::Net as Net>::Tx, mut responses: mps
     "stopped".into()
 }
 
-async fn work(
+async fn answer_requests(
     peer: NodeId,
     answer: impl Responder,
     mut requests: mpsc::Receiver<NodeRequest>,
@@ -340,7 +346,7 @@ async fn work(
                     return "stopped".into();
                 }
             }
-            request = requests.recv(), if running.len() < SERVED_MAX => {
+            request = requests.recv(), if running.len() < CONCURRENT_REQUESTS_MAX => {
                 let Some(NodeRequest { id, request: Some(request) }) = request else {
                     return "a request is empty".into();
                 };

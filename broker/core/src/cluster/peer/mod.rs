@@ -3,12 +3,12 @@
 pub mod exchange;
 pub mod link;
 
-/// Silence after which a peer that another node still hears is cut off, and not dead. Until then, that node may not
-/// have noticed its death.
-pub(crate) const CUT_SILENCE: std::time::Duration = std::time::Duration::from_secs(5);
+/// If a peer has been silent for this long while another node still hears it, the link counts as broken and the peer as
+/// running. Before that, the other node may not have noticed the peer's death.
+pub(crate) const BROKEN_LINK_SILENCE: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Describes a broken link between two running nodes, each given by its name and peer address.
-pub(crate) fn describe_cut(one: (&str, &str), other: (&str, &str)) -> String {
+pub(crate) fn describe_broken_link(one: (&str, &str), other: (&str, &str)) -> String {
     let (first, first_address) = one.min(other);
     let (second, second_address) = one.max(other);
     let mut ports =

@@ -1,4 +1,5 @@
-//! Leases: the time for which this node may decide on access by its own replicas.
+//! Leases for ephemeral rooms. While a node holds the lease of a group, it may check access rights against its local
+//! replica of that group, without asking the leader.
 //!
 //! A lease begins when a successful read barrier is requested: everything committed before that moment is applied
 //! here. It therefore ends at most [`LEASE`] after the last moment at which a removal elsewhere could have been
@@ -21,63 +22,64 @@ use crate::delivery::fanout::{Item, Registry};
 use crate::failure::Failure;
 use crate::shard::Shards;
 
-/// Time between two renewals: three may fail before the lease lapses.
-const RENEW_EVERY: Duration = Duration::from_millis(500);
+/// Interval at which a lease is renewed. Three renewals may fail before the lease expires.
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after its last use for which a lease is still renewed.
-const KEPT_UNUSED: Duration = Duration::from_secs(10);
-/// Pause after a slow renewal, and the retry hint of a refusal.
-const PAUSE: Duration = Duration::from_millis(50);
+const LEASE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum pause between two renewals, and the retry delay suggested to clients that are refused for lack of a lease.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The leases of a node, one per group.
 pub struct Leases<E: Env> {
     clock: E::Clock,
-    slots: Vec<Slot>,
+    slots: Vec<GroupLease>,
 }
 
-struct Slot {
-    state: Mutex<State>,
+struct GroupLease {
+    state: Mutex<LeaseState>,
     wake: mpsc::Sender<()>,
 }
 
-/// The state of a lease. Its times are those of the clock since boot.
+/// The state of one group's lease. All times are durations since boot.
 #[derive(Default)]
-struct State {
-    /// Everything committed before this time was applied here.
-    since: Option<Duration>,
-    /// Number of times that the lease was obtained anew: a user of an earlier epoch has missed something.
+struct LeaseState {
+    /// Start of the lease: this node has applied everything that was committed before this time.
+    held_since: Option<Duration>,
+    /// Number of times that the lease was obtained while it was not held. If the epoch has changed, there was a gap.
     epoch: u64,
-    /// Time of the last request for it.
-    asked: Option<Duration>,
-    /// Number of subscriptions that depend on it.
-    uses: usize,
-    /// Set once the subscriptions were told of its lapse.
-    told: bool,
+    /// Time at which a caller last checked whether the lease is held.
+    checked_at: Option<Duration>,
+    /// Number of subscriptions that depend on the lease.
+    subscriptions: usize,
+    /// True once the subscriptions were notified that the lease has expired.
+    is_expiry_notified: bool,
 }
 
-impl State {
+impl LeaseState {
     fn holds(&self, now: Duration) -> bool {
-        self.left(now) > Duration::ZERO || (mutants::is("lease-never-lapses") && self.since.is_some())
+        self.time_left(now) > Duration::ZERO || (mutants::is("lease-never-lapses") && self.held_since.is_some())
     }
 
-    fn left(&self, now: Duration) -> Duration {
-        self.since.map_or(Duration::ZERO, |since| LEASE.saturating_sub(now.saturating_sub(since)))
+    fn time_left(&self, now: Duration) -> Duration {
+        self.held_since.map_or(Duration::ZERO, |since| LEASE.saturating_sub(now.saturating_sub(since)))
     }
 
     /// Records the success of a barrier that was requested at `begun`; returns true if the lease holds.
-    fn note(&mut self, begun: Duration, now: Duration) -> bool {
+    fn record_renewal(&mut self, begun: Duration, now: Duration) -> bool {
         self.epoch += u64::from(!self.holds(now));
-        self.since = Some(self.since.map_or(begun, |since| since.max(begun)));
-        self.told &= !self.holds(now);
+        self.held_since = Some(self.held_since.map_or(begun, |since| since.max(begun)));
+        self.is_expiry_notified &= !self.holds(now);
         self.holds(now)
     }
 
-    /// Returns true once per lapse, if a subscription depends on the lease.
+    /// Returns true if the lease has expired and its subscriptions must be notified, which happens once per expiry.
     fn tell_lapse(&mut self, now: Duration) -> bool {
-        self.uses > 0 && !self.holds(now) && !std::mem::replace(&mut self.told, true)
+        self.subscriptions > 0 && !self.holds(now) && !std::mem::replace(&mut self.is_expiry_notified, true)
     }
 
     fn is_used(&self, now: Duration) -> bool {
-        self.uses > 0 || self.asked.is_some_and(|asked| now.saturating_sub(asked) < KEPT_UNUSED)
+        self.subscriptions > 0
+            || self.checked_at.is_some_and(|checked_at| now.saturating_sub(checked_at) < LEASE_IDLE_TIMEOUT)
     }
 }
 
@@ -98,33 +100,34 @@ impl<E: Env> LeaseUse<E> {
 
 impl<E: Env> Drop for LeaseUse<E> {
     fn drop(&mut self) {
-        self.leases.state(self.group).uses -= 1;
+        self.leases.state(self.group).subscriptions -= 1;
     }
 }
 
 impl<E: Env> Leases<E> {
-    /// Starts the renewals; no lease is held yet. The mailboxes of `registry` are told of each lapse.
+    /// Starts a renewal task for each group. No lease is held at first. The subscriptions in `registry` are notified
+    /// whenever a lease expires.
     pub fn start(env: &E, shards: &Shards<E>, registry: &Arc<Registry>) -> Arc<Self> {
         let (slots, woken): (Vec<_>, Vec<_>) = shards
             .ids()
             .map(|_| {
                 let (wake, woken) = mpsc::channel(1);
-                let state = Mutex::new(State::default());
-                (Slot { state, wake }, woken)
+                let state = Mutex::new(LeaseState::default());
+                (GroupLease { state, wake }, woken)
             })
             .unzip();
         let leases = Arc::new(Self { clock: env.clock().clone(), slots });
         for (group, woken) in shards.ids().zip(woken) {
-            spawn::<E>(keep(Arc::downgrade(&leases), shards.clone(), Arc::clone(registry), group, woken));
+            spawn::<E>(renew_while_used(Arc::downgrade(&leases), shards.clone(), Arc::clone(registry), group, woken));
         }
         leases
     }
 
-    /// Returns true if the lease of a group holds. The call keeps it renewed for a while.
+    /// Returns true if this node holds the lease of `group`. Each call also keeps the lease renewed for a while.
     pub fn holds(&self, group: GroupId) -> bool {
         let now = self.now();
         let mut state = self.state(group);
-        state.asked = Some(now);
+        state.checked_at = Some(now);
         let holds = state.holds(now);
         drop(state);
         self.wake(group);
@@ -134,16 +137,16 @@ impl<E: Env> Leases<E> {
     /// Keeps the lease renewed until the returned value is dropped.
     pub fn use_lease(self: &Arc<Self>, group: GroupId) -> LeaseUse<E> {
         let mut state = self.state(group);
-        state.uses += 1;
+        state.subscriptions += 1;
         // The lease may have lapsed just before, and a new user has not been told.
-        state.told = false;
+        state.is_expiry_notified = false;
         let epoch = state.epoch;
         drop(state);
         self.wake(group);
         LeaseUse { leases: Arc::clone(self), group, epoch }
     }
 
-    /// Obtains the lease of a group; returns at once when it holds.
+    /// Obtains the lease of a group with a read barrier. Returns at once if this node already holds the lease.
     pub async fn obtain(&self, shards: &Shards<E>, group: GroupId) -> Result<(), Failure> {
         if self.holds(group) {
             return Ok(());
@@ -151,12 +154,12 @@ impl<E: Env> Leases<E> {
         let begun = self.now();
         shards.barrier(group).await.map_err(|_| refusal(shards, group))?;
         // The process may have been suspended while the answer waited.
-        if self.state(group).note(begun, self.now()) { Ok(()) } else { Err(refusal(shards, group)) }
+        if self.state(group).record_renewal(begun, self.now()) { Ok(()) } else { Err(refusal(shards, group)) }
     }
 
-    /// Renews the lease once, and reports at once if it lapses meanwhile.
+    /// Renews the lease once. If the lease expires during the attempt, the subscriptions are notified at once.
     async fn renew(&self, shards: &Shards<E>, registry: &Registry, group: GroupId, begun: Duration) {
-        let left = self.state(group).left(self.now());
+        let left = self.state(group).time_left(self.now());
         let mut barrier = std::pin::pin!(shards.barrier(group));
         let renewed = match timeout::<E, _>(left, barrier.as_mut()).await {
             Some(renewed) => renewed,
@@ -166,12 +169,12 @@ impl<E: Env> Leases<E> {
             }
         };
         match renewed {
-            Ok(()) => drop(self.state(group).note(begun, self.now())),
+            Ok(()) => drop(self.state(group).record_renewal(begun, self.now())),
             Err(failure) => tracing::debug!(%group, %failure, "lease is not renewed"),
         }
     }
 
-    /// Tells the subscriptions to check their leases, if this one has lapsed.
+    /// If the lease of `group` has expired, notifies all subscriptions that they must check their leases.
     fn tell_lapse(&self, registry: &Registry, group: GroupId) {
         if self.state(group).tell_lapse(self.now()) {
             tracing::info!(%group, "the lease has expired, so subscriptions to the group's ephemeral rooms are closed");
@@ -189,7 +192,7 @@ impl<E: Env> Leases<E> {
         self.clock.since_boot()
     }
 
-    fn state(&self, group: GroupId) -> MutexGuard<'_, State> {
+    fn state(&self, group: GroupId) -> MutexGuard<'_, LeaseState> {
         // Groups in directory rows exist: the state machine has checked them.
         let slot = &self.slots[(group.0 as usize).min(self.slots.len() - 1)];
         slot.state.lock()
@@ -197,7 +200,7 @@ impl<E: Env> Leases<E> {
 }
 
 /// Renews the lease of a group while it is in use, until the leases are dropped.
-async fn keep<E: Env>(
+async fn renew_while_used<E: Env>(
     leases: Weak<Leases<E>>,
     shards: Shards<E>,
     registry: Arc<Registry>,
@@ -217,19 +220,19 @@ async fn keep<E: Env>(
         kept.renew(&shards, &registry, group, begun).await;
         let took = kept.now().saturating_sub(begun);
         drop(kept);
-        sleep::<E>(RENEW_EVERY.saturating_sub(took).max(PAUSE)).await;
+        sleep::<E>(RENEW_INTERVAL.saturating_sub(took).max(RETRY_PAUSE)).await;
     }
 }
 
-/// The failure of an operation that needs the lease of a group.
+/// Builds the failure for an operation that is refused because this node does not hold the lease of `group`.
 pub fn refusal<E: Env>(shards: &Shards<E>, group: GroupId) -> Failure {
-    let (node, cause) = (shards.node(), shards.quorum_cause(group));
+    let (node, cause) = (shards.node(), shards.describe_quorum(group));
     let message = format!(
         "ephemeral rooms: node {node} has not heard from the leader of group {group} for {LEASE:?} ({cause}), so its \
          copy of the access rights may be outdated, and it cannot tell who may read and publish; nothing was sent; \
          use another node"
     );
-    Failure::new(ErrorCode::NoLeader, message).after(PAUSE)
+    Failure::new(ErrorCode::NoLeader, message).after(RETRY_PAUSE)
 }
 
 #[cfg(test)]
@@ -243,18 +246,18 @@ mod tests {
 
     #[test]
     fn p6_a_barrier_that_was_answered_too_late_gives_no_lease() {
-        let mut state = State::default();
-        assert!(!state.note(NOW - LEASE, NOW), "what happened since may have been missed");
-        assert!(state.note(NOW, NOW) && state.holds(NOW));
-        assert!(state.note(NOW - LEASE, NOW), "an older answer does not shorten it");
+        let mut state = LeaseState::default();
+        assert!(!state.record_renewal(NOW - LEASE, NOW), "what happened since may have been missed");
+        assert!(state.record_renewal(NOW, NOW) && state.holds(NOW));
+        assert!(state.record_renewal(NOW - LEASE, NOW), "an older answer does not shorten it");
         assert!(!state.holds(NOW + LEASE));
     }
 
     #[test]
     fn p6_a_lease_ends_while_the_machine_is_suspended() {
-        let slot = Slot { state: Mutex::default(), wake: mpsc::channel(1).0 };
+        let slot = GroupLease { state: Mutex::default(), wake: mpsc::channel(1).0 };
         let leases = Arc::new(Leases::<TestEnv> { clock: FixedClock, slots: vec![slot] });
-        assert!(leases.state(GroupId::META).note(leases.now(), leases.now()));
+        assert!(leases.state(GroupId::META).record_renewal(leases.now(), leases.now()));
         let lease = leases.use_lease(GroupId::META);
         assert!(lease.holds());
         FixedClock::suspend(LEASE);
@@ -263,12 +266,12 @@ mod tests {
 
     #[test]
     fn a_lapse_is_told_once_to_whoever_rests_on_the_lease() {
-        let mut state = State { since: Some(NOW - LEASE), ..State::default() };
+        let mut state = LeaseState { held_since: Some(NOW - LEASE), ..LeaseState::default() };
         assert!(!state.tell_lapse(NOW), "nobody rests on it");
-        state.uses = 1;
+        state.subscriptions = 1;
         assert!(state.tell_lapse(NOW));
         assert!(!state.tell_lapse(NOW), "again and again it would crowd out other words");
-        assert!(state.note(NOW, NOW) && !state.tell_lapse(NOW));
+        assert!(state.record_renewal(NOW, NOW) && !state.tell_lapse(NOW));
         assert!(state.tell_lapse(NOW + LEASE), "the next one is told anew");
     }
 }

@@ -1,4 +1,4 @@
-//! The subscriptions to ephemeral rooms on this node, and what each other node has been told of them.
+//! Tracks this node's subscriptions to ephemeral rooms, and tells the other nodes which rooms have subscribers here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,48 +21,49 @@ use unibus_raft_store::env::{Env, timeout};
 use crate::delivery::fanout::{Burst, Mailbox};
 use crate::failure::Failure;
 
-/// Most rooms in one frame: 180 KiB.
+/// Maximum number of room ids in one frame, which then has 180 KiB.
 const ROOMS_PER_FRAME: usize = 10_000;
-/// Time for which a confirmation by another node is waited for.
-const TOLD_PATIENCE: Duration = Duration::from_millis(500);
-/// Retry hint when the limit of rooms is reached.
-const FULL_HINT: Duration = Duration::from_secs(5);
+/// Timeout for the other nodes to confirm which rooms have subscribers on this node.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
+/// Retry delay suggested to a subscriber when the node has reached its limit of ephemeral rooms with subscribers.
+const FULL_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The listeners of this node.
+/// This node's subscriptions to ephemeral rooms, and the pending updates about them for each other node.
 #[derive(Default)]
 pub struct Listeners {
-    state: Mutex<State>,
+    state: Mutex<ListenersState>,
 }
 
 #[derive(Default)]
-struct State {
+struct ListenersState {
     last_id: u64,
-    rooms: BTreeMap<RoomId, Room>,
-    feeds: BTreeMap<u64, FeedState>,
+    rooms: BTreeMap<RoomId, RoomListeners>,
+    feeds: BTreeMap<u64, PeerUpdates>,
 }
 
 /// The mailboxes that listen to one room, by the id of their listener.
 #[derive(Default)]
-struct Room {
+struct RoomListeners {
     unfiltered: BTreeMap<u64, Arc<Mailbox>>,
-    /// Ordered by audience, so that a message costs nothing for the listeners that do not get it.
+    /// Listeners with a selector, ordered by the audience that they select, so that delivering a message visits only
+    /// the listeners that get it.
     selective: BTreeMap<(Audience, u64), Arc<Mailbox>>,
 }
 
-/// State of the updates to one node.
-struct FeedState {
+/// State of the updates that tell one other node which rooms have listeners on this node.
+struct PeerUpdates {
     wake: mpsc::Sender<()>,
-    /// Changes that were not sent yet: true if the room is listened to.
+    /// The changes that were not sent yet: true if the room now has listeners, and false if it has lost them.
     changes: BTreeMap<RoomId, bool>,
-    /// Set when the next frame replaces everything sent before.
-    anew: bool,
-    /// Version of the last frame.
+    /// True if the next frame starts a full list of rooms, which replaces everything sent before.
+    needs_full_list: bool,
+    /// Version number of the last frame that was sent.
     version: u64,
-    confirmed: u64,
-    waiting: Vec<(u64, oneshot::Sender<()>)>,
+    confirmed_version: u64,
+    confirmation_waiters: Vec<(u64, oneshot::Sender<()>)>,
 }
 
-/// A mailbox's registration as a listener of a room; ends on drop.
+/// A mailbox's registration as a listener of a room. Dropping it removes the listener.
 pub struct Listener {
     listeners: Arc<Listeners>,
     room: RoomId,
@@ -70,7 +71,7 @@ pub struct Listener {
     id: u64,
 }
 
-/// The stream of updates to one node; ends on drop.
+/// The stream of updates that tells one other node which rooms have listeners here. Dropping it ends the updates.
 pub struct Feed {
     listeners: Arc<Listeners>,
     id: u64,
@@ -92,9 +93,9 @@ impl Listeners {
                     "subscribe: this node has reached its limit of {most} ephemeral rooms with \
                                        subscribers; use another node"
                 );
-                return Err(Failure::new(ErrorCode::Overloaded, message).after(FULL_HINT));
+                return Err(Failure::new(ErrorCode::Overloaded, message).after(FULL_RETRY_DELAY));
             }
-            state.change(room, true);
+            state.queue_room_change(room, true);
         }
         state.last_id += 1;
         let id = state.last_id;
@@ -108,38 +109,47 @@ impl Listeners {
         self.state().rooms.get(&burst.room).map(|room| room.deliver(burst))
     }
 
-    /// Starts the updates to a node. The receiver wakes the task that sends them.
+    /// Starts the updates that tell another node which rooms have listeners here. The returned receiver is signalled
+    /// when there is an update to send.
     pub fn feed(self: &Arc<Self>) -> (Feed, mpsc::Receiver<()>) {
         let (wake, woken) = mpsc::channel(1);
         let mut state = self.state();
         state.last_id += 1;
         let id = state.last_id;
         let changes = state.rooms.keys().map(|&room| (room, true)).collect();
-        let feed = FeedState { wake, changes, anew: true, version: 0, confirmed: 0, waiting: Vec::new() };
+        let feed = PeerUpdates {
+            wake,
+            changes,
+            needs_full_list: true,
+            version: 0,
+            confirmed_version: 0,
+            confirmation_waiters: Vec::new(),
+        };
         state.feeds.insert(id, feed);
         (Feed { listeners: Arc::clone(self), id }, woken)
     }
 
-    /// Resolves when every connected node has confirmed the current listeners, or after 500 ms plus `allowance`.
+    /// Waits until every connected node has confirmed the current list of rooms with listeners, but at most 500 ms plus
+    /// `allowance`.
     pub async fn told<E: Env>(&self, allowance: Duration) {
-        let waiting: Vec<_> = self.state().feeds.values_mut().filter_map(FeedState::wait).collect();
+        let waiting: Vec<_> = self.state().feeds.values_mut().filter_map(PeerUpdates::confirmation_receiver).collect();
         if !waiting.is_empty() {
             // A feed that ends drops its sender, as there is no node left to tell.
-            timeout::<E, _>(TOLD_PATIENCE + allowance, futures::future::join_all(waiting)).await;
+            timeout::<E, _>(CONFIRM_TIMEOUT + allowance, futures::future::join_all(waiting)).await;
         }
     }
 
-    /// Number of nodes that have confirmed the current listeners.
+    /// Returns the number of nodes that have confirmed the current list of rooms with listeners.
     pub fn told_nodes(&self) -> usize {
-        self.state().feeds.values().filter(|feed| feed.confirmed > 0 && feed.is_told()).count()
+        self.state().feeds.values().filter(|feed| feed.confirmed_version > 0 && feed.is_confirmed()).count()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ListenersState> {
         self.state.lock()
     }
 }
 
-impl Room {
+impl RoomListeners {
     fn insert(&mut self, id: u64, selector: Option<Selector>, mailbox: &Arc<Mailbox>) {
         if selector.is_none() {
             self.unfiltered.insert(id, Arc::clone(mailbox));
@@ -160,7 +170,8 @@ impl Room {
         self.unfiltered.is_empty() && self.selective.is_empty()
     }
 
-    /// Returns the number of older messages that were dropped.
+    /// Puts a burst's messages into the mailboxes that want them. Returns the number of older messages that were
+    /// dropped to make space.
     fn deliver(&self, burst: &Burst) -> u64 {
         let mut dropped: u64 = self.unfiltered.values().map(|mailbox| mailbox.push_burst(burst.clone())).sum();
         if self.selective.is_empty() {
@@ -188,13 +199,13 @@ impl Room {
     }
 }
 
-impl State {
-    fn change(&mut self, room: RoomId, is_wanted: bool) {
+impl ListenersState {
+    fn queue_room_change(&mut self, room: RoomId, is_wanted: bool) {
         for feed in self.feeds.values_mut() {
             feed.changes.insert(room, is_wanted);
             // The node has not taken updates for long: replace them with the full list.
             if feed.changes.len() > 2 * EPHEMERAL_ROOMS_PER_NODE_MAX {
-                feed.anew = true;
+                feed.needs_full_list = true;
                 feed.changes = self.rooms.keys().map(|&room| (room, true)).collect();
                 // The room is not in the list yet, or no longer.
                 feed.changes.insert(room, is_wanted);
@@ -204,11 +215,14 @@ impl State {
     }
 }
 
-impl FeedState {
+impl PeerUpdates {
     fn frame(&mut self) -> InterestFrame {
         self.version += 1;
-        let mut frame =
-            InterestFrame { version: self.version, anew: std::mem::take(&mut self.anew), ..InterestFrame::default() };
+        let mut frame = InterestFrame {
+            version: self.version,
+            anew: std::mem::take(&mut self.needs_full_list),
+            ..InterestFrame::default()
+        };
         for _ in 0..ROOMS_PER_FRAME {
             let Some((room, is_wanted)) = self.changes.pop_first() else { break };
             let list = if is_wanted { &mut frame.add } else { &mut frame.remove };
@@ -220,31 +234,31 @@ impl FeedState {
         frame
     }
 
-    /// The version of the frame that completes the pending changes.
+    /// Returns the version of the frame that will carry the last of the pending changes.
     fn last_version(&self) -> u64 {
         self.version + self.changes.len().div_ceil(ROOMS_PER_FRAME) as u64
     }
 
-    fn is_told(&self) -> bool {
-        self.last_version() <= self.confirmed
+    fn is_confirmed(&self) -> bool {
+        self.last_version() <= self.confirmed_version
     }
 
-    fn wait(&mut self) -> Option<oneshot::Receiver<()>> {
-        if self.is_told() {
+    fn confirmation_receiver(&mut self) -> Option<oneshot::Receiver<()>> {
+        if self.is_confirmed() {
             return None;
         }
         let version = self.last_version();
         let (confirmed, waiting) = oneshot::channel();
-        self.waiting.retain(|(_, waiting)| !waiting.is_closed());
-        self.waiting.push((version, confirmed));
+        self.confirmation_waiters.retain(|(_, waiting)| !waiting.is_closed());
+        self.confirmation_waiters.push((version, confirmed));
         Some(waiting)
     }
 
     fn confirm(&mut self, version: u64) {
-        self.confirmed = self.confirmed.max(version);
-        for (at, waiting) in std::mem::take(&mut self.waiting) {
-            if at > self.confirmed {
-                self.waiting.push((at, waiting));
+        self.confirmed_version = self.confirmed_version.max(version);
+        for (at, waiting) in std::mem::take(&mut self.confirmation_waiters) {
+            if at > self.confirmed_version {
+                self.confirmation_waiters.push((at, waiting));
             } else {
                 waiting.send(()).ok();
             }
@@ -259,15 +273,15 @@ impl Drop for Listener {
         mailboxes.remove(self.id, self.selector);
         if mailboxes.is_empty() {
             state.rooms.remove(&self.room);
-            state.change(self.room, false);
+            state.queue_room_change(self.room, false);
         }
     }
 }
 
 impl Feed {
-    /// The next frame to send; an empty one is a sign of life.
+    /// Returns the next frame to send to the other node. A frame without changes serves as a heartbeat.
     pub fn frame(&self) -> InterestFrame {
-        self.listeners.state().feeds.get_mut(&self.id).map(FeedState::frame).unwrap_or_default()
+        self.listeners.state().feeds.get_mut(&self.id).map(PeerUpdates::frame).unwrap_or_default()
     }
 
     /// Records that the node has processed all frames up to this version.
@@ -322,9 +336,17 @@ mod tests {
         let (feed, _feed_woken) = listeners.feed();
         feed.frame();
         feed.confirm(1);
-        assert!(listeners.state().feeds.values_mut().all(|feed| feed.wait().is_none()), "nothing to wait for");
+        assert!(
+            listeners.state().feeds.values_mut().all(|feed| feed.confirmation_receiver().is_none()),
+            "nothing to wait for"
+        );
         let _listener = listeners.listen(ROOM, None, &mailbox).expect("there is room");
-        let mut waiting = listeners.state().feeds.values_mut().find_map(FeedState::wait).expect("it is not told yet");
+        let mut waiting = listeners
+            .state()
+            .feeds
+            .values_mut()
+            .find_map(PeerUpdates::confirmation_receiver)
+            .expect("it is not told yet");
         feed.frame();
         feed.confirm(1);
         assert_eq!(waiting.try_recv(), Err(oneshot::error::TryRecvError::Empty));

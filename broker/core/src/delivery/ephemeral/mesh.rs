@@ -1,5 +1,6 @@
-//! The streams between the nodes: one that this node opened to each peer, for messages, and one that each peer
-//! opened, on which it learns the rooms that this node listens to.
+//! The streams that carry ephemeral messages between nodes. This node opens one stream to each peer, and sends its
+//! messages there. Each peer also opens a stream to this node, on which the peer learns which rooms have subscribers
+//! here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,28 +20,28 @@ use super::outbox::Outbox;
 use crate::delivery::fanout::Burst;
 
 /// Interval at which the list of peers is checked.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit for one attempt to connect.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to connect.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
-/// Interval between two signs of life. Earlier versions give up after 3 s.
-const ALIVE_EVERY: Duration = Duration::from_secs(2);
-/// A peer that is silent for longer counts as gone: two signs of life are missing.
+/// Interval between two heartbeats on a stream. Earlier versions close a stream after 3 s of silence.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// A stream ends when its peer has been silent for this long, which means that two heartbeats are missing.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
 impl<E: Env> Ephemeral<E> {
-    /// Keeps a stream to each peer, and follows changes of the peers.
-    pub(super) async fn keep_streams(self) {
-        while !self.inner.running.is_closed() {
-            self.look_at_peers();
-            let stopped = self.inner.running.acquire();
-            drop(timeout::<E, _>(LOOK_EVERY, stopped).await);
+    /// Keeps a stream open to each peer until the node stops, as peers are added and removed.
+    pub(super) async fn keep_streams_open(self) {
+        while !self.inner.stop_signal.is_closed() {
+            self.sync_outboxes_with_peers();
+            let stopped = self.inner.stop_signal.acquire();
+            drop(timeout::<E, _>(PEER_CHECK_INTERVAL, stopped).await);
         }
         self.outboxes().values().for_each(|outbox| outbox.close());
     }
 
-    fn look_at_peers(&self) {
+    fn sync_outboxes_with_peers(&self) {
         let peers = self.inner.shards.peers().ids();
         let mut outboxes = self.outboxes();
         outboxes.retain(|peer, outbox| {
@@ -53,20 +54,20 @@ impl<E: Env> Ephemeral<E> {
         for peer in peers {
             outboxes.entry(peer).or_insert_with(|| {
                 let (outbox, woken) = Outbox::new();
-                spawn::<E>(self.clone().keep_stream(peer, Arc::clone(&outbox), woken));
+                spawn::<E>(self.clone().keep_stream_open(peer, Arc::clone(&outbox), woken));
                 outbox
             });
         }
     }
 
-    async fn keep_stream(self, peer: NodeId, outbox: Arc<Outbox>, mut woken: mpsc::Receiver<()>) {
+    async fn keep_stream_open(self, peer: NodeId, outbox: Arc<Outbox>, mut woken: mpsc::Receiver<()>) {
         while !outbox.is_closed() {
             let purpose = Purpose::Ephemeral(EphemeralStream {});
             let opening = open_stream::<E>(&self.inner.env, &self.inner.identity, peer, purpose, Lane::Log);
-            let why = match peer_timeout(&self.inner.env, peer, CONNECT_PATIENCE, opening).await {
-                Some(Ok(stream)) => carry::<E>(&outbox, stream, &mut woken).await,
+            let why = match peer_timeout(&self.inner.env, peer, CONNECT_TIMEOUT, opening).await {
+                Some(Ok(stream)) => run_outgoing_stream::<E>(&outbox, stream, &mut woken).await,
                 Some(Err(error)) => error.to_string(),
-                None => format!("no connection within {CONNECT_PATIENCE:?}"),
+                None => format!("no connection within {CONNECT_TIMEOUT:?}"),
             };
             tracing::debug!(%peer, why, "ephemeral stream to peer is down");
             self.inner.counters.ephemeral_dropped(outbox.went_down());
@@ -79,16 +80,16 @@ impl<E: Env> Ephemeral<E> {
         let (feed, mut woken) = self.inner.listeners.feed();
         let why = tokio::select! {
             biased;
-            _ = self.inner.running.acquire() => "the node is stopping".into(),
+            _ = self.inner.stop_signal.acquire() => "the node is stopping".into(),
             why = self.receive(rx, &feed) => why,
-            why = tell::<E>(tx, &feed, &mut woken) => why,
+            why = send_room_updates::<E>(tx, &feed, &mut woken) => why,
         };
         tracing::debug!(%peer, why, "ephemeral stream of peer ended");
     }
 
     async fn receive(&self, mut rx: impl FrameRx, feed: &Feed) -> String {
         loop {
-            match hear::<E, EphemeralFrame>(&mut rx).await.map(|frame| frame.frame) {
+            match receive_frame::<E, EphemeralFrame>(&mut rx).await.map(|frame| frame.frame) {
                 Ok(Some(Frame::Confirmed(version))) => feed.confirm(version),
                 Ok(Some(Frame::Batch(batch))) => {
                     let Ok(room) = RoomId::from_bytes(&batch.room_id) else { return "a bad room id".into() };
@@ -101,19 +102,24 @@ impl<E: Env> Ephemeral<E> {
     }
 }
 
-/// Carries messages to a peer until the stream breaks.
-async fn carry<E: Env>(outbox: &Outbox, (tx, rx): Duplex<E::Net>, woken: &mut mpsc::Receiver<()>) -> String {
+/// Sends the outbox's messages to a peer, and records which rooms the peer subscribes to. Returns the reason why the
+/// stream has ended.
+async fn run_outgoing_stream<E: Env>(
+    outbox: &Outbox,
+    (tx, rx): Duplex<E::Net>,
+    woken: &mut mpsc::Receiver<()>,
+) -> String {
     tokio::select! {
         biased;
         () = outbox.closed() => "the peer is no longer a member".into(),
-        why = learn::<E>(outbox, rx) => why,
-        why = write(outbox, tx, woken) => why,
+        why = receive_room_updates::<E>(outbox, rx) => why,
+        why = send_outbox_frames(outbox, tx, woken) => why,
     }
 }
 
-async fn learn<E: Env>(outbox: &Outbox, mut rx: impl FrameRx) -> String {
+async fn receive_room_updates<E: Env>(outbox: &Outbox, mut rx: impl FrameRx) -> String {
     loop {
-        match hear::<E, InterestFrame>(&mut rx).await {
+        match receive_frame::<E, InterestFrame>(&mut rx).await {
             Ok(said) => {
                 if !outbox.learn(said) {
                     return "the peer subscribes to more ephemeral rooms than the limit per node".into();
@@ -125,7 +131,7 @@ async fn learn<E: Env>(outbox: &Outbox, mut rx: impl FrameRx) -> String {
 }
 
 /// Receives the peer's next frame; the error is the reason why the stream ends.
-async fn hear<E: Env, M: Message + Default>(rx: &mut impl FrameRx) -> Result<M, String> {
+async fn receive_frame<E: Env, M: Message + Default>(rx: &mut impl FrameRx) -> Result<M, String> {
     loop {
         let received = timeout::<E, _>(SILENCE_MAX, rx.recv_or_progress()).await;
         let received = received.ok_or_else(|| format!("the peer was silent for {SILENCE_MAX:?}"))?;
@@ -136,7 +142,7 @@ async fn hear<E: Env, M: Message + Default>(rx: &mut impl FrameRx) -> Result<M, 
     }
 }
 
-async fn write(outbox: &Outbox, mut tx: impl FrameTx, woken: &mut mpsc::Receiver<()>) -> String {
+async fn send_outbox_frames(outbox: &Outbox, mut tx: impl FrameTx, woken: &mut mpsc::Receiver<()>) -> String {
     loop {
         while let Some(frame) = outbox.next() {
             if let Err(error) = tx.send(vec![frame]).await {
@@ -149,13 +155,14 @@ async fn write(outbox: &Outbox, mut tx: impl FrameTx, woken: &mut mpsc::Receiver
     }
 }
 
-/// Sends the rooms that this node listens to, and signs of life.
-async fn tell<E: Env>(mut tx: impl FrameTx, feed: &Feed, woken: &mut mpsc::Receiver<()>) -> String {
+/// Sends a peer the updates about which rooms have subscribers here, and heartbeats. Returns the reason why the stream
+/// has ended.
+async fn send_room_updates<E: Env>(mut tx: impl FrameTx, feed: &Feed, woken: &mut mpsc::Receiver<()>) -> String {
     loop {
         let frame = feed.frame().encode_to_vec();
         if let Err(error) = tx.send(vec![frame.into()]).await {
             return error.to_string();
         }
-        timeout::<E, _>(ALIVE_EVERY, woken.recv()).await;
+        timeout::<E, _>(HEARTBEAT_INTERVAL, woken.recv()).await;
     }
 }

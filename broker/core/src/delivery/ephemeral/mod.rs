@@ -1,10 +1,9 @@
-//! Ephemeral rooms: their messages skip Raft and are stored nowhere, which makes them fast, and delivered at most
-//! once.
+//! Ephemeral rooms. Their messages bypass Raft and are never stored, so delivery is fast and happens at most once.
 //!
 //! A message goes from the node that accepted it to the nodes that have subscribers of its room, on a separate stream
 //! per pair of nodes. Nothing here waits: a full bounded queue drops its oldest messages, and counts them.
 //!
-//! - [`lease`] decides when this node may judge access by itself: it has applied what was committed recently;
+//! - [`lease`] decides when this node is recent enough to check access rights against its local replicas;
 //! - [`listeners`] holds the subscriptions of this node, and what the other nodes were told of them;
 //! - [`outbox`] queues messages for another node, and knows the rooms that it listens to;
 //! - [`mesh`] keeps the streams.
@@ -38,7 +37,7 @@ use outbox::Outbox;
 
 /// Sends and receives the ephemeral messages of this node. Clones share all state.
 pub struct Ephemeral<E: Env> {
-    inner: Arc<Inner<E>>,
+    inner: Arc<EphemeralInner<E>>,
 }
 
 impl<E: Env> Clone for Ephemeral<E> {
@@ -47,7 +46,7 @@ impl<E: Env> Clone for Ephemeral<E> {
     }
 }
 
-struct Inner<E: Env> {
+struct EphemeralInner<E: Env> {
     env: E,
     identity: Identity,
     shards: Shards<E>,
@@ -55,11 +54,12 @@ struct Inner<E: Env> {
     leases: Arc<Leases<E>>,
     listeners: Arc<Listeners>,
     outboxes: Mutex<BTreeMap<NodeId, Arc<Outbox>>>,
-    /// Closed when the node stops.
-    running: Semaphore,
+    /// A semaphore that is closed when the node stops, which wakes the tasks that wait on it.
+    stop_signal: Semaphore,
 }
 
-/// A subscription's listening to a room; ends on drop.
+/// A subscription's registration for the messages of an ephemeral room, with the leases that it needs. Dropping it ends
+/// the registration.
 pub struct Listening<E: Env> {
     _listener: Listener,
     leases: [LeaseUse<E>; 3],
@@ -73,7 +73,7 @@ impl<E: Env> Listening<E> {
 }
 
 impl<E: Env> Ephemeral<E> {
-    /// Starts the leases and the streams.
+    /// Starts the tasks that renew the leases and keep the streams to the other nodes open.
     pub fn start(
         env: E,
         identity: Identity,
@@ -82,7 +82,7 @@ impl<E: Env> Ephemeral<E> {
         counters: Arc<Counters>,
     ) -> Self {
         let leases = Leases::start(&env, &shards, &registry);
-        let inner = Inner {
+        let inner = EphemeralInner {
             env,
             identity,
             shards,
@@ -90,22 +90,22 @@ impl<E: Env> Ephemeral<E> {
             leases,
             listeners: Arc::default(),
             outboxes: Mutex::default(),
-            running: Semaphore::new(0),
+            stop_signal: Semaphore::new(0),
         };
         let ephemeral = Self { inner: Arc::new(inner) };
-        spawn::<E>(ephemeral.clone().keep_streams());
+        spawn::<E>(ephemeral.clone().keep_streams_open());
         ephemeral
     }
 
-    /// Ends the streams.
+    /// Closes the streams of ephemeral messages to and from the other nodes.
     pub fn stop(&self) {
-        self.inner.running.close();
+        self.inner.stop_signal.close();
     }
 
-    /// Resolves when this node may decide on a user's access to the rooms of a shard by its own replicas: at once
-    /// while it holds the leases, otherwise after a read barrier of each group involved.
+    /// Waits until this node may check a user's access to the rooms of `shard` against its local replicas. Returns at
+    /// once if the node holds the necessary leases, and otherwise after a read barrier in each group that lacks one.
     pub async fn obtain(&self, shard: GroupId, user: &Handle) -> Result<(), Failure> {
-        let groups = self.groups_of(shard, user);
+        let groups = self.groups_deciding_access(shard, user);
         if groups.into_iter().all(|group| self.inner.leases.holds(group)) {
             return Ok(());
         }
@@ -113,9 +113,11 @@ impl<E: Env> Ephemeral<E> {
         futures::future::try_join_all(obtained).await.map(drop)
     }
 
-    /// The failure when this node cannot serve a shard's ephemeral rooms to a user.
+    /// Builds the failure for when this node lacks a lease that it needs to serve the ephemeral rooms of `shard` to
+    /// `user`.
     pub fn refusal(&self, shard: GroupId, user: &Handle) -> Failure {
-        let lapsed = self.groups_of(shard, user).into_iter().find(|&group| !self.inner.leases.holds(group));
+        let lapsed =
+            self.groups_deciding_access(shard, user).into_iter().find(|&group| !self.inner.leases.holds(group));
         lease::refusal(&self.inner.shards, lapsed.unwrap_or(shard))
     }
 
@@ -128,16 +130,17 @@ impl<E: Env> Ephemeral<E> {
         mailbox: &Arc<Mailbox>,
     ) -> Result<Listening<E>, Failure> {
         let listener = self.inner.listeners.listen(room, selector, mailbox)?;
-        let leases = self.groups_of(shard, user).map(|group| self.inner.leases.use_lease(group));
+        let leases = self.groups_deciding_access(shard, user).map(|group| self.inner.leases.use_lease(group));
         Ok(Listening { _listener: listener, leases })
     }
 
-    /// Resolves when the nodes that have a stream to this one know the rooms that it listens to, or after 500 ms.
+    /// Waits until all connected nodes know which ephemeral rooms have subscribers here, but at most 500 ms plus the
+    /// allowance for network latency.
     pub async fn told(&self) {
         self.inner.listeners.told::<E>(self.inner.shards.peers().allowance()).await;
     }
 
-    /// Number of nodes that have confirmed the rooms that this one listens to.
+    /// Returns the number of nodes that have confirmed which ephemeral rooms have subscribers here.
     pub fn told_nodes(&self) -> usize {
         self.inner.listeners.told_nodes()
     }
@@ -145,7 +148,7 @@ impl<E: Env> Ephemeral<E> {
     /// Sends messages to all nodes with subscribers of their room; returns the number of nodes.
     pub fn send(&self, burst: &Burst) -> u32 {
         let mut nodes = u32::from(self.deliver(burst));
-        let frame = LazyCell::new(|| encode(burst));
+        let frame = LazyCell::new(|| encode_burst(burst));
         for outbox in self.outboxes().values().filter(|outbox| outbox.listens_to(burst.room)) {
             let Some(dropped) = outbox.offer(burst.room, &frame, burst.count) else { continue };
             nodes += 1;
@@ -161,9 +164,9 @@ impl<E: Env> Ephemeral<E> {
         true
     }
 
-    /// The groups that decide on a user's access to a shard's rooms: the shard for members, meta for users, and the
-    /// shard with the user's device list for devices. Duplicates are harmless.
-    fn groups_of(&self, shard: GroupId, user: &Handle) -> [GroupId; 3] {
+    /// Returns the groups whose state decides a user's access to the rooms of `shard`: that shard has the members, meta
+    /// has the users, and the user's own shard has the devices. Duplicates are harmless.
+    fn groups_deciding_access(&self, shard: GroupId, user: &Handle) -> [GroupId; 3] {
         [shard, GroupId::META, self.inner.shards.of_user(user)]
     }
 
@@ -172,7 +175,7 @@ impl<E: Env> Ephemeral<E> {
     }
 }
 
-fn encode(burst: &Burst) -> Bytes {
+fn encode_burst(burst: &Burst) -> Bytes {
     let batch = EphemeralBatch { room_id: burst.room.to_bytes(), count: burst.count, entries: burst.bytes.clone() };
     EphemeralFrame { frame: Some(Frame::Batch(batch)) }.encode_to_vec().into()
 }

@@ -12,31 +12,31 @@ use unibus_proto::limits::{EPHEMERAL_QUEUE_BYTES_MAX, EPHEMERAL_ROOMS_PER_NODE_M
 use unibus_proto::peer::{EphemeralFrame, InterestFrame, ephemeral_frame::Frame};
 
 /// Overhead charged for each queued frame, beside its bytes.
-const FRAME_BYTES: usize = 64;
+const FRAME_OVERHEAD_BYTES: usize = 64;
 
-/// The outgoing side to one peer: the rooms that the peer listens to, and frames for it.
+/// The queue of ephemeral messages for one peer, with the rooms for which that peer has subscribers.
 pub struct Outbox {
-    state: Mutex<State>,
+    state: Mutex<OutboxState>,
     wake: mpsc::Sender<()>,
-    /// Closed when the peer is no longer a member.
-    open: Semaphore,
+    /// A semaphore that is closed when the peer is no longer a member, which wakes the task that sends to it.
+    close_signal: Semaphore,
 }
 
 #[derive(Default)]
-struct State {
+struct OutboxState {
     /// Rooms that the peer's subscribers listen to; empty while there is no stream.
     rooms: BTreeSet<RoomId>,
     queue: VecDeque<(Bytes, u32)>,
     bytes: usize,
-    /// Newest version of the peer's interests that has yet to be confirmed.
-    confirm: Option<u64>,
+    /// Version of the peer's newest update about its rooms, until this node has sent the confirmation.
+    version_to_confirm: Option<u64>,
 }
 
 impl Outbox {
     /// Creates an empty outbox, and the receiver that wakes its owner.
     pub fn new() -> (Arc<Self>, mpsc::Receiver<()>) {
         let (wake, woken) = mpsc::channel(1);
-        (Arc::new(Self { state: Mutex::default(), wake, open: Semaphore::new(0) }), woken)
+        (Arc::new(Self { state: Mutex::default(), wake, close_signal: Semaphore::new(0) }), woken)
     }
 
     /// Returns true if the peer has subscribers of the room.
@@ -51,10 +51,10 @@ impl Outbox {
         if !state.rooms.contains(&room) {
             return None;
         }
-        let (size, mut dropped) = (frame.len() + FRAME_BYTES, 0);
+        let (size, mut dropped) = (frame.len() + FRAME_OVERHEAD_BYTES, 0);
         while state.bytes + size > EPHEMERAL_QUEUE_BYTES_MAX {
             let Some((oldest, messages)) = state.queue.pop_front() else { break };
-            state.bytes -= oldest.len() + FRAME_BYTES;
+            state.bytes -= oldest.len() + FRAME_OVERHEAD_BYTES;
             dropped += u64::from(messages);
         }
         state.bytes += size;
@@ -64,7 +64,8 @@ impl Outbox {
         Some(dropped)
     }
 
-    /// Records the rooms that the peer listens to; returns false when there are more than allowed.
+    /// Applies a peer's update about the rooms for which it has subscribers. Returns false if the peer now has more
+    /// rooms than the limit.
     pub fn learn(&self, said: InterestFrame) -> bool {
         let mut state = self.state();
         if said.anew {
@@ -74,21 +75,21 @@ impl Outbox {
             state.rooms.remove(&room);
         }
         state.rooms.extend(said.add.iter().filter_map(|room| RoomId::from_bytes(room).ok()));
-        state.confirm = Some(said.version);
+        state.version_to_confirm = Some(said.version);
         let is_within = state.rooms.len() <= EPHEMERAL_ROOMS_PER_NODE_MAX;
         drop(state);
         self.wake.try_send(()).ok();
         is_within
     }
 
-    /// The next frame to send.
+    /// Removes and returns the next frame to send. A pending confirmation goes before the messages.
     pub fn next(&self) -> Option<Bytes> {
         let mut state = self.state();
-        if let Some(version) = state.confirm.take() {
+        if let Some(version) = state.version_to_confirm.take() {
             return Some(EphemeralFrame { frame: Some(Frame::Confirmed(version)) }.encode_to_vec().into());
         }
         let (frame, _) = state.queue.pop_front()?;
-        state.bytes -= frame.len() + FRAME_BYTES;
+        state.bytes -= frame.len() + FRAME_OVERHEAD_BYTES;
         Some(frame)
     }
 
@@ -100,20 +101,20 @@ impl Outbox {
 
     /// Closes the outbox for good.
     pub fn close(&self) {
-        self.open.close();
+        self.close_signal.close();
     }
 
     /// Returns true if the outbox was closed.
     pub fn is_closed(&self) -> bool {
-        self.open.is_closed()
+        self.close_signal.is_closed()
     }
 
     /// Resolves when the outbox is closed.
     pub async fn closed(&self) {
-        drop(self.open.acquire().await);
+        drop(self.close_signal.acquire().await);
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, OutboxState> {
         self.state.lock()
     }
 }

@@ -1,4 +1,4 @@
-//! Entries for the subscribers of a room: encoded once for all of them.
+//! Chunks of a room's timeline entries, which are encoded once and shared by all its subscribers.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use unibus_machine::StoredDelivery;
 use unibus_proto::delivery::{ChunkWriter, cut_chunk, expires_ms, shown_bytes};
 use unibus_proto::id::RoomId;
 
-/// Most bytes of entries in one chunk, unless a single entry is larger.
+/// Maximum size of one chunk of entries in bytes, unless a single entry is larger.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
-/// Consecutive entries of a room. Cheap to clone; keeps only these entries in memory. If it kept the log entry that
-/// contained them, a slow subscriber of a quiet room would hold the bodies of all other rooms.
+/// Consecutive timeline entries of one room. Cheap to clone. The bytes are a copy, because a reference to the whole
+/// Raft log entry would let a slow subscriber of a quiet room keep the bodies of all other rooms in memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entries {
-    /// The room.
+    /// The room to which the entries belong.
     pub room: RoomId,
     /// Sequence of the first entry.
     pub first: u64,
@@ -22,9 +22,10 @@ pub struct Entries {
     pub count: u64,
     /// The entries, encoded as a chunk of a `DeliveryBatch`.
     pub bytes: Bytes,
-    /// When this node learned of their commit, as time since boot; `None` if they were read from the segments.
+    /// Time since boot at which this node learned that the entries were committed; `None` if they were read from the
+    /// segment files.
     pub committed: Option<Duration>,
-    /// Log time in ms at which the first time to live of a message is over; 0 if none has one.
+    /// Log time, in milliseconds, of the earliest expiry among the messages; 0 if no message has a time to live.
     pub expires_ms: u64,
 }
 
@@ -52,7 +53,7 @@ impl Entries {
 /// Messages of one ephemeral room that are sent together. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Burst {
-    /// The room.
+    /// The room to which the messages were published.
     pub room: RoomId,
     /// Number of messages; at least one.
     pub count: u32,
@@ -60,7 +61,7 @@ pub struct Burst {
     pub bytes: Bytes,
 }
 
-/// Joins consecutive entries of one room.
+/// Combines consecutive timeline entries of one room into chunks of [`Entries`].
 #[derive(Debug, Default)]
 pub struct Joiner<'a> {
     room: RoomId,
@@ -70,12 +71,13 @@ pub struct Joiner<'a> {
 }
 
 impl<'a> Joiner<'a> {
-    /// Creates a joiner for entries of whose commit this node learned just now, as time since boot.
+    /// Creates a joiner for entries that have just been committed. `now` is the time since boot.
     pub fn of_committed(now: Duration) -> Self {
         Self { committed: Some(now), ..Self::default() }
     }
 
-    /// Adds an entry; returns the entries collected before, if it cannot be joined to them.
+    /// Adds an entry to the current chunk. If the entry cannot extend that chunk, it starts a new one, and the finished
+    /// chunk is returned.
     pub fn add(&mut self, room: RoomId, delivery: &'a StoredDelivery) -> Option<Entries> {
         let bytes = shown_bytes(&delivery.bytes);
         let follows = self.waiting.last().is_some_and(|last| last.sequence.next() == delivery.sequence);
@@ -89,7 +91,7 @@ impl<'a> Joiner<'a> {
         before
     }
 
-    /// Returns the collected entries.
+    /// Finishes and returns the current chunk; `None` if it is empty.
     pub fn finish(&mut self) -> Option<Entries> {
         let first = self.waiting.first()?.sequence.0;
         let mut chunk = ChunkWriter::with_capacity(std::mem::take(&mut self.bytes));
@@ -100,7 +102,7 @@ impl<'a> Joiner<'a> {
         Some(Entries { room: self.room, first, count, bytes, committed: self.committed, expires_ms })
     }
 
-    /// Joins all entries that were read from a room.
+    /// Combines entries that were read from one room into as few chunks as possible.
     pub fn join(room: RoomId, deliveries: &'a [StoredDelivery]) -> Vec<Entries> {
         let mut joiner = Self::default();
         let mut joined: Vec<_> = deliveries.iter().filter_map(|delivery| joiner.add(room, delivery)).collect();

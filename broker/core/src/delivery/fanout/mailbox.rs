@@ -10,42 +10,43 @@ use unibus_proto::limits::SUBSCRIBER_QUEUE_BYTES_MAX;
 
 use super::{Burst, Entries};
 
-/// Most notices about members and access that may wait; beyond it the subscription is closed, and can be resumed.
+/// Maximum number of queued notices about membership and access. Beyond it the subscription is closed, and the client
+/// can resume it.
 const NOTICES_MAX: usize = 10_000;
 /// Overhead charged for each queued item, beside the bytes that it holds.
-const ITEM_BYTES: usize = 128;
-/// Most notices taken out in one call.
-const NOTICES_AT_ONCE: usize = 64;
+const ITEM_OVERHEAD_BYTES: usize = 128;
+/// Maximum number of notices that one call of `Mailbox::take` removes from the queue.
+const NOTICES_PER_TAKE_MAX: usize = 64;
 
-/// An item for a subscription, in log order within a group.
+/// An item in a subscription's queue. The items from one Raft group are in log order.
 #[derive(Clone, Debug)]
 pub enum Item {
     /// New entries of a room, shared by all its subscribers.
     Entries(Entries),
-    /// From here on the subscriber is, or is no longer, a member of the room.
+    /// The subscriber has gained or lost access to a room, from this point in the queue on.
     Member {
-        /// The room.
+        /// The room to which the subscriber's access has changed.
         room: RoomId,
-        /// True if the subscriber is one from here on.
+        /// True if the subscriber has gained access, and false if it has lost access.
         is_member: bool,
     },
-    /// The subscriber's user or devices changed: check the sign-in again.
+    /// The subscriber's user or devices have changed, so the subscription must check its sign-in again.
     Access,
-    /// From here on the subscriber has more or fewer rights in this group: check its rooms again.
+    /// The subscriber's rights have changed, so the subscription must check again which rooms it may read.
     Rights,
     /// A snapshot replaced entries: anything may have changed, so check everything again.
     Reset,
     /// Messages of an ephemeral room. They are stored nowhere else: those that do not fit are lost.
     Ephemeral(Burst),
-    /// A lease has lapsed: check those that the subscription depends on.
+    /// A lease has expired, so the subscription must check the leases that its ephemeral rooms depend on.
     Lease,
 }
 
 impl Item {
     fn bytes(&self) -> usize {
         match self {
-            Self::Entries(entries) => ITEM_BYTES + entries.bytes.len(),
-            Self::Ephemeral(burst) => ITEM_BYTES + burst.bytes.len(),
+            Self::Entries(entries) => ITEM_OVERHEAD_BYTES + entries.bytes.len(),
+            Self::Ephemeral(burst) => ITEM_OVERHEAD_BYTES + burst.bytes.len(),
             Self::Member { .. } | Self::Access | Self::Rights | Self::Reset | Self::Lease => 0,
         }
     }
@@ -53,24 +54,24 @@ impl Item {
 
 /// The queue of one subscription: filled by the fan-out, emptied by the subscriber's stream.
 pub struct Mailbox {
-    state: Mutex<State>,
+    state: Mutex<MailboxState>,
     wake: mpsc::Sender<()>,
 }
 
 #[derive(Default)]
-struct State {
-    /// Items with their position in the common order of both queues.
+struct MailboxState {
+    /// All items except ephemeral messages, each with its arrival number, which orders it against `ephemeral`.
     queue: VecDeque<(u64, Item)>,
     bytes: usize,
     ephemeral: VecDeque<(u64, Burst)>,
     ephemeral_bytes: usize,
-    last_place: u64,
-    notices: usize,
-    /// Rooms whose entries are queued here; those of the others are read from the segments.
-    live: BTreeSet<RoomId>,
-    /// Rooms of which entries were dropped.
-    dropped: BTreeSet<RoomId>,
-    overrun: bool,
+    last_arrival_number: u64,
+    notice_count: usize,
+    /// Rooms whose new entries are queued in this mailbox. The subscription reads other rooms from the segment files.
+    live_rooms: BTreeSet<RoomId>,
+    /// Rooms whose entries were dropped because the queue was full.
+    dropped_rooms: BTreeSet<RoomId>,
+    has_lost_notices: bool,
 }
 
 impl Mailbox {
@@ -80,14 +81,14 @@ impl Mailbox {
         (Arc::new(Self { state: Mutex::default(), wake }), woken)
     }
 
-    /// Adds an item. Entries of rooms that are not live are ignored; when the bound is reached, all queued entries
-    /// are dropped and their rooms are no longer live.
+    /// Adds an item. Entries are ignored unless their room is [live](Self::set_live). When the queue is full, all
+    /// queued entries are dropped, and their rooms are no longer live.
     pub fn push(&self, item: Item) {
         self.state().push(item);
         self.wake.try_send(()).ok();
     }
 
-    /// Adds ephemeral messages; returns the number of older ones that were dropped at the bound.
+    /// Adds ephemeral messages. Returns the number of older messages that were dropped to make space.
     pub fn push_burst(&self, burst: Burst) -> u64 {
         let lost = self.state().push_burst(burst);
         self.wake.try_send(()).ok();
@@ -97,43 +98,44 @@ impl Mailbox {
     /// Moves the next items to the end of `out`: about `bytes_max` bytes of entries, at least one item.
     pub fn take(&self, out: &mut VecDeque<Item>, bytes_max: usize) {
         let mut state = self.state();
-        let (mut bytes, mut notices) = (0, 0);
-        while bytes < bytes_max && notices < NOTICES_AT_ONCE {
+        let (mut bytes, mut notice_count) = (0, 0);
+        while bytes < bytes_max && notice_count < NOTICES_PER_TAKE_MAX {
             let Some(item) = state.pop() else { return };
             match &item {
                 Item::Entries(_) | Item::Ephemeral(_) => bytes += item.bytes(),
-                Item::Member { .. } | Item::Access | Item::Rights | Item::Reset | Item::Lease => notices += 1,
+                Item::Member { .. } | Item::Access | Item::Rights | Item::Reset | Item::Lease => notice_count += 1,
             }
             out.push_back(item);
         }
     }
 
-    /// Queues entries of the room from now on.
+    /// Marks a room as live: the mailbox queues its new entries from now on.
     pub fn set_live(&self, room: RoomId) {
-        self.state().live.insert(room);
+        self.state().live_rooms.insert(room);
     }
 
     /// Ignores entries of the room from now on.
     pub fn set_not_live(&self, room: RoomId) {
-        self.state().live.remove(&room);
+        self.state().live_rooms.remove(&room);
     }
 
-    /// Rooms of which entries were dropped since the last call.
+    /// Returns the rooms whose entries were dropped from the full queue since the last call.
     pub fn take_dropped(&self) -> BTreeSet<RoomId> {
-        std::mem::take(&mut self.state().dropped)
+        std::mem::take(&mut self.state().dropped_rooms)
     }
 
-    /// Returns true if notices were lost: the subscription cannot go on.
+    /// Returns true if the queue has overflowed and lost notices about membership or access. The subscription must then
+    /// end.
     pub fn is_overrun(&self) -> bool {
-        self.state().overrun
+        self.state().has_lost_notices
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, MailboxState> {
         self.state.lock()
     }
 }
 
-impl State {
+impl MailboxState {
     fn push(&mut self, item: Item) {
         let item = match item {
             Item::Ephemeral(burst) => {
@@ -143,37 +145,37 @@ impl State {
             item => item,
         };
         match &item {
-            Item::Entries(entries) if !self.live.contains(&entries.room) => return,
+            Item::Entries(entries) if !self.live_rooms.contains(&entries.room) => return,
             Item::Entries(entries) if self.bytes + item.bytes() > SUBSCRIBER_QUEUE_BYTES_MAX => {
                 return self.drop_entries(entries.room);
             }
             Item::Entries(_) => self.bytes += item.bytes(),
-            _ if self.notices >= NOTICES_MAX => return self.overrun = true,
-            _ => self.notices += 1,
+            _ if self.notice_count >= NOTICES_MAX => return self.has_lost_notices = true,
+            _ => self.notice_count += 1,
         }
-        self.last_place += 1;
-        self.queue.push_back((self.last_place, item));
+        self.last_arrival_number += 1;
+        self.queue.push_back((self.last_arrival_number, item));
     }
 
     fn push_burst(&mut self, burst: Burst) -> u64 {
-        let (size, mut lost) = (ITEM_BYTES + burst.bytes.len(), 0);
+        let (size, mut lost) = (ITEM_OVERHEAD_BYTES + burst.bytes.len(), 0);
         while self.ephemeral_bytes + size > SUBSCRIBER_QUEUE_BYTES_MAX {
             let Some((_, oldest)) = self.pop_burst() else { break };
             lost += u64::from(oldest.count);
         }
         self.ephemeral_bytes += size;
-        self.last_place += 1;
-        self.ephemeral.push_back((self.last_place, burst));
+        self.last_arrival_number += 1;
+        self.ephemeral.push_back((self.last_arrival_number, burst));
         lost
     }
 
     fn pop_burst(&mut self) -> Option<(u64, Burst)> {
         let (place, burst) = self.ephemeral.pop_front()?;
-        self.ephemeral_bytes -= ITEM_BYTES + burst.bytes.len();
+        self.ephemeral_bytes -= ITEM_OVERHEAD_BYTES + burst.bytes.len();
         Some((place, burst))
     }
 
-    /// The next item of both queues, in order of arrival.
+    /// Removes and returns the oldest item of the two queues.
     fn pop(&mut self) -> Option<Item> {
         let place = |front: Option<u64>| front.unwrap_or(u64::MAX);
         let other = place(self.queue.front().map(|(place, _)| *place));
@@ -183,7 +185,7 @@ impl State {
         let (_, item) = self.queue.pop_front()?;
         match &item {
             Item::Entries(_) => self.bytes -= item.bytes(),
-            _ => self.notices -= 1,
+            _ => self.notice_count -= 1,
         }
         Some(item)
     }
@@ -197,8 +199,8 @@ impl State {
             }
             _ => true,
         });
-        self.live.retain(|room| !dropped.contains(room));
-        self.dropped.append(&mut dropped);
+        self.live_rooms.retain(|room| !dropped.contains(room));
+        self.dropped_rooms.append(&mut dropped);
         self.bytes = 0;
     }
 }
@@ -252,10 +254,10 @@ mod tests {
         (1..=5).for_each(|sequence| mailbox.push(entries(ROOM, sequence, 1_000)));
         mailbox.push(Item::Access);
         assert_eq!(sequences(&taken(&mailbox, 1)), [1]);
-        assert_eq!(sequences(&taken(&mailbox, 2 * (1_000 + ITEM_BYTES))), [2, 3]);
+        assert_eq!(sequences(&taken(&mailbox, 2 * (1_000 + ITEM_OVERHEAD_BYTES))), [2, 3]);
         assert_eq!(taken(&mailbox, usize::MAX).len(), 3);
         let state = mailbox.state();
-        assert_eq!((state.bytes, state.notices), (0, 0));
+        assert_eq!((state.bytes, state.notice_count), (0, 0));
     }
 
     #[test]
@@ -297,7 +299,7 @@ mod tests {
         let expected = ["entry 1".into(), format!("{member:?}"), "burst 2".into(), "burst 3".into()];
         assert_eq!(words.collect::<Vec<_>>(), expected, "in the order in which they came");
         let state = mailbox.state();
-        assert_eq!((state.bytes, state.ephemeral_bytes, state.notices), (0, 0, 0));
+        assert_eq!((state.bytes, state.ephemeral_bytes, state.notice_count), (0, 0, 0));
     }
 
     #[test]

@@ -25,8 +25,8 @@ pub use mailbox::{Item, Mailbox};
 pub use registry::{Registration, Registry};
 pub use watchers::Watchers;
 
-/// Most applied log entries that are handled together.
-const AT_ONCE: usize = 64;
+/// Maximum number of applied log entries that the fan-out handles in one batch.
+const APPLIED_BATCH_SIZE: usize = 64;
 
 /// Starts a fan-out task per group.
 pub fn start<E: Env>(shards: &Shards<E>, registry: &Arc<Registry>) {
@@ -38,8 +38,8 @@ pub fn start<E: Env>(shards: &Shards<E>, registry: &Arc<Registry>) {
 async fn run<E: Env>(shards: Shards<E>, registry: Arc<Registry>, group: GroupId) {
     let Ok(replica) = shards.group(group) else { return };
     let mut events = replica.subscribe_events();
-    let mut applied = Vec::with_capacity(AT_ONCE);
-    while events.recv_many(&mut applied, AT_ONCE).await > 0 {
+    let mut applied = Vec::with_capacity(APPLIED_BATCH_SIZE);
+    while events.recv_many(&mut applied, APPLIED_BATCH_SIZE).await > 0 {
         let joiner = Joiner::of_committed(shards.since_boot());
         dispatch(&registry, joiner, &applied, |event| notify(&shards, &registry, group, event));
         applied.clear();
@@ -86,16 +86,18 @@ fn deliver(registry: &Registry, entries: Option<Entries>) {
 
 fn notify<E: Env>(shards: &Shards<E>, registry: &Registry, group: GroupId, event: &Event) {
     match event {
-        Event::RoomCreated { room } => announce(shards, registry, group, *room),
+        Event::RoomCreated { room } => announce_new_room(shards, registry, group, *room),
         // Meta may be behind the shard: a subscriber that came in between found the room in neither.
-        Event::DirectoryChanged { room, shard, .. } => announce(shards, registry, *shard, *room),
+        Event::DirectoryChanged { room, shard, .. } => announce_new_room(shards, registry, *shard, *room),
         Event::MemberChanged { room, user, role } => {
             let (room, is_member) = (*room, role.is_some());
             registry.to_user(user, || Item::Member { room, is_member });
         }
         // Its last event is on its way to them already.
         Event::RoomClosed { room } => registry.to_followers(*room, || Item::Member { room: *room, is_member: false }),
-        Event::StateChanged { room, kind, name, revision } => registry.watchers().tell(*room, *kind, name, *revision),
+        Event::StateChanged { room, kind, name, revision } => {
+            registry.watchers().notify_of_change(*room, *kind, name, *revision)
+        }
         Event::AccessChanged { .. } if mutants::is("fence-unnoticed") => {}
         Event::AccessChanged { principal: Principal::User(user) } => registry.to_user(user, || Item::Rights),
         Event::AccessChanged { principal: Principal::Role(_) } => registry.to_all(|| Item::Rights),
@@ -108,9 +110,9 @@ fn notify<E: Env>(shards: &Shards<E>, registry: &Registry, group: GroupId, event
     }
 }
 
-/// Announces a new room to the subscriptions that may read it and whose filters select it, once the shard has it
-/// here.
-fn announce<E: Env>(shards: &Shards<E>, registry: &Registry, group: GroupId, room: RoomId) {
+/// Announces a new room to the subscriptions whose filter matches it and whose user may read it. Does nothing until the
+/// room exists in the local replica of its shard.
+fn announce_new_room<E: Env>(shards: &Shards<E>, registry: &Registry, group: GroupId, room: RoomId) {
     // A subscription that registers later reads the applied state, which has the room.
     if registry.count() == 0 {
         return;

@@ -16,7 +16,7 @@ use super::{Entries, Watchers};
 use crate::failure::Failure;
 
 /// Retry hint when the node has too many subscriptions.
-const FULL_HINT: Duration = Duration::from_secs(5);
+const FULL_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 type Mailboxes = BTreeMap<u64, Arc<Mailbox>>;
 
@@ -24,21 +24,21 @@ type Mailboxes = BTreeMap<u64, Arc<Mailbox>>;
 #[derive(Default)]
 pub struct Registry {
     waits: Waits,
-    state: Mutex<State>,
+    state: Mutex<RegistryState>,
     watchers: Watchers,
 }
 
 #[derive(Default)]
-struct State {
+struct RegistryState {
     last_id: u64,
     count: usize,
     by_room: BTreeMap<RoomId, Mailboxes>,
     by_user: BTreeMap<Handle, Mailboxes>,
-    /// Subscriptions whose filter may select future rooms.
+    /// The subscriptions with a wildcard filter, which may match rooms that are created later.
     by_filter: BTreeMap<u64, (SubjectFilter, Handle, Arc<Mailbox>)>,
 }
 
-/// A subscription's entry in the registry; ends on drop.
+/// A subscription's entry in the registry. Dropping it unregisters the subscription.
 pub struct Registration {
     registry: Arc<Registry>,
     id: u64,
@@ -71,7 +71,7 @@ impl Registry {
             let message = format!(
                 "subscribe: this node has reached its limit of {SUBSCRIPTIONS_MAX} subscriptions; use another node"
             );
-            return Err(Failure::new(ErrorCode::Overloaded, message).after(FULL_HINT));
+            return Err(Failure::new(ErrorCode::Overloaded, message).after(FULL_RETRY_DELAY));
         }
         state.count += 1;
         state.last_id += 1;
@@ -89,7 +89,7 @@ impl Registry {
         self.state().count
     }
 
-    /// The users with open subscriptions, and their numbers.
+    /// Returns the number of open subscriptions of each user who has any.
     pub fn users(&self) -> BTreeMap<Handle, usize> {
         self.state().by_user.iter().map(|(user, mailboxes)| (user.clone(), mailboxes.len())).collect()
     }
@@ -113,7 +113,7 @@ impl Registry {
         }
     }
 
-    /// Subscriptions whose filter selects a new room, with their users.
+    /// Returns the user and mailbox of each subscription whose wildcard filter matches `subject`.
     pub fn that_select(&self, subject: &Subject) -> Vec<(Handle, Arc<Mailbox>)> {
         let state = self.state();
         let matching = state.by_filter.values().filter(|(filter, ..)| filter.matches(subject));
@@ -132,13 +132,13 @@ impl Registry {
         self.state().by_user.values().flat_map(Mailboxes::values).for_each(|mailbox| mailbox.push(item()));
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RegistryState> {
         self.state.lock()
     }
 }
 
 impl Registration {
-    /// Delivers entries of the room to the mailbox from now on, if it wants them.
+    /// Offers the room's new entries to the subscription's mailbox from now on.
     pub fn follow(&mut self, room: RoomId) {
         self.rooms.insert(room);
         let mut state = self.registry.state();

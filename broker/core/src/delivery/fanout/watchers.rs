@@ -1,5 +1,5 @@
-//! The calls on this node that wait for a change of a room's state. A change wakes only those that select it, and the
-//! others skip it without reading it.
+//! Tracks the calls on this node that watch a room's keys, locks or schedules. A change wakes only the calls whose kind
+//! and prefix it matches; the other calls skip the change without reading it.
 
 use std::collections::BTreeMap;
 
@@ -8,42 +8,44 @@ use tokio::sync::oneshot;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::StateKind;
 
-/// The waiting calls, by room and by a number.
+/// The watch calls that wait for changes of keys, locks or schedules, indexed by room and call id.
 #[derive(Default)]
-pub struct Watchers(Mutex<Calls>);
+pub struct Watchers(Mutex<WatchCalls>);
 
 #[derive(Default)]
-struct Calls {
+struct WatchCalls {
     last_id: u64,
-    waiting: BTreeMap<(RoomId, u64), Call>,
+    waiting: BTreeMap<(RoomId, u64), WatchCall>,
 }
 
-struct Call {
+struct WatchCall {
     kind: StateKind,
     prefix: String,
-    /// The call selects no change that it has been told of up to this revision.
-    skipped: u64,
-    /// `None` once the call has been woken.
+    /// Revision up to which none of the notified changes matches this call, so that the call need not read them.
+    skipped_revision: u64,
+    /// Dropping this sender wakes the call; `None` once the call has been woken.
     wake: Option<oneshot::Sender<()>>,
 }
 
-/// A waiting call. It is forgotten on drop.
+/// The registration of one waiting watch call. Dropping it unregisters the call.
 pub struct Watcher<'a> {
     watchers: &'a Watchers,
-    place: (RoomId, u64),
+    call_key: (RoomId, u64),
     woken: oneshot::Receiver<()>,
 }
 
 impl Watchers {
-    /// Adds a call that waits for changes after a revision. It is told only of changes that are applied from now on, so
-    /// the caller must read the earlier ones afterwards.
+    /// Registers a call that waits for changes after the revision `after`. The call is notified only of changes that
+    /// are applied from now on, so the caller must read the earlier ones after registering.
     pub fn add(&self, room: RoomId, kind: StateKind, prefix: &str, after: u64) -> Watcher<'_> {
         let (wake, woken) = oneshot::channel();
         let mut calls = self.0.lock();
         calls.last_id += 1;
-        let place = (room, calls.last_id);
-        calls.waiting.insert(place, Call { kind, prefix: prefix.into(), skipped: after, wake: Some(wake) });
-        Watcher { watchers: self, place, woken }
+        let call_key = (room, calls.last_id);
+        calls
+            .waiting
+            .insert(call_key, WatchCall { kind, prefix: prefix.into(), skipped_revision: after, wake: Some(wake) });
+        Watcher { watchers: self, call_key, woken }
     }
 
     /// Number of waiting calls.
@@ -51,21 +53,22 @@ impl Watchers {
         self.0.lock().waiting.len()
     }
 
-    /// Tells the calls of a room of its next change.
-    pub(super) fn tell(&self, room: RoomId, kind: StateKind, name: &str, revision: u64) {
+    /// Notifies the watch calls of a room of a change. Wakes those whose kind and prefix match, and lets the others
+    /// skip it.
+    pub(super) fn notify_of_change(&self, room: RoomId, kind: StateKind, name: &str, revision: u64) {
         let mut calls = self.0.lock();
         let of_room = calls.waiting.range_mut((room, 0)..=(room, u64::MAX)).map(|(_, call)| call);
-        for call in of_room.filter(|call| call.wake.is_some() && revision > call.skipped) {
+        for call in of_room.filter(|call| call.wake.is_some() && revision > call.skipped_revision) {
             if call.kind == kind && name.starts_with(&call.prefix) {
-                call.skipped = revision - 1;
+                call.skipped_revision = revision - 1;
                 call.wake = None;
             } else {
-                call.skipped = revision;
+                call.skipped_revision = revision;
             }
         }
     }
 
-    /// Wakes all calls, because a snapshot has brought changes of which they were not told.
+    /// Wakes all watch calls. It is needed after a snapshot was installed, whose changes were not notified one by one.
     pub(super) fn wake_all(&self) {
         self.0.lock().waiting.values_mut().for_each(|call| call.wake = None);
     }
@@ -78,14 +81,14 @@ impl Watcher<'_> {
         let _ = (&mut self.woken).await;
     }
 
-    /// The revision up to which the call selects none of the changes that were applied since it was added.
+    /// Returns the revision up to which no change since the call's registration matches its kind and prefix.
     pub fn skipped(&self) -> u64 {
-        self.watchers.0.lock().waiting.get(&self.place).map_or(0, |call| call.skipped)
+        self.watchers.0.lock().waiting.get(&self.call_key).map_or(0, |call| call.skipped_revision)
     }
 }
 
 impl Drop for Watcher<'_> {
     fn drop(&mut self) {
-        self.watchers.0.lock().waiting.remove(&self.place);
+        self.watchers.0.lock().waiting.remove(&self.call_key);
     }
 }

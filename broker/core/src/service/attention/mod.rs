@@ -19,21 +19,24 @@ use unibus_proto::v1::{AttentionItem, AttentionTotal, ListAttentionResponse};
 use unibus_raft_store::env::{Env, spawn, timeout};
 
 use self::survey::Survey;
-use super::permit::{Action, Wanted};
+use super::permit::{Action, RoomLookup};
 use super::{Caller, Service};
 
 /// Maximum number of listed items of one kind, so that no kind hides the others.
-const LISTED_MAX: usize = 10;
-/// Time limit for catching up with the leaders: a round trip between continents. Without a quorum it always passes.
+const LISTED_PER_KIND_MAX: usize = 10;
+/// Timeout for catching up with the leaders before the list is built. It allows for a round trip between continents.
+/// Without a quorum, each request waits this long.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(400);
-/// Time after which a caller gets the previous survey, while the new one goes on.
+/// A request waits this long for a new survey of the rooms and users. It then gets the previous survey, while the new
+/// one continues.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for a scrape, whose successor gets the result.
+/// A scrape of `/metrics` waits this long for a new survey of the rooms and users. If that takes longer, the next
+/// scrape gets the result.
 const SCRAPE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The kinds of items.
+/// The kinds of items in the list "Needs attention".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum FindingKind {
     Certificate,
     Authority,
     Backup,
@@ -47,45 +50,45 @@ enum Kind {
     NoSpare,
 }
 
-/// The kinds with their names, in the order of the list.
-const KINDS: [(Kind, &str); 11] = [
-    (Kind::Certificate, "certificate"),
-    (Kind::Authority, "authority"),
-    (Kind::Backup, "backup"),
-    (Kind::Schedule, "schedule"),
-    (Kind::NoWorker, "no-worker"),
-    (Kind::Missed, "missed"),
-    (Kind::Quota, "quota"),
-    (Kind::NoAdmin, "no-admin"),
-    (Kind::NoRoot, "no-root"),
-    (Kind::Uncertified, "uncertified"),
-    (Kind::NoSpare, "no-spare"),
+/// All kinds of items with their names in the API, in the order in which they are listed.
+const KIND_NAMES: [(FindingKind, &str); 11] = [
+    (FindingKind::Certificate, "certificate"),
+    (FindingKind::Authority, "authority"),
+    (FindingKind::Backup, "backup"),
+    (FindingKind::Schedule, "schedule"),
+    (FindingKind::NoWorker, "no-worker"),
+    (FindingKind::Missed, "missed"),
+    (FindingKind::Quota, "quota"),
+    (FindingKind::NoAdmin, "no-admin"),
+    (FindingKind::NoRoot, "no-root"),
+    (FindingKind::Uncertified, "uncertified"),
+    (FindingKind::NoSpare, "no-spare"),
 ];
 
-/// The users who may see an item beside the cluster's admins.
-enum Audience {
-    Nobody,
+/// Who may see an item of "Needs attention", in addition to the cluster's admins.
+enum Visibility {
+    AdminsOnly,
     Everybody,
     Readers(RoomId),
-    /// The room's admins, and these users of a consumer.
+    /// The admins of the room, and the named users, who own or share the consumer.
     Consumer(RoomId, Vec<String>),
 }
 
-/// An item with its audience.
+/// An item of "Needs attention", with the users who may see it.
 struct Finding {
-    kind: Kind,
-    audience: Audience,
+    kind: FindingKind,
+    audience: Visibility,
     object: String,
     problem: String,
     remedy: String,
 }
 
-/// The state that requests for the list share.
+/// The state that all requests for the list "Needs attention" share, mainly the cached survey.
 #[derive(Default)]
-pub(super) struct Attention {
-    latest: Mutex<Option<Arc<Survey>>>,
-    /// Held while a survey runs.
-    turn: Arc<tokio::sync::Mutex<()>>,
+pub(super) struct AttentionState {
+    cached_survey: Mutex<Option<Arc<Survey>>>,
+    /// A lock that is held while a survey runs, so that only one runs at a time.
+    survey_lock: Arc<tokio::sync::Mutex<()>>,
     is_development: AtomicBool,
 }
 
@@ -95,7 +98,7 @@ impl<E: Env> Service<E> {
         self.inner.attention.is_development.store(true, Ordering::Relaxed);
     }
 
-    /// The items that the caller may see.
+    /// Returns the items of "Needs attention" that the caller may see.
     pub async fn list_attention(&self, caller: &Caller) -> ListAttentionResponse {
         let admin = timeout::<E, _>(BARRIER_TIMEOUT, self.admin_permit(caller, "list all items"));
         let groups: Vec<_> = self.shards().ids().collect();
@@ -109,17 +112,18 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// All items, for `/metrics`.
+    /// Returns the whole list "Needs attention", for `/metrics`.
     #[doc(hidden)]
     pub async fn scrape_attention(&self) -> ListAttentionResponse {
         timeout::<E, _>(SCRAPE_TIMEOUT, self.refresh_survey()).await;
         self.attention_of(None)
     }
 
-    /// Waits for a survey that is recent enough. A survey that has begun goes on if this future is dropped.
+    /// Runs a new survey of the rooms and users and waits for it, unless the cached one is recent enough. A survey that
+    /// has begun continues if this future is dropped.
     async fn refresh_survey(&self) {
         let asked_at = self.shards().since_boot();
-        let turn = self.inner.attention.turn.clone().lock_owned().await;
+        let survey_lock = self.inner.attention.survey_lock.clone().lock_owned().await;
         if self.latest_survey().is_some_and(|survey| asked_at < survey.reused_until()) {
             return;
         }
@@ -128,35 +132,36 @@ impl<E: Env> Service<E> {
         let service = self.clone();
         spawn::<E>(async move {
             if let Ok(survey) = service.survey().await {
-                *service.inner.attention.latest.lock() = Some(Arc::new(survey));
+                *service.inner.attention.cached_survey.lock() = Some(Arc::new(survey));
             }
-            drop(turn);
+            drop(survey_lock);
             done.send(()).ok();
         });
         finished.await.ok();
     }
 
     fn latest_survey(&self) -> Option<Arc<Survey>> {
-        self.inner.attention.latest.lock().clone()
+        self.inner.attention.cached_survey.lock().clone()
     }
 
-    /// The list as a user who is no admin sees it, or the whole list.
+    /// Builds the list "Needs attention" with the items that the non-admin `user` may see, or with all items if `user`
+    /// is `None`.
     fn attention_of(&self, user: Option<&Handle>) -> ListAttentionResponse {
         let survey = self.latest_survey();
         let of_cluster = self.cluster_findings();
         let mut findings: Vec<_> = of_cluster.iter().chain(survey.iter().flat_map(|it| &it.findings)).collect();
-        findings.retain(|finding| user.is_none_or(|user| self.is_among(user, &finding.audience)));
+        findings.retain(|finding| user.is_none_or(|user| self.may_see(user, &finding.audience)));
 
         let mut list = ListAttentionResponse {
             age_ms: survey.as_ref().map(|it| self.shards().since_boot().saturating_sub(it.began_at).as_millis() as u64),
             backup_ms: if user.is_none() { self.last_backup_ms() } else { 0 },
             ..ListAttentionResponse::default()
         };
-        for (kind, name) in KINDS {
+        for (kind, name) in KIND_NAMES {
             let of_kind = findings.iter().filter(|finding| finding.kind == kind);
-            let dropped = survey.as_ref().filter(|_| user.is_none()).map_or(0, |survey| survey.dropped(kind));
+            let dropped = survey.as_ref().filter(|_| user.is_none()).map_or(0, |survey| survey.omitted_count(kind));
             list.totals.push(AttentionTotal { kind: name.into(), count: of_kind.clone().count() as u64 + dropped });
-            list.items.extend(of_kind.take(LISTED_MAX).map(|finding| AttentionItem {
+            list.items.extend(of_kind.take(LISTED_PER_KIND_MAX).map(|finding| AttentionItem {
                 kind: name.into(),
                 object: finding.object.clone(),
                 problem: finding.problem.clone(),
@@ -166,12 +171,12 @@ impl<E: Env> Service<E> {
         list
     }
 
-    fn is_among(&self, user: &Handle, audience: &Audience) -> bool {
+    fn may_see(&self, user: &Handle, audience: &Visibility) -> bool {
         match audience {
-            Audience::Nobody => false,
-            Audience::Everybody => true,
-            Audience::Readers(room) => self.permit_here(user, &Wanted::Id(*room), Action::Read).is_some(),
-            Audience::Consumer(room, users) => self.may_use_consumer(user, *room, users),
+            Visibility::AdminsOnly => false,
+            Visibility::Everybody => true,
+            Visibility::Readers(room) => self.local_permit(user, &RoomLookup::Id(*room), Action::Read).is_some(),
+            Visibility::Consumer(room, users) => self.may_use_consumer(user, *room, users),
         }
     }
 }
@@ -181,8 +186,8 @@ fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// A duration in its largest unit.
-fn rough(ms: u64) -> String {
+/// Formats a duration in whole minutes, hours or days, such as `3 hours`.
+fn format_rough_duration(ms: u64) -> String {
     match ms / 60_000 {
         minutes @ ..120 => count(minutes, "minute"),
         minutes @ ..2_880 => count(minutes / 60, "hour"),

@@ -1,4 +1,4 @@
-//! Examines all rooms and users of the local replicas, a page at a time.
+//! Scans all rooms and users in the local replicas, a page at a time, for problems to list under "Needs attention".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,83 +11,85 @@ use unibus_proto::row::RoomRow;
 use unibus_proto::v1::{Consumer, Quotas, StateEntry};
 use unibus_raft_store::env::{Env, timeout};
 
-use super::{Audience, Finding, Kind, LISTED_MAX, count, rough};
-use crate::service::rooms::consumers::ToDo;
-use crate::service::rooms::workers::{Census, users_of};
+use super::{Finding, FindingKind, LISTED_PER_KIND_MAX, Visibility, count, format_rough_duration};
+use crate::service::rooms::consumers::ConsumerBacklog;
+use crate::service::rooms::workers::{WorkerIndex, users_of};
 use crate::service::{Outcome, Service};
 
-/// Rooms or users that are examined before other tasks get their turn.
-const PAGE: usize = 32;
+/// Number of rooms or users that a survey examines before it yields to other tasks.
+const SCAN_BATCH_SIZE: usize = 32;
 /// Maximum number of findings of one kind that a survey keeps; it counts the others.
-const KEPT_MAX: u64 = 1_000;
-/// A survey is reused for a second per this many examined objects, so that surveys take a few percent of one core.
-const OBJECTS_PER_SECOND: u64 = 1_000;
-/// Time for which a job may wait without a worker, which covers a worker's restart.
-const UNATTENDED_MS: u64 = 60_000;
-/// Share of its quota from which a room is listed.
-const QUOTA_PERCENT: u64 = 90;
+const FINDINGS_PER_KIND_MAX: u64 = 1_000;
+/// A survey is cached for one second per this many examined objects, so that surveys take only a few percent of one
+/// core.
+const OBJECTS_PER_CACHED_SECOND: u64 = 1_000;
+/// A consumer without a worker is reported once its oldest job has waited this long, which allows for a worker's
+/// restart.
+const NO_WORKER_WARNING_MS: u64 = 60_000;
+/// A room appears under "Needs attention" once it uses this percentage of its quota.
+const QUOTA_WARNING_PERCENT: u64 = 90;
 /// Time limit for reading the time of a job from a segment, which may be under repair.
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The findings about rooms and users.
+/// The result of one scan of all rooms and users for problems that need attention.
 #[derive(Default)]
 pub(super) struct Survey {
-    /// As `Shards::since_boot` gives it.
+    /// The time since boot at which the survey began.
     pub began_at: Duration,
-    /// Those of one kind are in the order of their objects.
+    /// The problems found. Findings of the same kind are ordered by their room or user.
     pub findings: Vec<Finding>,
-    totals: BTreeMap<Kind, u64>,
-    examined: u64,
+    totals: BTreeMap<FindingKind, u64>,
+    examined_objects: u64,
 }
 
 impl Survey {
-    /// The time until which requests cause no new survey.
+    /// Returns the time since boot until which requests reuse this survey instead of starting a new one.
     pub fn reused_until(&self) -> Duration {
-        self.began_at + Duration::from_secs(self.examined / OBJECTS_PER_SECOND)
+        self.began_at + Duration::from_secs(self.examined_objects / OBJECTS_PER_CACHED_SECOND)
     }
 
-    /// The number of findings that were only counted.
-    pub fn dropped(&self, kind: Kind) -> u64 {
-        self.totals.get(&kind).map_or(0, |total| total.saturating_sub(KEPT_MAX))
+    /// Returns the number of findings of `kind` that were counted but not kept, because there were too many.
+    pub fn omitted_count(&self, kind: FindingKind) -> u64 {
+        self.totals.get(&kind).map_or(0, |total| total.saturating_sub(FINDINGS_PER_KIND_MAX))
     }
 
     fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
         for finding in findings {
             let total = self.totals.entry(finding.kind).or_default();
             *total += 1;
-            self.findings.extend((*total <= KEPT_MAX).then_some(finding));
+            self.findings.extend((*total <= FINDINGS_PER_KIND_MAX).then_some(finding));
         }
     }
 }
 
-/// A room under examination.
-struct Room {
+/// A room that a survey is examining.
+struct SurveyedRoom {
     id: RoomId,
     shard: GroupId,
     row: RoomRow,
 }
 
-impl Room {
-    fn finding(&self, kind: Kind, problem: String, remedy: String) -> Finding {
-        Finding { kind, audience: Audience::Readers(self.id), object: self.row.subject.clone(), problem, remedy }
+impl SurveyedRoom {
+    fn finding(&self, kind: FindingKind, problem: String, remedy: String) -> Finding {
+        Finding { kind, audience: Visibility::Readers(self.id), object: self.row.subject.clone(), problem, remedy }
     }
 
-    fn consumer_finding(&self, consumer: &Consumer, kind: Kind, predicate: &str, remedy: String) -> Finding {
+    fn consumer_finding(&self, consumer: &Consumer, kind: FindingKind, predicate: &str, remedy: String) -> Finding {
         let problem = format!("consumer {} of {} in {} {predicate}", consumer.name, consumer.user, self.row.subject);
-        Finding { audience: Audience::Consumer(self.id, users_of(consumer)), ..self.finding(kind, problem, remedy) }
+        Finding { audience: Visibility::Consumer(self.id, users_of(consumer)), ..self.finding(kind, problem, remedy) }
     }
 
     fn near_quota(&self, quotas: &Quotas) -> Option<Finding> {
         let subject = &self.row.subject;
         let percent = self.row.size_bytes.saturating_mul(100) / quotas.limit(subject, self.row.policy)?.max(1);
-        (percent >= QUOTA_PERCENT).then(|| {
+        (percent >= QUOTA_WARNING_PERCENT).then(|| {
             let problem = format!("room {subject} uses {percent}% of its quota, above which it takes no messages");
             let free = match self.row.until_acked {
                 true => "finish its oldest jobs and dead letters",
                 false => "purge the room or lower its retention",
             };
             let raise = format!("`unibusctl policy quota {subject} --room-bytes SIZE`");
-            self.finding(Kind::Quota, problem, format!("{free}, or have an admin of the cluster run {raise}"))
+            self.finding(FindingKind::Quota, problem, format!("{free}, or have an admin of the cluster run {raise}"))
         })
     }
 
@@ -98,26 +100,27 @@ impl Room {
             "an admin of the cluster can bring a revoked one back with `unibusctl user reinstate USER` (but never a \
              replaced root that may have leaked), or delete the room with `unibusctl room remove {subject} --force`"
         );
-        self.finding(Kind::NoAdmin, problem, remedy)
+        self.finding(FindingKind::NoAdmin, problem, remedy)
     }
 
     fn missed_jobs(&self, consumer: &Consumer, now_ms: u64) -> Option<Finding> {
         let age_ms = now_ms.saturating_sub(consumer.missed_ms);
         (consumer.missed_ms > 0 && Duration::from_millis(age_ms) < MISSED_REPORTED_FOR).then(|| {
             let jobs = count(consumer.missed, "job");
-            let predicate = format!("has missed {jobs}; retention deleted the last one {} ago", rough(age_ms));
+            let predicate =
+                format!("has missed {jobs}; retention deleted the last one {} ago", format_rough_duration(age_ms));
             let remedy = format!(
                 "send the jobs again, and add workers or raise the retention that `unibusctl room info {}` shows; this \
                  item stays for a day",
                 self.row.subject
             );
-            self.consumer_finding(consumer, Kind::Missed, &predicate, remedy)
+            self.consumer_finding(consumer, FindingKind::Missed, &predicate, remedy)
         })
     }
 }
 
 impl<E: Env> Service<E> {
-    /// Takes a survey. Fails if the node stops meanwhile.
+    /// Scans all rooms and users for problems that need attention. Fails if the node stops meanwhile.
     pub(super) async fn survey(&self) -> Outcome<Survey> {
         let mut survey = Survey { began_at: self.shards().since_boot(), ..Survey::default() };
         self.survey_rooms(&mut survey).await?;
@@ -128,11 +131,11 @@ impl<E: Env> Service<E> {
     async fn survey_rooms(&self, survey: &mut Survey) -> Outcome<()> {
         let meta = self.shards().meta();
         let quotas = meta.view(|machine| machine.quotas());
-        let census = self.census(None).await;
+        let census = self.collect_workers(None).await;
         let mut after = None;
         loop {
             self.check_running()?;
-            let page = meta.view(|machine| machine.directory_page(after.as_ref(), PAGE));
+            let page = meta.view(|machine| machine.directory_page(after.as_ref(), SCAN_BATCH_SIZE));
             if page.is_empty() {
                 return Ok(());
             }
@@ -142,7 +145,7 @@ impl<E: Env> Service<E> {
                 let shard = GroupId(entry.shard);
                 let row = self.shards().group(shard)?.view(|machine| machine.room(id));
                 if let Some(row) = row.filter(|row| row.closed_ms == 0) {
-                    self.survey_room(&Room { id, shard, row }, &quotas, census.as_ref(), survey).await?;
+                    self.survey_room(&SurveyedRoom { id, shard, row }, &quotas, census.as_ref(), survey).await?;
                 }
             }
             yield_now().await;
@@ -151,16 +154,16 @@ impl<E: Env> Service<E> {
 
     async fn survey_room(
         &self,
-        room: &Room,
+        room: &SurveyedRoom,
         quotas: &Quotas,
-        census: Option<&Census>,
+        census: Option<&WorkerIndex>,
         survey: &mut Survey,
     ) -> Outcome<()> {
         let replica = self.shards().group(room.shard)?;
         let has_admin = replica.view(|machine| !machine.working_admins(room.id).is_empty());
         let schedules = replica.view(|machine| machine.schedules(room.id));
         let consumers = replica.view(|machine| machine.consumers_of_all(room.id));
-        survey.examined += u64::from(room.row.members) + (schedules.len() + consumers.len()) as u64;
+        survey.examined_objects += u64::from(room.row.members) + (schedules.len() + consumers.len()) as u64;
 
         survey.add(room.near_quota(quotas));
         // The members of a room for an agent's answers never change: after a new key, the answers move to another room.
@@ -175,13 +178,18 @@ impl<E: Env> Service<E> {
     }
 
     /// One finding for each reason for which schedules of a room are suspended, or will be when they are due.
-    fn stopped_schedules(&self, room: &Room, schedules: &[StateEntry], quotas: &Quotas) -> Outcome<Vec<Finding>> {
+    fn stopped_schedules(
+        &self,
+        room: &SurveyedRoom,
+        schedules: &[StateEntry],
+        quotas: &Quotas,
+    ) -> Outcome<Vec<Finding>> {
         let authors: BTreeSet<_> = schedules.iter().map(|entry| (&entry.user, &entry.device_id)).collect();
         let mut revoked: Vec<Bytes> = Vec::new();
         for (user, device) in authors {
             let Ok(user) = user.parse() else { continue };
             let Ok(id) = DeviceId::from_bytes(device) else { continue };
-            revoked.extend((!self.shards().may_fire(&user, id)?).then(|| device.clone()));
+            revoked.extend((!self.shards().may_fire_schedules(&user, id)?).then(|| device.clone()));
         }
 
         let replica = self.shards().group(room.shard)?;
@@ -203,19 +211,24 @@ impl<E: Env> Service<E> {
             let remedy = format!(
                 "{first}a member of the room checks `unibusctl schedule list {subject} --bodies`, and runs \
                  `unibusctl schedule resume {subject} {}`",
-                arguments(&names)
+                shell_arguments(&names)
             );
-            room.finding(Kind::Schedule, problem, remedy)
+            room.finding(FindingKind::Schedule, problem, remedy)
         };
         Ok(by_reason.into_iter().map(describe).collect())
     }
 
-    async fn unattended_jobs(&self, room: &Room, consumer: Consumer, census: Option<&Census>) -> Option<Finding> {
+    async fn unattended_jobs(
+        &self,
+        room: &SurveyedRoom,
+        consumer: Consumer,
+        census: Option<&WorkerIndex>,
+    ) -> Option<Finding> {
         let jobs = consumer.undelivered + u64::from(consumer.unacked);
         if jobs == 0 || consumer.paused {
             return None;
         }
-        let mut todo = ToDo::of(room.shard, room.id, &room.row, consumer);
+        let mut todo = ConsumerBacklog::of(room.shard, room.id, &room.row, consumer);
         self.count_workers(&mut todo, census);
         if todo.consumer.workers != Some(0) {
             return None;
@@ -231,29 +244,32 @@ impl<E: Env> Service<E> {
                     "give {user} access again, or pass the work on with `unibusctl user hand-over {user} --to USER`"
                 ),
             ),
-            false if waited_ms < UNATTENDED_MS => return None,
-            false => (format!("the oldest has waited {}", rough(waited_ms)), format!("start a worker as {user}")),
+            false if waited_ms < NO_WORKER_WARNING_MS => return None,
+            false => (
+                format!("the oldest has waited {}", format_rough_duration(waited_ms)),
+                format!("start a worker as {user}"),
+            ),
         };
         let predicate = format!("has {} and no worker; {cause}", count(jobs, "job"));
         let remove = format!("`unibusctl consumer remove {subject} {name} --owner {user}`");
         let remedy = format!("{action}; if nobody needs the jobs, an admin of the room runs {remove}");
-        Some(room.consumer_finding(&todo.consumer, Kind::NoWorker, &predicate, remedy))
+        Some(room.consumer_finding(&todo.consumer, FindingKind::NoWorker, &predicate, remedy))
     }
 
     async fn survey_users(&self, survey: &mut Survey) {
         let meta = self.shards().meta();
         let mut after: Option<Handle> = None;
         while meta.view(|machine| machine.root()).is_some() {
-            let users = meta.view(|machine| machine.users(after.as_ref(), PAGE));
+            let users = meta.view(|machine| machine.users(after.as_ref(), SCAN_BATCH_SIZE));
             after = users.last().and_then(|user| user.handle.parse().ok());
             if after.is_none() {
                 return;
             }
-            survey.examined += users.len() as u64;
+            survey.examined_objects += users.len() as u64;
             for user in users {
                 survey.add(meta.view(|machine| machine.missing_certificate(&user)).map(|missing| Finding {
-                    kind: Kind::Uncertified,
-                    audience: Audience::Nobody,
+                    kind: FindingKind::Uncertified,
+                    audience: Visibility::AdminsOnly,
                     problem: format!("the key or the rights of user {} are not certified", missing.user),
                     remedy: format!(
                         "a certified admin runs `unibusctl trust init --user {}`, and compares the fingerprint",
@@ -267,12 +283,13 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// The first names as arguments of a command. Any member may have chosen one, so a placeholder stands for a name that a
-/// shell would interpret.
-fn arguments(names: &[&str]) -> String {
+/// Formats the first few `names` as arguments of a shell command. A name that a shell would interpret becomes `NAME`,
+/// because any member of the room may have chosen it.
+fn shell_arguments(names: &[&str]) -> String {
     let is_plain = |name: &str| {
         !name.starts_with('-') && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:".contains(&byte))
     };
-    let words: Vec<_> = names.iter().take(LISTED_MAX).map(|name| if is_plain(name) { *name } else { "NAME" }).collect();
+    let words: Vec<_> =
+        names.iter().take(LISTED_PER_KIND_MAX).map(|name| if is_plain(name) { *name } else { "NAME" }).collect();
     words.join(" ")
 }

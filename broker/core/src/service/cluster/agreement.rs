@@ -11,25 +11,27 @@ use unibus_raft_store::env::{Env, Instant, InstantOf, now, pause};
 
 use crate::service::Service;
 
-/// Interval at which nodes exchange their hashes.
-const PERIOD: Duration = Duration::from_secs(1);
-/// Time to wait for nodes that are down: they may decide which state is right.
-const UNDECIDED_MAX: Duration = Duration::from_secs(10);
+/// Interval at which this node compares its state hashes with those that its peers report.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+/// If replicas differ and no state has a majority, this node stops after this long. Meanwhile, a node that is down may
+/// return and break the tie.
+const NO_MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which state is right, according to the voters.
+/// The result of comparing this node's state of a group with that of the other voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// This node's state.
-    Own,
-    /// Another state.
-    Other,
+    /// A majority of the voters has the same state as this node.
+    OwnStateWins,
+    /// A majority of the voters has a different state than this node.
+    OtherStateWins,
     /// Voters differ, and no state has a majority.
     Undecided,
     /// Too few voters answer to detect a difference. The last report of a peer that is down is no reason to stop.
     Unknown,
 }
 
-/// Groups in which no state had a majority, with the start and a description of the difference.
+/// The groups whose replicas differ without a majority for any state, each with the time since when, and a description
+/// of the difference.
 type Undecided<E> = BTreeMap<GroupId, (InstantOf<E>, String)>;
 
 impl<E: Env> Service<E> {
@@ -40,18 +42,18 @@ impl<E: Env> Service<E> {
             tokio::select! {
                 biased;
                 () = self.stopped() => return,
-                () = pause::<E>(PERIOD) => {}
+                () = pause::<E>(COMPARE_INTERVAL) => {}
             }
-            let differing = self.differing();
+            let differing = self.differing_groups();
             undecided.retain(|group, _| differing.contains(group));
             for group in differing {
-                self.settle(group, &mut undecided).await;
+                self.resolve_difference(group, &mut undecided).await;
             }
         }
     }
 
     /// The groups in which a peer reported another state at an index that this node remembers.
-    fn differing(&self) -> BTreeSet<GroupId> {
+    fn differing_groups(&self) -> BTreeSet<GroupId> {
         let peers = self.shards().peers();
         let said = peers.ids().into_iter().filter_map(|peer| peers.status_of(peer)).flat_map(|status| status.replicas);
         let differs = |group: GroupId, index, hash: &str| {
@@ -63,20 +65,21 @@ impl<E: Env> Service<E> {
             .collect()
     }
 
-    /// Asks all voters for their state at one index, and stops this node when the right one is not its own.
-    async fn settle(&self, group: GroupId, undecided: &mut Undecided<E>) {
+    /// Asks all voters of a group for their state hash at one index. Stops this node if a majority has a different
+    /// state, or if no state has had a majority for too long.
+    async fn resolve_difference(&self, group: GroupId, undecided: &mut Undecided<E>) {
         let Ok(replica) = self.shards().group(group) else { return };
         let found = self.verify_group(group).await;
-        let own = self.content(group, found.index).await;
+        let own = self.replica_content(group, found.index).await;
         let differences = found.differences.join("; ");
         match verdict(&own, &found.replicas) {
-            Verdict::Own => {
+            Verdict::OwnStateWins => {
                 undecided.remove(&group);
                 if !differences.is_empty() {
                     tracing::error!(%group, differences, "another node's replica differs; that node will stop");
                 }
             }
-            Verdict::Other => {
+            Verdict::OtherStateWins => {
                 let why = format!(
                     "{differences}: this node's state differs from the majority's, so the node is stopping; start it \
                      again, and it will replace its copy of the data with the majority's"
@@ -91,7 +94,7 @@ impl<E: Env> Service<E> {
         }
         // Also when the other node has stopped meanwhile.
         if let Some((since, differences)) = undecided.get(&group)
-            && since.elapsed() >= UNDECIDED_MAX
+            && since.elapsed() >= NO_MAJORITY_TIMEOUT
         {
             let why = format!(
                 "{differences}: the nodes' copies of the data differ, and no state has a majority among the nodes \
@@ -112,8 +115,8 @@ fn verdict(own: &ReplicaContent, voters: &[ReplicaContent]) -> Verdict {
     }
     let differ = holders.keys().any(|hash| **hash != own.state_hash);
     match holders.into_iter().find(|(_, holders)| 2 * holders > voters.len()) {
-        Some((right, _)) if *right == own.state_hash => Verdict::Own,
-        Some(_) => Verdict::Other,
+        Some((right, _)) if *right == own.state_hash => Verdict::OwnStateWins,
+        Some(_) => Verdict::OtherStateWins,
         None if differ => Verdict::Undecided,
         None => Verdict::Unknown,
     }
@@ -133,11 +136,11 @@ mod tests {
 
     #[test]
     fn a_majority_of_all_voters_decides_and_nothing_less() {
-        assert_eq!(verdict(&holds(1), &[holds(1), holds(1), holds(2)]), Verdict::Own);
-        assert_eq!(verdict(&holds(2), &[holds(1), holds(1), holds(2)]), Verdict::Other);
+        assert_eq!(verdict(&holds(1), &[holds(1), holds(1), holds(2)]), Verdict::OwnStateWins);
+        assert_eq!(verdict(&holds(2), &[holds(1), holds(1), holds(2)]), Verdict::OtherStateWins);
         assert_eq!(
             verdict(&holds(2), &[holds(1), holds(1), silent()]),
-            Verdict::Other,
+            Verdict::OtherStateWins,
             "who does not vote differs too"
         );
         for voters in [[holds(1), holds(2), silent()], [holds(1), holds(2), holds(3)]] {

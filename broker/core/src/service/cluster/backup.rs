@@ -1,7 +1,8 @@
 //! Backups of the cluster while it runs: a snapshot of each group on this node, and their files on request.
 //!
-//! Meta comes first. Whatever it has of other groups, such as an active room, was stored there before, so a restored
-//! cluster can finish what spans groups as it does after a crash. What was made after meta's snapshot may be missing.
+//! The snapshot of meta is taken first. Whatever it records about other groups, such as an active room, was stored in
+//! those groups before, so a restored cluster can finish operations that span groups as it does after a crash. Anything
+//! created after meta's snapshot may be missing.
 
 use std::time::Duration;
 
@@ -22,46 +23,47 @@ use unibus_raft_store::error::StoreError;
 use unibus_raft_store::export::Exported;
 use unibus_raft_store::mutants;
 
-use super::pace::Pace;
+use super::pace::BackupThrottle;
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Backups that a node serves at the same time; each may keep files that are no longer in use.
-pub(in crate::service) const BACKUPS_MAX: usize = 2;
-/// Time after which a caller that neither asks for nor takes anything has lost its backup.
-const LEASE: Duration = Duration::from_secs(60);
-/// Parts that wait for the caller.
-const PARTS_MAX: usize = 4;
-/// Attempts to read a group that has no leader, which takes 2 s each.
-const ATTEMPTS: u32 = 5;
-/// Longest wait for deleted messages to leave the segments. A backup that holds some is better than none.
-const WIPE_PATIENCE: Duration = Duration::from_secs(20);
-/// Pause before another attempt.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of backups that a node sends at the same time. Each may keep files on disk that are no longer in use.
+pub(in crate::service) const CONCURRENT_BACKUPS_MAX: usize = 2;
+/// A backup is aborted when its client neither requests nor accepts data for this long.
+const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of parts of a backup that are buffered for the client.
+const BUFFERED_PARTS_MAX: usize = 4;
+/// Maximum number of read barriers that a backup tries in a group without a leader. Each attempt takes 2 s.
+const BARRIER_ATTEMPTS: u32 = 5;
+/// Maximum time that a backup waits for deleted messages to be wiped from the segments. A backup that contains some is
+/// better than none.
+const WIPE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Pause before a backup retries a read barrier, or checks again whether a wipe is done.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The parts of a backup.
-pub(crate) type Parts = mpsc::Receiver<Outcome<CreateBackupResponse>>;
+/// The stream of parts that a backup sends to its client.
+pub(crate) type BackupParts = mpsc::Receiver<Outcome<CreateBackupResponse>>;
 
 impl<E: Env> Service<E> {
-    /// Takes a snapshot of each group, and sends the files that are `wanted`.
+    /// Starts a backup: takes a snapshot of each group, and then sends each file that the client requests in `wanted`.
     pub(crate) async fn create_backup(
         &self,
         caller: &Caller,
         wanted: impl Stream<Item = CreateBackupRequest> + Send + Unpin + 'static,
-    ) -> Outcome<Parts> {
+    ) -> Outcome<BackupParts> {
         self.check_running()?;
-        if self.may_back_up(caller).is_err() {
+        if self.check_may_back_up(caller).is_err() {
             self.shards().barrier(GroupId::META).await?;
-            self.may_back_up(caller)?;
+            self.check_may_back_up(caller)?;
         }
         let busy = |_| {
             let why = format!(
-                "node {} is already sending {BACKUPS_MAX} backups, which is its limit; use another node",
+                "node {} is already sending {CONCURRENT_BACKUPS_MAX} backups, which is its limit; use another node",
                 self.node()
             );
             Failure::new(ErrorCode::Overloaded, why).after(Duration::from_secs(1))
         };
-        let turn = self.inner.backups.clone().try_acquire_owned().map_err(busy)?;
-        let (parts, sent) = mpsc::channel(PARTS_MAX);
+        let turn = self.inner.backup_permits.clone().try_acquire_owned().map_err(busy)?;
+        let (parts, sent) = mpsc::channel(BUFFERED_PARTS_MAX);
         let (service, caller) = (self.clone(), caller.clone());
         spawn::<E>(async move {
             let mut exported = Vec::new();
@@ -84,10 +86,11 @@ impl<E: Env> Service<E> {
         Ok(sent)
     }
 
-    /// Records that the caller has stored a complete backup. The node that sent it cannot know that.
+    /// Records that the caller has stored a complete backup. The client must report this, because the node that sent
+    /// the backup cannot know it.
     pub async fn record_backup(&self, caller: &Caller, request: RecordBackupRequest) -> Outcome<RecordBackupResponse> {
         self.shards().barrier(GroupId::META).await?;
-        self.may_back_up(caller)?;
+        self.check_may_back_up(caller)?;
         if self.shards().feature_level() >= BACKUP_TIMES_LEVEL {
             let stored = BackupStored { time_ms: request.time_ms, now_ms: self.now_ms() };
             self.shards().propose_and_see(GroupId::META, Command::BackupStored(stored)).await?;
@@ -96,7 +99,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Refuses users who are neither admins nor have the right to back up, as far as this node knows.
-    fn may_back_up(&self, caller: &Caller) -> Outcome<()> {
+    fn check_may_back_up(&self, caller: &Caller) -> Outcome<()> {
         let Caller::User { handle, .. } = caller else { return Ok(()) };
         let standing = self.shards().meta().view(|machine| machine.standing(handle));
         let is_granted = standing.own.grants.iter().any(|grant| grant.rights().any(|right| right == Right::Backup));
@@ -117,12 +120,12 @@ impl<E: Env> Service<E> {
         parts: &mpsc::Sender<Outcome<CreateBackupResponse>>,
         exported: &mut Vec<Exported<E>>,
     ) -> Outcome<()> {
-        let Some(_begin) = next::<E, _>(&mut wanted).await? else { return Ok(()) };
+        let Some(_begin) = next_request::<E, _>(&mut wanted).await? else { return Ok(()) };
         tracing::info!(actor = caller.actor(), "a backup begins");
-        send::<E>(parts, Part::Source(self.backup_source())).await?;
+        send_part::<E>(parts, Part::Source(self.backup_source())).await?;
         let shards = self.shards().ids().filter(|group| !group.is_meta());
-        let rewritten = join_all(shards.map(|shard| self.rewrite_deleted(shard)));
-        if timeout::<E, _>(WIPE_PATIENCE, rewritten).await.is_none_or(|all| all.iter().any(Result::is_err)) {
+        let rewritten = join_all(shards.map(|shard| self.wait_for_wipe(shard)));
+        if timeout::<E, _>(WIPE_TIMEOUT, rewritten).await.is_none_or(|all| all.iter().any(Result::is_err)) {
             tracing::warn!("the backup goes on before all deleted messages have left the segments, and may hold some");
         }
         for group in self.shards().ids() {
@@ -135,30 +138,30 @@ impl<E: Env> Service<E> {
                 files: files.collect(),
             };
             exported.push(snapshot);
-            send::<E>(parts, Part::Group(part)).await?;
+            send_part::<E>(parts, Part::Group(part)).await?;
         }
-        let (began, mut pace) = (now::<E>(), Pace::new(self.entries()));
-        while let Some(CreateBackupRequest { file, bytes_per_second }) = next::<E, _>(&mut wanted).await? {
+        let (began, mut pace) = (now::<E>(), BackupThrottle::new(self.applied_entry_count()));
+        while let Some(CreateBackupRequest { file, bytes_per_second }) = next_request::<E, _>(&mut wanted).await? {
             // The right may have been withdrawn meanwhile.
-            self.may_back_up(caller)?;
-            let delay = |bytes| pace.delay(began.elapsed(), self.entries(), bytes, bytes_per_second);
+            self.check_may_back_up(caller)?;
+            let delay = |bytes| pace.delay(began.elapsed(), self.applied_entry_count(), bytes, bytes_per_second);
             send_file(exported, &file, parts, delay).await?;
         }
         Ok(())
     }
 
     /// Waits until no segment of a shard has the bytes of a message that was deleted before the call.
-    async fn rewrite_deleted(&self, shard: GroupId) -> Outcome<()> {
-        self.confirm(shard).await?;
+    async fn wait_for_wipe(&self, shard: GroupId) -> Outcome<()> {
+        self.backup_barrier(shard).await?;
         let number = self.shards().begin_wipe(shard).await?;
         while self.shards().group(shard)?.view(|machine| machine.wipes().done) < number {
-            sleep::<E>(PAUSE).await;
+            sleep::<E>(RETRY_PAUSE).await;
         }
         Ok(())
     }
 
-    /// The number of applied entries of all groups.
-    fn entries(&self) -> u64 {
+    /// Returns the total number of log entries that this node has applied in all groups.
+    fn applied_entry_count(&self) -> u64 {
         self.shards().ids().filter_map(|id| Some(self.shards().group(id).ok()?.applied_index())).sum()
     }
 
@@ -177,47 +180,47 @@ impl<E: Env> Service<E> {
         }
     }
 
-    async fn confirm(&self, group: GroupId) -> Outcome<()> {
+    async fn backup_barrier(&self, group: GroupId) -> Outcome<()> {
         if mutants::is("backup-unconfirmed") { Ok(()) } else { self.shards().barrier(group).await }
     }
 
     /// Builds a snapshot with everything that was committed before the call.
     async fn export(&self, group: GroupId) -> Outcome<Exported<E>> {
         let mut attempt = 1;
-        while let Err(failure) = self.confirm(group).await {
-            if attempt == ATTEMPTS || failure.code.retry() != Retry::Safe {
+        while let Err(failure) = self.backup_barrier(group).await {
+            if attempt == BARRIER_ATTEMPTS || failure.code.retry() != Retry::Safe {
                 return Err(failure);
             }
             attempt += 1;
-            sleep::<E>(PAUSE).await;
+            sleep::<E>(RETRY_PAUSE).await;
         }
         let exported = self.shards().group(group)?.export(&self.inner.parts.env).await;
-        exported.map_err(|error| failed(&format!("snapshot of group {group}: {error}")))
+        exported.map_err(|error| backup_interrupted(&format!("snapshot of group {group}: {error}")))
     }
 }
 
-fn failed(why: &str) -> Failure {
+fn backup_interrupted(why: &str) -> Failure {
     Failure::new(
         ErrorCode::Overloaded,
         format!("{why}; run the same backup command again to continue; the data received so far is kept"),
     )
 }
 
-/// The next request; `None` after the last one.
-async fn next<E: Env, S: Stream<Item = CreateBackupRequest> + Send + Unpin>(
+/// Waits for the client's next backup request; `None` after the last one. Fails if the client is idle for too long.
+async fn next_request<E: Env, S: Stream<Item = CreateBackupRequest> + Send + Unpin>(
     wanted: &mut S,
 ) -> Outcome<Option<CreateBackupRequest>> {
-    timeout::<E, _>(LEASE, wanted.next())
+    timeout::<E, _>(CLIENT_IDLE_TIMEOUT, wanted.next())
         .await
-        .ok_or_else(|| failed(&format!("the client requested no data for {LEASE:?}")))
+        .ok_or_else(|| backup_interrupted(&format!("the client requested no data for {CLIENT_IDLE_TIMEOUT:?}")))
 }
 
-async fn send<E: Env>(parts: &mpsc::Sender<Outcome<CreateBackupResponse>>, part: Part) -> Outcome<()> {
+async fn send_part<E: Env>(parts: &mpsc::Sender<Outcome<CreateBackupResponse>>, part: Part) -> Outcome<()> {
     let response = CreateBackupResponse { part: Some(part) };
-    match timeout::<E, _>(LEASE, parts.send(Ok(response))).await {
+    match timeout::<E, _>(CLIENT_IDLE_TIMEOUT, parts.send(Ok(response))).await {
         Some(Ok(())) => Ok(()),
-        Some(Err(_)) => Err(failed("the client has disconnected")),
-        None => Err(failed(&format!("the client accepted no data for {LEASE:?}"))),
+        Some(Err(_)) => Err(backup_interrupted("the client has disconnected")),
+        None => Err(backup_interrupted(&format!("the client accepted no data for {CLIENT_IDLE_TIMEOUT:?}"))),
     }
 }
 
@@ -231,8 +234,8 @@ async fn send_file<E: Env>(
         let unreadable = |error: StoreError| {
             snapshot.suspect(hash);
             match error {
-                StoreError::Damaged(damage) => failed(&damage.finding()),
-                other => failed(&other.to_string()),
+                StoreError::Damaged(damage) => backup_interrupted(&damage.finding()),
+                other => backup_interrupted(&other.to_string()),
             }
         };
         let Some(mut file) = snapshot.open(hash).await.map_err(unreadable)? else { continue };
@@ -242,7 +245,7 @@ async fn send_file<E: Env>(
                 Duration::ZERO => {}
                 delay => sleep::<E>(delay).await,
             }
-            send::<E>(parts, Part::Chunk(BackupChunk { data })).await?;
+            send_part::<E>(parts, Part::Chunk(BackupChunk { data })).await?;
         }
         return Ok(());
     }

@@ -17,22 +17,23 @@ use unibus_raft_store::env::{Env, Instant, now, sleep};
 
 use crate::service::{Failure, Outcome, Service};
 
-/// Time within which a cluster that was just formed or upgraded raises its level.
-const PATIENCE: Duration = Duration::from_secs(8);
-/// Time within which a node that was just upgraded has reported its level. Nodes exchange their status each second.
-const REPORT_PATIENCE: Duration = Duration::from_secs(2);
-/// Interval at which the level is checked.
-const LOOK: Duration = Duration::from_millis(100);
+/// Timeout for waiting until a cluster that was just formed or upgraded raises its feature level.
+const LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for waiting until a node that was just upgraded reports its feature level. Nodes exchange their status each
+/// second.
+const LEVEL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which a waiting request checks the cluster's feature level.
+const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl<E: Env> Service<E> {
-    /// Raises the cluster's level to the newest one that every node knows. Called on the leader of meta, and by
-    /// requests that would otherwise wait for it.
+    /// Raises the cluster's feature level to the newest one that every node supports. The leader of meta calls this
+    /// periodically, and so do requests that would otherwise wait for that.
     pub(in crate::service) async fn raise_level(&self) {
         let level = self.shards().feature_level();
         if level >= FEATURE_LEVEL {
             return;
         }
-        let known = known_to_all(&self.status().nodes);
+        let known = level_supported_by_all(&self.status().nodes);
         if known <= level {
             return;
         }
@@ -48,8 +49,9 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Records the cluster's level in the shards that lack it, from the level on at which they have one.
-    pub(in crate::service) async fn raise_shards(&self) -> Outcome<()> {
+    /// Writes the cluster's feature level to the log of each shard that has a lower one. Does nothing below
+    /// `KEYRINGS_LEVEL`, the first level that shards record.
+    pub(in crate::service) async fn raise_shard_levels(&self) -> Outcome<()> {
         let level = self.shards().feature_level();
         if level < KEYRINGS_LEVEL {
             return Ok(());
@@ -67,7 +69,7 @@ impl<E: Env> Service<E> {
     #[doc(hidden)]
     pub async fn settle_level(&self) -> Outcome<()> {
         self.shards().barrier(GroupId::META).await?;
-        let known = known_to_all(&self.status().nodes);
+        let known = level_supported_by_all(&self.status().nodes);
         self.enable_level("raise the feature level", known).await
     }
 
@@ -76,53 +78,57 @@ impl<E: Env> Service<E> {
     pub(in crate::service) async fn enable_keyrings(&self) -> Outcome<bool> {
         while self.shards().feature_level() < KEYRINGS_LEVEL {
             let nodes = self.status().nodes;
-            if known_to_all(&nodes) >= KEYRINGS_LEVEL {
+            if level_supported_by_all(&nodes) >= KEYRINGS_LEVEL {
                 self.raise_level().await;
-                self.needs_level("keyrings", KEYRINGS_LEVEL).await?;
-            } else if self.inner.started.elapsed() < PATIENCE && nodes.iter().all(may_know_keyrings) {
+                self.require_level("keyrings", KEYRINGS_LEVEL).await?;
+            } else if self.inner.started.elapsed() < LEVEL_RAISE_TIMEOUT && nodes.iter().all(may_know_keyrings) {
                 // A node that has just started has not heard from all others yet.
-                sleep::<E>(LOOK).await;
+                sleep::<E>(LEVEL_POLL_INTERVAL).await;
             } else {
                 self.shards().barrier(GroupId::META).await?;
                 break;
             }
         }
-        self.raise_shards().await?;
+        self.raise_shard_levels().await?;
         Ok(self.shards().feature_level() >= KEYRINGS_LEVEL)
     }
 
-    /// Fails unless every node knows work queues, and enables them in all shards.
+    /// Enables work queues in all shards. Fails unless every node supports them.
     pub(in crate::service) async fn enable_work_queues(&self, what: &str) -> Outcome<()> {
         self.enable_level(what, WORK_QUEUES_LEVEL).await
     }
 
-    /// Fails unless every node knows a level, and enables it in all shards.
+    /// Enables the feature level `level` in meta and all shards. Fails unless every node supports it. `what` names the
+    /// feature in the error.
     pub(in crate::service) async fn enable_level(&self, what: &str, level: u32) -> Outcome<()> {
         self.raise_level().await;
-        self.needs_level(what, level).await?;
-        self.raise_shards().await
+        self.require_level(what, level).await?;
+        self.raise_shard_levels().await
     }
 
-    /// The limit of producers per user for an entry that opens one; 0 if an older node would not read it.
+    /// Returns the limit of producers per user to put into a log entry that opens a producer; 0 while an older node
+    /// would ignore the field.
     pub(in crate::service) fn producers_max(&self) -> u32 {
         if self.shards().feature_level() >= PRODUCER_LIMITS_LEVEL { PRODUCERS_PER_USER_MAX } else { 0 }
     }
 
-    /// Time in milliseconds for which a producer is remembered, for its entry; 0, which means a day, if an older node
-    /// would not read it.
+    /// Returns the time in milliseconds for which a producer is remembered, to put into its log entry: `asked_ms`, or
+    /// 0, which means a day, while an older node would ignore the field.
     pub(in crate::service) fn producer_kept_ms(&self, asked_ms: u64) -> u64 {
         if self.shards().feature_level() >= PRODUCER_EXPIRY_LEVEL { asked_ms } else { 0 }
     }
 
-    /// Fails unless every node knows a feature; waits up to 8 s for a cluster that is about to raise its level, but
-    /// only 2 s while an outdated node is running.
-    pub(in crate::service) async fn needs_level(&self, what: &str, level: u32) -> Outcome<()> {
+    /// Fails unless the cluster has reached the feature level `level`. Waits up to 8 s for a cluster that is about to
+    /// raise its level, but only 2 s while an outdated node is running.
+    pub(in crate::service) async fn require_level(&self, what: &str, level: u32) -> Outcome<()> {
         let began = now::<E>();
         while self.shards().feature_level() < level {
-            let old: Vec<_> = self.status().nodes.into_iter().filter(|node| knows(node) < level).collect();
-            let patience = if old.iter().any(|node| node.reachable) { REPORT_PATIENCE } else { PATIENCE };
+            let old: Vec<_> = self.status().nodes.into_iter().filter(|node| supported_level(node) < level).collect();
+            let patience =
+                if old.iter().any(|node| node.reachable) { LEVEL_REPORT_TIMEOUT } else { LEVEL_RAISE_TIMEOUT };
             if began.elapsed() > patience {
-                let old: Vec<_> = old.iter().map(|node| format!("{} ({})", node.name, state(node))).collect();
+                let old: Vec<_> =
+                    old.iter().map(|node| format!("{} ({})", node.name, describe_version(node))).collect();
                 if old.is_empty() {
                     let message =
                         format!("{what}: every node supports this feature, but it is not enabled yet; try again");
@@ -135,27 +141,27 @@ impl<E: Env> Service<E> {
                 );
                 return Err(Failure::new(ErrorCode::VersionSkew, message));
             }
-            sleep::<E>(LOOK).await;
+            sleep::<E>(LEVEL_POLL_INTERVAL).await;
         }
         Ok(())
     }
 }
 
-/// The newest level known to every node; 0 while one is not heard.
-fn known_to_all(nodes: &[NodeStatus]) -> u32 {
-    nodes.iter().map(knows).min().unwrap_or(0).min(FEATURE_LEVEL)
+/// Returns the newest feature level that all `nodes` support; 0 while any of them is unreachable.
+fn level_supported_by_all(nodes: &[NodeStatus]) -> u32 {
+    nodes.iter().map(supported_level).min().unwrap_or(0).min(FEATURE_LEVEL)
 }
 
-/// The level of a node; 0 if it is not reachable, and 1 for versions that report none.
-fn knows(node: &NodeStatus) -> u32 {
+/// Returns the feature level that a node supports; 0 if the node is unreachable, and 1 for versions that report none.
+fn supported_level(node: &NodeStatus) -> u32 {
     if node.reachable { node.feature_level.max(FIRST_LEVEL) } else { 0 }
 }
 
 fn may_know_keyrings(node: &NodeStatus) -> bool {
-    !node.reachable || knows(node) >= KEYRINGS_LEVEL
+    !node.reachable || supported_level(node) >= KEYRINGS_LEVEL
 }
 
-fn state(node: &NodeStatus) -> String {
+fn describe_version(node: &NodeStatus) -> String {
     if node.reachable { format!("version {}", node.version) } else { "not reachable".into() }
 }
 
@@ -167,10 +173,10 @@ mod tests {
     fn p14_a_level_counts_when_every_node_has_said_that_it_knows_it() {
         let node = |reachable, feature_level| NodeStatus { reachable, feature_level, ..NodeStatus::default() };
         let (new, old, gone) = (node(true, FEATURE_LEVEL), node(true, 0), node(false, FEATURE_LEVEL));
-        assert_eq!(known_to_all(&[new.clone(), new.clone()]), FEATURE_LEVEL);
-        assert_eq!(known_to_all(&[new.clone(), old]), 1, "a version from before levels");
-        assert_eq!(known_to_all(&[new.clone(), gone]), 0, "it may come back as another version");
-        assert_eq!(known_to_all(&[new, node(true, FEATURE_LEVEL + 1)]), FEATURE_LEVEL, "a newer one");
-        assert_eq!(known_to_all(&[]), 0);
+        assert_eq!(level_supported_by_all(&[new.clone(), new.clone()]), FEATURE_LEVEL);
+        assert_eq!(level_supported_by_all(&[new.clone(), old]), 1, "a version from before levels");
+        assert_eq!(level_supported_by_all(&[new.clone(), gone]), 0, "it may come back as another version");
+        assert_eq!(level_supported_by_all(&[new, node(true, FEATURE_LEVEL + 1)]), FEATURE_LEVEL, "a newer one");
+        assert_eq!(level_supported_by_all(&[]), 0);
     }
 }

@@ -14,7 +14,7 @@ use unibus_raft_store::env::{Env, Instant, now};
 use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Time for which a group stays where an admin moved it; then it returns to its preferred leader.
-const KEPT_FOR: Duration = Duration::from_secs(600);
+const MANUAL_TRANSFER_DURATION: Duration = Duration::from_secs(600);
 
 impl<E: Env> Service<E> {
     /// The current and preferred leader of each group, and the progress of its members, from the last status of each
@@ -23,7 +23,7 @@ impl<E: Env> Service<E> {
         self.groups_of(&self.statuses_without(&BTreeSet::new()))
     }
 
-    /// Like [`list_groups`](Self::list_groups), but asks the peers first.
+    /// Like [`list_groups`](Self::list_groups), but first asks each peer for its current status.
     pub async fn list_groups_now(&self) -> ListGroupsResponse {
         let silent = self.ask_peers().await;
         self.groups_of(&self.statuses_without(&silent))
@@ -47,7 +47,7 @@ impl<E: Env> Service<E> {
         let preferred = self.shards().ranking(group).and_then(|ranking| ranking.first().copied());
         Some(GroupInfo {
             group: group.0,
-            leader: self.leader_heard(replica).map_or(0, |leader| leader.0),
+            leader: self.working_leader(replica).map_or(0, |leader| leader.0),
             preferred: preferred.map_or(0, |node| node.0),
             term: status.term,
             members: voters.into_iter().map(|(node, replica)| member(node, replica, newest)).collect(),
@@ -62,7 +62,7 @@ impl<E: Env> Service<E> {
     ) -> Outcome<TransferLeaderResponse> {
         self.admin_permit(caller, "transfer leader").await?;
         let (group, to, begun) = (GroupId(request.group), NodeId(request.to), now::<E>());
-        self.shards().transfer_on_request(group, to, KEPT_FOR).await?;
+        self.shards().transfer_on_request(group, to, MANUAL_TRANSFER_DURATION).await?;
         self.shards().barrier(group).await?;
         let leader = self.shards().group(group)?.leader().map_or(0, |leader| leader.0);
         if leader != to.0 {

@@ -1,4 +1,4 @@
-//! The cluster as this node sees it, its configuration, and snapshots on demand.
+//! The API for the cluster's status and topology, this node's configuration, and snapshots on request.
 
 pub(super) mod agreement;
 pub(super) mod backup;
@@ -31,15 +31,15 @@ use crate::cluster::members::has_left;
 use crate::cluster::peer::exchange::SILENCE_MAX;
 
 /// Time limit for a peer's answer. A running node answers within milliseconds, and sends its status each second.
-const ASK_PATIENCE: Duration = Duration::from_millis(1_200);
+const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Interval at which a peer's status is checked.
-const LOOK: Duration = Duration::from_millis(20);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl<E: Env> Service<E> {
     /// The nodes' addresses and the leaders of the groups.
     pub fn topology(&self) -> GetTopologyResponse {
         let shards = self.shards();
-        let leader = |group: GroupId| self.leader_heard(shards.group(group).ok()?);
+        let leader = |group: GroupId| self.working_leader(shards.group(group).ok()?);
         GetTopologyResponse {
             cluster_id: self.inner.parts.identity.cluster.to_bytes(),
             nodes: self.nodes().into_values().map(endpoint).collect(),
@@ -56,14 +56,14 @@ impl<E: Env> Service<E> {
         self.status_without(&BTreeSet::new())
     }
 
-    /// Like [`status`](Self::status), but asks the peers first.
+    /// Like [`status`](Self::status), but first asks each peer for its current status.
     pub async fn status_now(&self) -> GetStatusResponse {
         let silent = self.ask_peers().await;
         self.status_without(&silent)
     }
 
-    /// Like [`status_now`](Self::status_now); admins also learn who is connected to this node. `connections` has the
-    /// users of its client port.
+    /// Like [`status_now`](Self::status_now), but for an admin also lists the users who are connected to this node.
+    /// `connections` has each user's number of connections to the client port.
     pub async fn status_for(&self, caller: &Caller, connections: &BTreeMap<Handle, usize>) -> GetStatusResponse {
         let mut status = self.status_now().await;
         let own = status.nodes.iter_mut().find(|node| node.node_id == self.node().0);
@@ -94,12 +94,13 @@ impl<E: Env> Service<E> {
         answered.into_iter().filter(|(_, answers)| !answers).map(|(peer, _)| peer).collect()
     }
 
-    /// Asks a peer for its status. Returns true if it answers or sends its own status meanwhile, as it may hear this
-    /// node badly.
+    /// Asks a peer for its status. Returns true if the peer answers, or sends its status by itself meanwhile, since
+    /// this node's requests may not reach it.
     async fn ask_peer(&self, peer: NodeId) -> bool {
         let (peers, asked) = (self.shards().peers(), now::<E>());
         if let Some(link) = peers.link(peer)
-            && let Ok(Response::Exchange(said)) = link.request::<E>(Request::Exchange(self.said()), ASK_PATIENCE).await
+            && let Ok(Response::Exchange(said)) =
+                link.request::<E>(Request::Exchange(self.exchange_message()), STATUS_REQUEST_TIMEOUT).await
         {
             peers.heard_from(peer, said);
             return true;
@@ -109,16 +110,16 @@ impl<E: Env> Service<E> {
             if peers.is_heard(peer, since) {
                 return true;
             }
-            if since >= ASK_PATIENCE {
+            if since >= STATUS_REQUEST_TIMEOUT {
                 return false;
             }
-            sleep::<E>(LOOK).await;
+            sleep::<E>(STATUS_POLL_INTERVAL).await;
         }
     }
 
     fn status_without(&self, silent: &BTreeSet<NodeId>) -> GetStatusResponse {
         let nodes = self.statuses_without(silent);
-        let problems = problems::of(&nodes, self.shards().ids());
+        let problems = problems::list_problems(&nodes, self.shards().ids());
         GetStatusResponse {
             cluster_id: self.inner.parts.identity.cluster.to_bytes(),
             nodes,
@@ -208,7 +209,7 @@ impl<E: Env> Service<E> {
 
     fn replica(&self, group: GroupId) -> Option<ReplicaStatus> {
         let replica = self.shards().group(group).ok()?;
-        let (status, leader) = (replica.status(), self.leader_heard(replica));
+        let (status, leader) = (replica.status(), self.working_leader(replica));
         let role = if status.role == Role::Leader && leader.is_none() { Role::Candidate } else { status.role };
         let (state_hash_index, state_hash) = status.state_hash;
         let ReplicaStatus { stale_ms, mut followers, .. } = self.inner.parts.vitals.replica(group);
@@ -217,7 +218,7 @@ impl<E: Env> Service<E> {
         }
         Some(ReplicaStatus {
             group: group.0,
-            role: name_role(role).into(),
+            role: role_name(role).into(),
             term: status.term,
             leader: leader.map_or(0, |leader| leader.0),
             last_index: status.last_index,
@@ -235,9 +236,9 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// The group's current leader: this node while it has a majority, or another one while it is heard. Raft alone
-    /// would name the last leader until there is a new one.
-    pub(super) fn leader_heard(&self, replica: &Group<E>) -> Option<NodeId> {
+    /// Returns the group's leader if it is working: this node while it has a majority, or another node while that is
+    /// reachable. Raft alone would keep naming the last leader until a new one is elected.
+    pub(super) fn working_leader(&self, replica: &Group<E>) -> Option<NodeId> {
         replica.leader().filter(|&leader| match leader == self.node() {
             true => replica.leads_majority(SILENCE_MAX + self.shards().peers().allowance()),
             false => self.shards().peers().is_reachable(leader),
@@ -268,7 +269,7 @@ fn endpoint(node: PlannedNode) -> NodeEndpoint {
     NodeEndpoint { node_id: node.node_id, name: node.name, client_address: node.client_address }
 }
 
-fn name_role(role: Role) -> &'static str {
+fn role_name(role: Role) -> &'static str {
     match role {
         Role::Leader => "leader",
         Role::Follower => "follower",

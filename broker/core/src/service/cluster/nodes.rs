@@ -31,28 +31,28 @@ impl<E: Env> Service<E> {
         let rows = self.node_rows();
         let known: BTreeSet<NodeId> = rows.iter().map(id_of).collect();
         let waiting = self.askers().into_iter().filter(|node| !known.contains(&NodeId(node.node_id)));
-        let waiting = waiting.map(|node| NodeInfo { state: NodeState::Waiting.into(), ..self.address_card(node) });
-        let mut nodes: Vec<NodeInfo> = rows.into_iter().map(|row| self.info(row)).collect();
+        let waiting = waiting.map(|node| NodeInfo { state: NodeState::Waiting.into(), ..self.basic_node_info(node) });
+        let mut nodes: Vec<NodeInfo> = rows.into_iter().map(|row| self.node_info(row)).collect();
         nodes.extend(waiting.collect::<Vec<_>>());
-        Ok(ListNodesResponse { nodes, moving: self.all_moving() })
+        Ok(ListNodesResponse { nodes, moving: self.pending_membership_changes() })
     }
 
-    /// Admits a node that asks for it.
+    /// Adds a node that has asked to join the cluster.
     pub async fn add_node(&self, caller: &Caller, request: AddNodeRequest) -> Outcome<NodeInfo> {
         let admin = self.admin_permit(caller, "add node").await?;
-        self.take_in(admin, "add node", request.request_id, &request.node, 0).await
+        self.admit_node(admin, "add node", request.request_id, &request.node, 0).await
     }
 
-    /// Puts a node that asks to be admitted in the place of another one.
+    /// Replaces a node of the cluster with one that has asked to join.
     pub async fn replace_node(&self, caller: &Caller, request: ReplaceNodeRequest) -> Outcome<NodeInfo> {
         let what = "replace node";
         let admin = self.admin_permit(caller, what).await?;
         self.shards().barrier(GroupId::META).await?;
         let replaced = self.find(what, &request.node)?;
-        self.take_in(admin, what, request.request_id, &request.with, id_of(&replaced).0).await
+        self.admit_node(admin, what, request.request_id, &request.with, id_of(&replaced).0).await
     }
 
-    /// Drains a node, which then leads nothing, or ends that.
+    /// Drains a node, so that it leads no group, or undrains it if `draining` is false.
     pub async fn drain_node(
         &self,
         caller: &Caller,
@@ -67,7 +67,7 @@ impl<E: Env> Service<E> {
         let row = self.find(what, node)?;
         let node_id = id_of(&row).0;
         let drain = NodeDrain { request_id, node_id, draining, actor: admin.actor(), origin: self.origin(admin) };
-        self.record(Command::NodeDrain(drain), node_id).await
+        self.propose_node_change(Command::NodeDrain(drain), node_id).await
     }
 
     /// Changes the addresses of a node.
@@ -84,7 +84,7 @@ impl<E: Env> Service<E> {
         let node_id = id_of(&self.find(what, &request.node)?).0;
 
         self.raise_level().await;
-        self.needs_level(what, NODE_MOVES_LEVEL).await?;
+        self.require_level(what, NODE_MOVES_LEVEL).await?;
         let moved = NodeMove {
             request_id: request.request_id,
             node_id,
@@ -93,7 +93,7 @@ impl<E: Env> Service<E> {
             actor: admin.actor(),
             origin: self.origin(admin),
         };
-        self.record(Command::NodeMove(moved), node_id).await
+        self.propose_node_change(Command::NodeMove(moved), node_id).await
     }
 
     /// Removes a node for good.
@@ -111,10 +111,10 @@ impl<E: Env> Service<E> {
         let node_id = id_of(&row).0;
         let remove =
             NodeRemove { request_id: request.request_id, node_id, actor: admin.actor(), origin: self.origin(admin) };
-        self.record(Command::NodeRemove(remove), node_id).await
+        self.propose_node_change(Command::NodeRemove(remove), node_id).await
     }
 
-    async fn take_in(
+    async fn admit_node(
         &self,
         admin: AdminPermit<'_>,
         what: &str,
@@ -128,19 +128,20 @@ impl<E: Env> Service<E> {
         // On a retry, the node is already a member.
         let known = self.find(what, node).ok().and_then(|row| row.node);
         let found = self.askers().into_iter().find(named).or(known);
-        let found = found.ok_or_else(|| self.nobody_asks(what, node))?;
+        let found = found.ok_or_else(|| self.no_join_request_failure(what, node))?;
         let node_id = found.node_id;
         let add = NodeAdd { request_id, node: Some(found), replaces, actor: admin.actor(), origin: self.origin(admin) };
-        self.record(Command::NodeAdd(add), node_id).await
+        self.propose_node_change(Command::NodeAdd(add), node_id).await
     }
 
-    async fn record(&self, command: Command, node: u64) -> Outcome<NodeInfo> {
+    async fn propose_node_change(&self, command: Command, node: u64) -> Outcome<NodeInfo> {
         self.shards().propose_and_see(GroupId::META, command).await?;
         let row = self.node_rows().into_iter().find(|row| id_of(row) == NodeId(node));
-        Ok(row.map(|row| self.info(row)).unwrap_or_default())
+        Ok(row.map(|row| self.node_info(row)).unwrap_or_default())
     }
 
-    /// Refuses a removal that the reconciler would never carry out, so that nobody waits for it.
+    /// Fails if the nodes that would remain without `leaving` have no live majority. The reconciler would never carry
+    /// out such a removal.
     fn check_quorum_without(&self, leaving: NodeId) -> Outcome<()> {
         let stays =
             |row: &&NodeRow| matches!(state(row), NodeState::Voter | NodeState::Draining) && id_of(row) != leaving;
@@ -172,7 +173,7 @@ impl<E: Env> Service<E> {
         })
     }
 
-    fn nobody_asks(&self, what: &str, node: &str) -> Failure {
+    fn no_join_request_failure(&self, what: &str, node: &str) -> Failure {
         let names: Vec<String> = self.askers().into_iter().map(|node| node.name).collect();
         let asking = if names.is_empty() { "no node has".into() } else { format!("these have: {}", names.join(", ")) };
         Failure::new(
@@ -193,8 +194,8 @@ impl<E: Env> Service<E> {
         self.inner.parts.members.askers()
     }
 
-    /// The reasons for which the current changes wait, from the leader of meta.
-    fn all_moving(&self) -> Vec<String> {
+    /// Returns descriptions of the pending membership changes, as the leader of meta last reported them.
+    fn pending_membership_changes(&self) -> Vec<String> {
         match self.shards().meta().leader() {
             Some(leader) if leader != self.node() => {
                 self.shards().peers().status_of(leader).map(|status| status.moving).unwrap_or_default()
@@ -203,7 +204,7 @@ impl<E: Env> Service<E> {
         }
     }
 
-    fn address_card(&self, node: PlannedNode) -> NodeInfo {
+    fn basic_node_info(&self, node: PlannedNode) -> NodeInfo {
         let id = NodeId(node.node_id);
         NodeInfo {
             node_id: node.node_id,
@@ -217,12 +218,12 @@ impl<E: Env> Service<E> {
         }
     }
 
-    fn info(&self, row: NodeRow) -> NodeInfo {
+    fn node_info(&self, row: NodeRow) -> NodeInfo {
         let (id, wanted) = (id_of(&row), state(&row));
         let (replaces, replaced_by, changed_ms) = (row.replaces, row.replaced_by, row.changed_ms);
         let count = |holds: &dyn Fn(GroupId) -> bool| self.shards().ids().filter(|&group| holds(group)).count() as u32;
         let leads = |group: GroupId| self.shards().group(group).is_ok_and(|replica| replica.leader() == Some(id));
-        let moved = |group: GroupId| self.has_moved(group, id, wanted);
+        let moved = |group: GroupId| self.has_reached_state(group, id, wanted);
         NodeInfo {
             state: wanted.into(),
             replaces,
@@ -231,12 +232,12 @@ impl<E: Env> Service<E> {
             groups_moved: count(&moved),
             leads: count(&leads),
             spares: row.spares.iter().map(|spare| spare.node_id).collect(),
-            ..self.address_card(row.node.unwrap_or_default())
+            ..self.basic_node_info(row.node.unwrap_or_default())
         }
     }
 
     /// Returns true if a group has reached a node's wanted state, according to this node's replica.
-    fn has_moved(&self, group: GroupId, node: NodeId, wanted: NodeState) -> bool {
+    fn has_reached_state(&self, group: GroupId, node: NodeId, wanted: NodeState) -> bool {
         let Ok(replica) = self.shards().group(group) else { return false };
         let membership = replica.membership();
         let votes = membership.is_settled() && membership.target_voters().contains(&node);

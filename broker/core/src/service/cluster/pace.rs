@@ -1,35 +1,37 @@
-//! The rate of a backup. Its files compete with messages for disks, links and processors.
+//! Limits the rate at which a backup is sent, because its files compete with messages for disks, network and CPU.
 
 use std::time::Duration;
 
-/// Bytes per second while the cluster stores messages. The p99 of publishing then grows by a quarter, with three nodes and
-/// the backup on one disk; without a limit it is many times as long.
-const BUSY_RATE: u64 = 32 << 20;
-/// Lowest rate, at which callers do not take the next piece for lost.
+/// Default rate of a backup, in bytes per second, while the cluster stores messages. At this rate the p99 latency of
+/// publishing grows by a quarter, with three nodes and the backup on one disk; without a limit it is many times as
+/// long.
+const RATE_UNDER_LOAD: u64 = 32 << 20;
+/// Lowest rate that a caller can choose, in bytes per second. At lower rates, clients would time out between two
+/// chunks.
 const RATE_MIN: u64 = 64 << 10;
 /// Time without new entries after which the cluster is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
-/// Time lost to late timers and slow reads that is made up for.
-const CATCH_UP: Duration = Duration::from_millis(50);
+/// Maximum delay from late timers and slow reads that a backup makes up for by sending faster.
+const CATCH_UP_MAX: Duration = Duration::from_millis(50);
 
-/// Decides when the pieces of a backup are sent. All times are since its beginning.
+/// The rate limiter of one backup. All times are measured from the start of the backup.
 #[derive(Debug)]
-pub(super) struct Pace {
-    /// Number of entries in all groups.
+pub(super) struct BackupThrottle {
+    /// Total number of applied log entries in all groups, when the last chunk was sent.
     entries: u64,
-    /// Time at which that number has last grown.
+    /// Time at which the number of applied log entries last grew.
     busy_at: Option<Duration>,
-    /// Time from which the next piece may be sent.
-    due: Duration,
+    /// Earliest time at which the next chunk may be sent.
+    next_send_at: Duration,
 }
 
-impl Pace {
+impl BackupThrottle {
     pub fn new(entries: u64) -> Self {
-        Self { entries, busy_at: None, due: Duration::ZERO }
+        Self { entries, busy_at: None, next_send_at: Duration::ZERO }
     }
 
-    /// Returns the time to wait before a piece is sent. The rate is that of the caller, in bytes per second; 0: it
-    /// depends on whether `entries` grows.
+    /// Returns the time to wait before sending a chunk of `bytes`. `rate` is the caller's limit in bytes per second. If
+    /// it is 0, the backup is limited only while `entries`, the number of applied log entries, grows.
     pub fn delay(&mut self, now: Duration, entries: u64, bytes: usize, rate: u64) -> Duration {
         if entries != self.entries {
             (self.entries, self.busy_at) = (entries, Some(now));
@@ -37,11 +39,12 @@ impl Pace {
         let is_busy = self.busy_at.is_some_and(|at| now < at + IDLE_AFTER);
         let rate = match rate {
             0 if !is_busy => return Duration::ZERO,
-            0 => BUSY_RATE,
+            0 => RATE_UNDER_LOAD,
             chosen => chosen.max(RATE_MIN),
         };
-        self.due = self.due.max(now.saturating_sub(CATCH_UP)) + Duration::from_secs_f64(bytes as f64 / rate as f64);
-        self.due.saturating_sub(now)
+        self.next_send_at = self.next_send_at.max(now.saturating_sub(CATCH_UP_MAX))
+            + Duration::from_secs_f64(bytes as f64 / rate as f64);
+        self.next_send_at.saturating_sub(now)
     }
 }
 
@@ -53,7 +56,7 @@ mod tests {
 
     /// Sends pieces of 1 MiB for ten seconds in which an entry arrives each `gap`. Returns their number.
     fn sent(gap: Duration, rate: u64) -> u32 {
-        let (mut pace, mut now, mut pieces) = (Pace::new(0), Duration::ZERO, 0);
+        let (mut pace, mut now, mut pieces) = (BackupThrottle::new(0), Duration::ZERO, 0);
         while now < Duration::from_secs(10) {
             let entries = now.as_millis() / gap.as_millis();
             // The disk takes a millisecond.
@@ -77,6 +80,6 @@ mod tests {
         for gap in [Duration::from_secs(60), Duration::from_millis(20)] {
             assert!((99..=101).contains(&sent(gap, 10 << 20)), "{}", sent(gap, 10 << 20));
         }
-        assert_eq!(Pace::new(0).delay(Duration::ZERO, 0, PIECE, 1), Duration::from_secs(16));
+        assert_eq!(BackupThrottle::new(0).delay(Duration::ZERO, 0, PIECE, 1), Duration::from_secs(16));
     }
 }

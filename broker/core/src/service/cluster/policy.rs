@@ -1,4 +1,5 @@
-//! The cluster's policy, and the plaintext rooms that exist whatever it says.
+//! Reads and sets the cluster's policy, and lists the existing plaintext rooms, which remain even if the policy forbids
+//! new ones.
 
 use unibus_proto::feature::POLICY_LEVEL;
 use unibus_proto::id::{GroupId, RoomId};
@@ -14,13 +15,13 @@ use unibus_raft_store::env::Env;
 use crate::service::{Caller, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
-    /// Returns the policy.
+    /// Returns the cluster's policy, after a read barrier.
     pub async fn get_policy(&self) -> Outcome<GetPolicyResponse> {
         self.shards().barrier(GroupId::META).await?;
         Ok(GetPolicyResponse { policy: self.shards().meta().view(|machine| machine.cluster()?.policy) })
     }
 
-    /// Replaces the policy.
+    /// Replaces the cluster's policy. Only admins may call this.
     pub async fn set_policy(&self, caller: &Caller, request: SetPolicyRequest) -> Outcome<SetPolicyResponse> {
         const STEP: &str = "change the cluster's policy";
         let admin = self.admin_permit(caller, STEP).await?;

@@ -8,18 +8,19 @@ use unibus_proto::limits::CLOCK_SKEW_MAX;
 use unibus_proto::v1::{NodeStatus, ReplicaStatus};
 use unibus_raft_store::obstacle::Refusal;
 
-use crate::cluster::peer::{CUT_SILENCE, describe_cut};
+use crate::cluster::peer::{BROKEN_LINK_SILENCE, describe_broken_link};
 use crate::node::replica_health::name_groups;
 
-/// Lag, in entries, from which a replica is reported: a busy group writes this much in a second.
-const LAG_MAX: u64 = 5_000;
-/// Silence towards a group's leader after which a member that is otherwise heard is reported: it does not get
-/// entries.
-const SILENT_MAX: Duration = Duration::from_secs(5);
-/// Free share of a disk, in percent, below which a node is reported.
+/// A replica is reported as a problem once it lags by more than this many entries. A busy group writes as many in a
+/// second.
+const LAG_WARNING_ENTRIES: u64 = 5_000;
+/// A reachable node is reported as cut off once it has not answered a group's leader for this long, because it then
+/// gets no entries.
+const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(5);
+/// A node is reported as a problem when less than this percentage of its disk is free.
 const DISK_FREE_PERCENT_MIN: u64 = 10;
 
-/// Severities, the worst first.
+/// The severity of a problem of the cluster, ordered from the worst to the mildest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Severity {
     Damage,
@@ -29,15 +30,15 @@ enum Severity {
 }
 
 /// The problems found in the nodes' statuses.
-pub(in crate::service) fn of(nodes: &[NodeStatus], groups: impl Iterator<Item = GroupId>) -> Vec<String> {
+pub(in crate::service) fn list_problems(nodes: &[NodeStatus], groups: impl Iterator<Item = GroupId>) -> Vec<String> {
     let (mut problems, groups) = (BTreeSet::new(), groups.collect::<Vec<_>>());
-    leaderless(nodes, &groups, &mut problems);
-    log_time(nodes, &groups, &mut problems);
-    wrong_clocks(nodes, &mut problems);
-    cut_links(nodes, &mut problems);
-    groups.iter().for_each(|group| of_group(nodes, *group, &mut problems));
-    nodes.iter().for_each(|node| of_node(node, &mut problems));
-    nodes.iter().for_each(|node| cut_off(nodes, node, groups.len(), &mut problems));
+    report_leaderless_groups(nodes, &groups, &mut problems);
+    report_log_time_ahead(nodes, &groups, &mut problems);
+    report_wrong_clocks(nodes, &mut problems);
+    report_broken_links(nodes, &mut problems);
+    groups.iter().for_each(|group| report_group_problems(nodes, *group, &mut problems));
+    nodes.iter().for_each(|node| report_node_problems(node, &mut problems));
+    nodes.iter().for_each(|node| report_cut_off_follower(nodes, node, groups.len(), &mut problems));
     problems.into_iter().map(|(_, text)| text).collect()
 }
 
@@ -50,7 +51,7 @@ fn replicas(nodes: &[NodeStatus], group: GroupId) -> impl Iterator<Item = (&str,
     replicas.filter(move |(_, replica)| replica.group == group.0)
 }
 
-fn leaderless(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems) {
+fn report_leaderless_groups(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems) {
     let has_none = |group: &GroupId| replicas(nodes, *group).all(|(_, replica)| replica.leader == 0);
     let without: Vec<GroupId> = groups.iter().copied().filter(has_none).collect();
     if !without.is_empty() {
@@ -61,7 +62,7 @@ fn leaderless(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems)
 }
 
 /// Reports log time that is ahead of most clocks, and the clocks that may have caused it.
-fn log_time(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems) {
+fn report_log_time_ahead(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems) {
     let ahead = |group: GroupId| {
         let ahead_ms = replicas(nodes, group).map(|(_, replica)| replica.log_time_ahead_ms).max().unwrap_or(0);
         (ahead_ms >= CLOCK_SKEW_MAX.as_millis() as u64).then_some((group, ahead_ms / 1_000))
@@ -80,8 +81,8 @@ fn log_time(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems) {
     problems.insert((Severity::Degraded, text));
 }
 
-/// The reachable nodes' names, each with the milliseconds by which its clock is ahead of the median; the slowest first.
-/// A status has the offset from the answering node's clock, which may be the wrong one.
+/// Returns the name of each reachable node, with the milliseconds by which its clock is ahead of the median, slowest
+/// first. The offsets in the statuses are relative to the answering node's clock, which may itself be the wrong one.
 fn clock_offsets(nodes: &[NodeStatus]) -> Vec<(&str, i64)> {
     let mut reachable: Vec<&NodeStatus> = nodes.iter().filter(|node| node.reachable).collect();
     reachable.sort_by_key(|node| node.clock_offset_ms);
@@ -96,7 +97,7 @@ fn fast_clocks(nodes: &[NodeStatus]) -> Vec<&str> {
 }
 
 /// Reports the clocks that differ from most others, or that no majority of them agrees.
-fn wrong_clocks(nodes: &[NodeStatus], problems: &mut Problems) {
+fn report_wrong_clocks(nodes: &[NodeStatus], problems: &mut Problems) {
     let offsets = clock_offsets(nodes);
     let wrong: Vec<_> = offsets.iter().filter(|(_, offset)| offset.abs() > CLOCK_SKEW_MAX.as_millis() as i64).collect();
     if 2 * wrong.len() < offsets.len() {
@@ -114,28 +115,30 @@ fn wrong_clocks(nodes: &[NodeStatus], problems: &mut Problems) {
     }
 }
 
-/// The silence of the link from `node` to `other`, as `node` reports it; zero while the link works.
+/// Returns for how long `node` has not heard `other`, by its own report; zero while the link works, and `None` without
+/// a report.
 fn link_silence(node: &NodeStatus, other: &NodeStatus) -> Option<Duration> {
     let link = node.links.iter().find(|link| node.reachable && link.node_id == other.node_id)?;
     Some(Duration::from_secs(link.silent_seconds))
 }
 
 /// Reports pairs of running nodes that do not hear each other.
-fn cut_links(nodes: &[NodeStatus], problems: &mut Problems) {
+fn report_broken_links(nodes: &[NodeStatus], problems: &mut Problems) {
     let has_been_running = |node: &&NodeStatus| match node.reachable {
-        true => Duration::from_millis(node.uptime_ms) >= CUT_SILENCE,
+        true => Duration::from_millis(node.uptime_ms) >= BROKEN_LINK_SILENCE,
         false => nodes.iter().any(|witness| link_silence(witness, node) == Some(Duration::ZERO)),
     };
     for unheard in nodes.iter().filter(has_been_running) {
-        for node in nodes.iter().filter(|node| link_silence(node, unheard) >= Some(CUT_SILENCE)) {
-            let text = describe_cut((&node.name, &node.peer_address), (&unheard.name, &unheard.peer_address));
+        for node in nodes.iter().filter(|node| link_silence(node, unheard) >= Some(BROKEN_LINK_SILENCE)) {
+            let text = describe_broken_link((&node.name, &node.peer_address), (&unheard.name, &unheard.peer_address));
             problems.insert((Severity::Degraded, text));
         }
     }
 }
 
-/// Reports a node that is heard but gets no entries from live leaders. A node that detects it reports it itself.
-fn cut_off(nodes: &[NodeStatus], node: &NodeStatus, all: usize, problems: &mut Problems) {
+/// Reports `node` if it is reachable but gets no entries from a live leader. Skips a node that is not ready, because
+/// such a node reports its problem itself.
+fn report_cut_off_follower(nodes: &[NodeStatus], node: &NodeStatus, all: usize, problems: &mut Problems) {
     if !node.reachable || !node.not_ready.is_empty() {
         return;
     }
@@ -144,7 +147,7 @@ fn cut_off(nodes: &[NodeStatus], node: &NodeStatus, all: usize, problems: &mut P
         let silence = |replica: &ReplicaStatus| {
             let follower = replica.followers.iter().find(|follower| follower.node_id == node.node_id)?;
             let silent = Duration::from_millis(follower.silent_ms);
-            (silent > SILENT_MAX).then_some((GroupId(replica.group), silent.as_secs()))
+            (silent > FOLLOWER_SILENCE_MAX).then_some((GroupId(replica.group), silent.as_secs()))
         };
         let (groups, seconds): (Vec<_>, Vec<_>) = leader.replicas.iter().filter_map(silence).unzip();
         let Some(longest) = seconds.into_iter().max() else { continue };
@@ -159,19 +162,19 @@ fn cut_off(nodes: &[NodeStatus], node: &NodeStatus, all: usize, problems: &mut P
     }
 }
 
-fn of_group(nodes: &[NodeStatus], group: GroupId, problems: &mut Problems) {
+fn report_group_problems(nodes: &[NodeStatus], group: GroupId, problems: &mut Problems) {
     let replicas: Vec<(&str, &ReplicaStatus)> = replicas(nodes, group).collect();
-    differing_hashes(group, &replicas, problems);
+    report_differing_hashes(group, &replicas, problems);
     let newest = replicas.iter().map(|(_, replica)| replica.committed_index).max().unwrap_or(0);
     for (name, replica) in replicas {
         let lag = newest.saturating_sub(replica.applied_index);
-        if lag > LAG_MAX {
+        if lag > LAG_WARNING_ENTRIES {
             problems.insert((Severity::Degraded, format!("{name} is {lag} entries behind in group {group}")));
         }
     }
 }
 
-fn differing_hashes(group: GroupId, replicas: &[(&str, &ReplicaStatus)], problems: &mut Problems) {
+fn report_differing_hashes(group: GroupId, replicas: &[(&str, &ReplicaStatus)], problems: &mut Problems) {
     let mut hashes: BTreeMap<u64, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
     for (name, replica) in replicas.iter().filter(|(_, replica)| replica.state_hash_index != 0) {
         hashes.entry(replica.state_hash_index).or_default().entry(&replica.state_hash).or_default().push(name);
@@ -187,7 +190,7 @@ fn differing_hashes(group: GroupId, replicas: &[(&str, &ReplicaStatus)], problem
     }
 }
 
-fn of_node(node: &NodeStatus, problems: &mut Problems) {
+fn report_node_problems(node: &NodeStatus, problems: &mut Problems) {
     let name = &node.name;
     for why in node.not_ready.iter().filter(|why| !node.reachable && Refusal::decode(why) == Refusal::Conflict) {
         problems.insert((Severity::Damage, format!("{name} last reported: {why}")));
@@ -219,7 +222,7 @@ mod tests {
     }
 
     fn problems(nodes: &[NodeStatus]) -> Vec<String> {
-        of(nodes, [GroupId::META].into_iter())
+        list_problems(nodes, [GroupId::META].into_iter())
     }
 
     #[test]

@@ -15,7 +15,7 @@ use unibus_raft_store::env::{Env, Rng};
 use crate::service::{Caller, Failure, Outcome, Service};
 
 impl<E: Env> Service<E> {
-    /// Installs certificates, if the request has any, and returns the keys to certify.
+    /// Installs the certificates in the request, if it has any, and returns signing requests for the node's keys.
     pub async fn renew_certificates(
         &self,
         caller: &Caller,
@@ -38,7 +38,8 @@ impl<E: Env> Service<E> {
         Ok(RenewCertificatesResponse { node_id: self.node().0, peer_request, client_request, has_new_keys })
     }
 
-    /// The key with which this node countersigns tokens. It is registered first if the node's files have changed.
+    /// Returns the key with which this node countersigns sign-in tokens. If the node's key files have changed, first
+    /// registers the new key in meta.
     #[doc(hidden)]
     pub async fn sign_key(&self) -> Outcome<SigningKey> {
         let planned = &self.inner.parts.sign_key;
@@ -58,11 +59,11 @@ impl<E: Env> Service<E> {
     }
 
     async fn register_sign_key(&self, key: &SigningKey, actor: String, origin: String) -> Outcome<()> {
-        let _turn = self.inner.rekeying.lock().await;
+        let _turn = self.inner.sign_key_lock.lock().await;
         if !self.has_other_key_than(key) {
             return Ok(());
         }
-        self.needs_level("replacing a node's signing key", NODE_KEYS_LEVEL).await?;
+        self.require_level("replacing a node's signing key", NODE_KEYS_LEVEL).await?;
         let mut request_id = vec![0; 16];
         self.inner.parts.env.rng().fill(&mut request_id);
         let sign_key = key.verifying_key().to_bytes().to_vec().into();

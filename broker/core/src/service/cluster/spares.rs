@@ -20,7 +20,7 @@ impl<E: Env> Service<E> {
         let SetSparesRequest { request_id, nodes } = request;
         check::request_id(&request_id)?;
         self.raise_level().await;
-        self.needs_level(what, SPARES_LEVEL).await?;
+        self.require_level(what, SPARES_LEVEL).await?;
 
         let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
         let set = SparesSet { request_id, nodes, actor: admin.actor(), origin: self.origin(admin) };
@@ -37,9 +37,9 @@ impl<E: Env> Service<E> {
         Ok(response)
     }
 
-    /// Adds the first admin and the spares, unless the cluster has a user. The error is the condition to wait for
-    /// before the next call.
-    pub(crate) async fn found(&self, admin: &FirstAdmin, spares: &[NodeSpares]) -> Result<(), String> {
+    /// Adds the first admin and the spare identities to a new cluster, unless it already has a user. The error
+    /// describes what to wait for before calling again.
+    pub(crate) async fn add_first_admin(&self, admin: &FirstAdmin, spares: &[NodeSpares]) -> Result<(), String> {
         let failed = |failure: Failure| format!("the first admin to be added: {failure}");
         let principal = Principal::User(check::handle(&admin.handle).map_err(failed)?);
         let meta = self.shards().meta();
@@ -57,19 +57,19 @@ impl<E: Env> Service<E> {
                 origin: format!("bundle of {}", self.name_of(self.node())),
             };
             self.shards().propose_and_see(GroupId::META, Command::ClusterFound(found)).await.map_err(failed)?;
-            if self.is_only_pending(&principal) {
+            if self.is_first_admin_pending(&principal) {
                 self.fence(&principal).await;
             }
         }
         // After a crash, the leader of meta tells the shards.
-        match self.is_only_pending(&principal) {
+        match self.is_first_admin_pending(&principal) {
             true => Err("a majority of the nodes, to record the rights of the first admin".into()),
             false => Ok(()),
         }
     }
 
     /// Returns true if `principal` is the cluster's only user, and some shard may not know its role yet.
-    fn is_only_pending(&self, principal: &Principal) -> bool {
+    fn is_first_admin_pending(&self, principal: &Principal) -> bool {
         let meta = self.shards().meta();
         meta.view(|machine| machine.users(None, 2).len() == 1 && machine.pending_access(1).contains(principal))
     }

@@ -13,10 +13,10 @@ use unibus_raft_store::env::Env;
 
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Time in which a replica that is behind must reach the index.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Extra time for the answer to arrive.
-const WAY_BACK: Duration = Duration::from_millis(500);
+/// Timeout for a lagging replica to reach the log index at which the replicas are compared.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Extra time, beyond the timeout of the inspected replica, for its answer to arrive.
+const RESPONSE_TIME_MARGIN: Duration = Duration::from_millis(500);
 
 impl<E: Env> Service<E> {
     /// Compares state hashes and sealed segments of all replicas.
@@ -45,12 +45,12 @@ impl<E: Env> Service<E> {
         let missing = replicas.iter().filter(|replica| !replica.missing.is_empty());
         let missing = missing.map(|replica| format!("group {group}: {}: {}", replica.name, replica.missing)).collect();
         // A large timeline has more segments than one answer should carry; all of them are compared here.
-        replicas.iter_mut().for_each(|replica| replica.segments.truncate(SEGMENTS_TOLD));
+        replicas.iter_mut().for_each(|replica| replica.segments.truncate(LISTED_SEGMENTS_MAX));
         GroupVerification { group: group.0, index, differences, missing, replicas }
     }
 
-    /// Returns an index at which every replica takes its hash. That needs a tick, which would let messages expire too
-    /// early while log time is ahead of most clocks.
+    /// Commits a tick and returns its index, at which every replica computes its state hash. Fails while log time is
+    /// ahead of most clocks, because a tick would then expire messages too early.
     async fn tick_to_compare(&self, group: GroupId) -> Outcome<u64> {
         let in_doubt = self.shards().group(group)?.view(|machine| machine.group_row()).time_in_doubt;
         if in_doubt || self.shards().log_time_ahead_ms(group) > 0 {
@@ -62,15 +62,15 @@ impl<E: Env> Service<E> {
 
     async fn ask_content(&self, node: NodeId, group: GroupId, index: u64) -> ReplicaContent {
         let content = match self.shards().peers().link(node) {
-            _ if node == self.node() => self.content(group, index).await,
-            None => absent("it is not a peer of the node that runs the comparison".into()),
+            _ if node == self.node() => self.replica_content(group, index).await,
+            None => missing_content("it is not a peer of the node that runs the comparison".into()),
             Some(link) => {
                 let inspect = Request::Inspect(Inspect { group: group.0, index });
-                match link.request::<E>(inspect, PATIENCE + WAY_BACK).await {
+                match link.request::<E>(inspect, CATCH_UP_TIMEOUT + RESPONSE_TIME_MARGIN).await {
                     Ok(Response::Inspected(Inspected { content: Some(content) })) => content,
-                    Ok(Response::Error(error)) => absent(error.message),
-                    Ok(_) => absent("it sent a response of an unexpected type".into()),
-                    Err(error) => absent(format!("it could not be asked: {error}")),
+                    Ok(Response::Error(error)) => missing_content(error.message),
+                    Ok(_) => missing_content("it sent a response of an unexpected type".into()),
+                    Err(error) => missing_content(format!("it could not be asked: {error}")),
                 }
             }
         };
@@ -78,24 +78,27 @@ impl<E: Env> Service<E> {
     }
 
     pub(in crate::service) async fn serve_inspect(&self, Inspect { group, index }: Inspect) -> Response {
-        Response::Inspected(Inspected { content: Some(self.content(GroupId(group), index).await) })
+        Response::Inspected(Inspected { content: Some(self.replica_content(GroupId(group), index).await) })
     }
 
-    /// The content of this node's replica.
-    pub(in crate::service) async fn content(&self, group: GroupId, index: u64) -> ReplicaContent {
+    /// Returns the state hash of this node's replica at `index`, and its sealed segments. If they are unavailable, the
+    /// field `missing` says why.
+    pub(in crate::service) async fn replica_content(&self, group: GroupId, index: u64) -> ReplicaContent {
         if let Some(why) = self.inner.parts.members.removed() {
-            return absent(why);
+            return missing_content(why);
         }
-        let Ok(replica) = self.shards().group(group) else { return absent("it does not have the group".into()) };
-        if let Err(behind) = replica.wait_applied(index, PATIENCE).await {
-            return absent(format!(
+        let Ok(replica) = self.shards().group(group) else {
+            return missing_content("it does not have the group".into());
+        };
+        if let Err(behind) = replica.wait_applied(index, CATCH_UP_TIMEOUT).await {
+            return missing_content(format!(
                 "the node is too far behind to be compared: it has only applied entry {} of the log, and did not \
-                 reach entry {index} within {PATIENCE:?}; verify again when it has caught up",
+                 reach entry {index} within {CATCH_UP_TIMEOUT:?}; verify again when it has caught up",
                 behind.applied
             ));
         }
         let Some(hash) = replica.state_hash_at(index) else {
-            return absent(format!(
+            return missing_content(format!(
                 "the node caught up from a snapshot and skipped log entry {index}, at which the replicas are \
                      compared; run the verification again"
             ));
@@ -109,10 +112,10 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Most segments of a replica in an answer; the oldest come first.
-const SEGMENTS_TOLD: usize = 1_000;
+/// Maximum number of segments per replica that a verification response lists, oldest first.
+const LISTED_SEGMENTS_MAX: usize = 1_000;
 
-fn absent(missing: String) -> ReplicaContent {
+fn missing_content(missing: String) -> ReplicaContent {
     ReplicaContent { missing, ..ReplicaContent::default() }
 }
 
@@ -128,25 +131,28 @@ fn differences(group: GroupId, index: u64, replicas: &[ReplicaContent]) -> Vec<S
             segments.entry(*id).or_default().entry(content).or_default().push(&replica.name);
         }
     }
-    let hashes = sides(&hashes).map(|sides| format!("group {group} at entry {index}: state hash {sides}"));
-    let segments =
-        segments.iter().filter_map(|(id, contents)| Some(format!("group {group} segment {id}: {}", sides(contents)?)));
+    let hashes =
+        describe_disagreement(&hashes).map(|sides| format!("group {group} at entry {index}: state hash {sides}"));
+    let segments = segments
+        .iter()
+        .filter_map(|(id, contents)| Some(format!("group {group} segment {id}: {}", describe_disagreement(contents)?)));
     hashes.into_iter().chain(segments).collect()
 }
 
-/// Groups the nodes by content, the most frequent first; `None` when all hold the same.
-fn sides(contents: &BTreeMap<String, Vec<&str>>) -> Option<String> {
+/// Describes which nodes hold which of the differing `contents`, the most common first; `None` if all nodes hold the
+/// same.
+fn describe_disagreement(contents: &BTreeMap<String, Vec<&str>>) -> Option<String> {
     if contents.len() < 2 {
         return None;
     }
     let mut sides: Vec<_> = contents.iter().collect();
     sides.sort_by_key(|(_, names)| std::cmp::Reverse(names.len()));
-    let texts = sides.into_iter().map(|(content, names)| format!("{} on {}", shortened(content), names.join(", ")));
+    let texts = sides.into_iter().map(|(content, names)| format!("{} on {}", shorten_hash(content), names.join(", ")));
     Some(texts.collect::<Vec<_>>().join(" against "))
 }
 
 /// Shortens hashes to their beginning, which is enough to tell them apart.
-fn shortened(content: &str) -> String {
+fn shorten_hash(content: &str) -> String {
     const DIGITS: usize = 16;
     match content.rsplit_once(' ') {
         Some((before, hash)) => format!("{before} {}", &hash[..hash.len().min(DIGITS)]),
@@ -166,7 +172,7 @@ mod tests {
 
     #[test]
     fn equal_replicas_and_those_that_could_not_be_asked_make_no_difference() {
-        let silent = ReplicaContent { name: "n3".into(), ..absent("it could not be asked".into()) };
+        let silent = ReplicaContent { name: "n3".into(), ..missing_content("it could not be asked".into()) };
         let same = [replica("n1", 1, &[(0, 7), (1, 8)]), replica("n2", 1, &[(0, 7)]), silent];
         assert_eq!(differences(GroupId(1), 512, &same), Vec::<String>::new());
     }

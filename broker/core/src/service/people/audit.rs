@@ -15,7 +15,7 @@ impl<E: Env> Service<E> {
         self.shards().barrier(GroupId::META).await?;
         let (group, mut entries) =
             self.shards().meta().view(|machine| (machine.group_row(), machine.audit(request.from_sequence, size)));
-        check::cut(&mut entries, size, Message::encoded_len);
+        check::truncate_to_page(&mut entries, size, Message::encoded_len);
         Ok(ReadAuditResponse { entries, head_sequence: group.audit_entries, head_hash: group.audit_hash })
     }
 }

@@ -15,12 +15,13 @@ use unibus_raft_store::env::Env;
 
 use crate::service::{Failure, Outcome, Service};
 
-/// Most verified tokens to remember; more than there are connections.
-const TOKENS_MAX: usize = 10_000;
-/// Largest encoded token in bytes; real ones have about 350.
+/// Maximum number of verified tokens in the cache. It exceeds the number of connections.
+const CACHED_TOKENS_MAX: usize = 10_000;
+/// Maximum size of an encoded token in bytes. Real tokens have about 350.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
-/// Allowance for the time of the node that issued a token, in milliseconds. Nodes that hear a majority differ by at most
-/// two seconds, whatever their clocks show. Beyond the allowance, a client signs in again at the node that refuses it.
+/// Maximum time, in milliseconds, by which the node that issued a token may be ahead of this one. Nodes that hear a
+/// majority differ by at most two seconds, whatever their clocks show. Beyond this limit, the client signs in again at
+/// the node that refuses its token.
 const ISSUER_AHEAD_MS_MAX: u64 = 30_000;
 
 /// The authenticated caller of a request.
@@ -61,7 +62,7 @@ impl Caller {
         }
     }
 
-    /// The name for the log: handle, or "local".
+    /// Returns the caller's name for the audit log and log messages: the user's handle, or "local".
     pub fn actor(&self) -> String {
         match self {
             Self::User { handle, .. } => handle.to_string(),
@@ -72,30 +73,30 @@ impl Caller {
 
 /// The contents of a verified token.
 #[derive(Clone, Debug)]
-struct SignedIn {
+struct VerifiedToken {
     user: Handle,
     device: DeviceId,
     device_expires_ms: u64,
     expires_ms: u64,
-    /// The node that countersigned it, and the key that it used.
+    /// The node that countersigned the token.
     issuer: NodeId,
     issuer_key: Bytes,
 }
 
 /// Tokens whose two signatures were verified, by hash. The oldest is evicted first.
 #[derive(Default)]
-pub(in crate::service) struct Tokens {
-    verified: BTreeMap<[u8; 32], Arc<SignedIn>>,
-    order: VecDeque<[u8; 32]>,
+pub(in crate::service) struct TokenCache {
+    verified: BTreeMap<[u8; 32], Arc<VerifiedToken>>,
+    insertion_order: VecDeque<[u8; 32]>,
 }
 
-impl Tokens {
-    fn insert(&mut self, hash: [u8; 32], token: Arc<SignedIn>) {
+impl TokenCache {
+    fn insert(&mut self, hash: [u8; 32], token: Arc<VerifiedToken>) {
         if self.verified.insert(hash, token).is_none() {
-            self.order.push_back(hash);
+            self.insertion_order.push_back(hash);
         }
-        if self.order.len() > TOKENS_MAX
-            && let Some(oldest) = self.order.pop_front()
+        if self.insertion_order.len() > CACHED_TOKENS_MAX
+            && let Some(oldest) = self.insertion_order.pop_front()
         {
             self.verified.remove(&oldest);
         }
@@ -119,10 +120,10 @@ impl<E: Env> Service<E> {
         let now_ms = self.now_ms();
         self.check_period(signed_in.expires_ms, now_ms)?;
         if signed_in.device_expires_ms != 0 && now_ms >= signed_in.device_expires_ms {
-            return Err(expired("device", signed_in.device_expires_ms, now_ms));
+            return Err(expired_failure("device", signed_in.device_expires_ms, now_ms));
         }
-        let role = self.standing(&signed_in.user, signed_in.device).await?;
-        let SignedIn { user, device, expires_ms, .. } = &*signed_in;
+        let role = self.check_active(&signed_in.user, signed_in.device).await?;
+        let VerifiedToken { user, device, expires_ms, .. } = &*signed_in;
         Ok(Caller::User { handle: user.clone(), device: *device, role, expires_ms: *expires_ms })
     }
 
@@ -131,10 +132,11 @@ impl<E: Env> Service<E> {
         self.check_running()?;
         let Caller::User { handle, device, expires_ms, .. } = caller else { return Ok(()) };
         self.check_period(*expires_ms, self.now_ms())?;
-        self.standing(handle, *device).await.map(drop)
+        self.check_active(handle, *device).await.map(drop)
     }
 
-    /// The caller of an open stream after a new sign-in, which must be of the same user and device.
+    /// Authenticates a new token for an open stream, and returns the updated caller. Fails unless the token belongs to
+    /// the same user and device as `caller`.
     pub async fn renewed(&self, caller: &Caller, token: &[u8]) -> Outcome<Caller> {
         let renewed = self.authenticate(token).await?;
         let (user, device) = caller.user()?;
@@ -155,10 +157,10 @@ impl<E: Env> Service<E> {
     pub(in crate::service) async fn reauthenticate_stream(&self, caller: &Caller) -> Outcome<()> {
         self.check_running()?;
         let (user, device) = caller.user()?;
-        self.standing(user, device).await.map(drop)
+        self.check_active(user, device).await.map(drop)
     }
 
-    /// Describes the caller.
+    /// Returns the caller's user, device, role and token expiry.
     pub fn who_am_i(&self, caller: &Caller) -> Outcome<WhoAmIResponse> {
         let node_id = self.node().0;
         Ok(match caller {
@@ -175,30 +177,31 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// The cluster role of a user whose device is live. A user or device missing locally is looked up again after a
-    /// read barrier before it is refused.
-    pub(in crate::service) async fn standing(&self, user: &Handle, device: DeviceId) -> Outcome<UserRole> {
-        if let Ok(role) = self.local_standing(user, device) {
+    /// Returns a user's cluster role, and fails unless the user and `device` are both active. Before it fails, it
+    /// checks again after a read barrier, because the local replicas may be behind.
+    pub(in crate::service) async fn check_active(&self, user: &Handle, device: DeviceId) -> Outcome<UserRole> {
+        if let Ok(role) = self.check_active_locally(user, device) {
             return Ok(role);
         }
         let shards = self.shards();
         shards.barriers([GroupId::META, shards.of_user(user)]).await?;
-        self.local_standing(user, device)
+        self.check_active_locally(user, device)
     }
 
-    fn local_standing(&self, user: &Handle, device: DeviceId) -> Outcome<UserRole> {
+    fn check_active_locally(&self, user: &Handle, device: DeviceId) -> Outcome<UserRole> {
         let row = self.shards().meta().view(|machine| machine.user(user));
         let row =
             row.ok_or_else(|| Failure::unauthenticated(format!("user {user} is unknown; ask an admin to add it")))?;
         if row.status() != UserStatus::Active {
             return Err(Failure::forbidden(format!("{}; an admin can reinstate it", user_revoked(user))));
         }
-        self.bundle(user, device)?;
+        self.device_bundle(user, device)?;
         Ok(row.role())
     }
 
-    /// The signed bundle of a live device, from the local replica.
-    pub(in crate::service) fn bundle(&self, user: &Handle, device: DeviceId) -> Outcome<Signed> {
+    /// Returns the signed public keys of an active device, from the local replica. Fails if the device is not on the
+    /// user's list.
+    pub(in crate::service) fn device_bundle(&self, user: &Handle, device: DeviceId) -> Outcome<Signed> {
         let shard = self.shards().group(self.shards().of_user(user))?;
         shard.view(|machine| machine.device(user, device)).ok_or_else(|| {
             Failure::unauthenticated(format!(
@@ -207,7 +210,7 @@ impl<E: Env> Service<E> {
         })
     }
 
-    async fn verify_token(&self, token: &[u8]) -> Outcome<SignedIn> {
+    async fn verify_token(&self, token: &[u8]) -> Outcome<VerifiedToken> {
         if token.len() > TOKEN_BYTES_MAX {
             let found = token.len();
             return Err(Failure::unauthenticated(format!(
@@ -229,11 +232,11 @@ impl<E: Env> Service<E> {
     }
 
     /// Verifies the device's and the node's signature against this node's replicas.
-    fn verify_claims(&self, signed: &Signed) -> Outcome<SignedIn> {
+    fn verify_claims(&self, signed: &Signed) -> Outcome<VerifiedToken> {
         let claims: TokenClaims =
             signed.decode_unverified().map_err(|error| Failure::unauthenticated(format!("token: {error}")))?;
-        let (user, device) = named(&claims)?;
-        let bundle: DeviceBundle = self.bundle(&user, device)?.decode_unverified()?;
+        let (user, device) = claimed_user_and_device(&claims)?;
+        let bundle: DeviceBundle = self.device_bundle(&user, device)?.decode_unverified()?;
         let issuer = NodeId(claims.node_id);
         let issuer_key = self.sign_key_of(issuer).ok_or_else(|| {
             Failure::unauthenticated(format!("token: node {} is unknown; sign in again", claims.node_id))
@@ -245,14 +248,14 @@ impl<E: Env> Service<E> {
         // The bound holds even if a node has countersigned a longer lifetime.
         super::sign_in::check_lifetime(claims.issued_ms, claims.expires_ms)?;
         let expires_ms = claims.expires_ms;
-        Ok(SignedIn { user, device, device_expires_ms: bundle.expires_ms, expires_ms, issuer, issuer_key })
+        Ok(VerifiedToken { user, device, device_expires_ms: bundle.expires_ms, expires_ms, issuer, issuer_key })
     }
 
-    /// Checks that a token has not expired, and that it ends within the longest lifetime. Devices sign the period that a
-    /// node names, so a token from a node whose time was ahead would otherwise work until that time has come.
+    /// Checks that a token has not expired, and that its expiry is at most the maximum lifetime away. Devices sign the
+    /// period that a node names, so a token from a node whose clock was ahead would otherwise stay valid for too long.
     fn check_period(&self, expires_ms: u64, now_ms: u64) -> Outcome<()> {
         if now_ms >= expires_ms {
-            return Err(expired("token", expires_ms, now_ms));
+            return Err(expired_failure("token", expires_ms, now_ms));
         }
         let lifetime_ms = TOKEN_LIFETIME_MAX.as_millis() as u64;
         let starts_ms = expires_ms.saturating_sub(lifetime_ms + ISSUER_AHEAD_MS_MAX);
@@ -272,23 +275,23 @@ impl<E: Env> Service<E> {
         self.shards().meta().view(|machine| machine.node(node)).map(|node| node.sign_key)
     }
 
-    fn tokens(&self) -> parking_lot::MutexGuard<'_, Tokens> {
+    fn tokens(&self) -> parking_lot::MutexGuard<'_, TokenCache> {
         self.inner.tokens.lock()
     }
 }
 
 /// The user and device named in the claims.
-pub(in crate::service) fn named(claims: &TokenClaims) -> Outcome<(Handle, DeviceId)> {
+pub(in crate::service) fn claimed_user_and_device(claims: &TokenClaims) -> Outcome<(Handle, DeviceId)> {
     let malformed = |error| Failure::unauthenticated(format!("token: {error}"));
     Ok((claims.user.parse().map_err(malformed)?, DeviceId::from_bytes(&claims.device_id).map_err(malformed)?))
 }
 
 fn unverified_user(claims: &Signed) -> Outcome<Handle> {
     let claims = claims.decode_unverified().map_err(|error| Failure::unauthenticated(format!("token: {error}")))?;
-    named(&claims).map(|(user, _)| user)
+    claimed_user_and_device(&claims).map(|(user, _)| user)
 }
 
-fn expired(what: &str, expires_ms: u64, now_ms: u64) -> Failure {
+fn expired_failure(what: &str, expires_ms: u64, now_ms: u64) -> Failure {
     let ago = now_ms - expires_ms;
     Failure::unauthenticated(format!("{what} expired {ago} ms ago by this node's clock; sign in again"))
 }

@@ -13,7 +13,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use crate::service::permit::{Action, Wanted};
+use crate::service::permit::{Action, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
@@ -65,8 +65,8 @@ impl<E: Env> Service<E> {
         request: GetRoomCreationRequest,
     ) -> Outcome<GetRoomCreationResponse> {
         let root = fingerprint("root", &request.root)?;
-        let wanted = Wanted::of(request.room.as_ref())?;
-        let permit = match self.permit_now(caller, &wanted, Action::Find).await {
+        let wanted = RoomLookup::of(request.room.as_ref())?;
+        let permit = match self.linearizable_permit(caller, &wanted, Action::Find).await {
             Err(hidden) if hidden.code == ErrorCode::RoomNotFound => {
                 let admin = self.admin_permit(caller, "certify a room").await.ok();
                 admin.and_then(|admin| self.operator_permit(admin, &wanted)).ok_or(hidden)?
@@ -83,7 +83,7 @@ impl<E: Env> Service<E> {
         Ok(GetRoomCreationResponse { creation: Some(creation), creator: Some(certificates) })
     }
 
-    /// Lists the certificates that a page of users lack.
+    /// Lists the users whose key or rights are not certified, among one page of users.
     pub async fn list_uncertified(
         &self,
         caller: &Caller,
@@ -97,7 +97,8 @@ impl<E: Env> Service<E> {
             let users = machine.users(after.as_ref(), size + 1);
             users.into_iter().map(|user| (machine.missing_certificate(&user), user.handle)).collect()
         });
-        let is_more = check::cut(&mut page, size, |(missing, _)| missing.as_ref().map_or(0, Message::encoded_len));
+        let is_more =
+            check::truncate_to_page(&mut page, size, |(missing, _)| missing.as_ref().map_or(0, Message::encoded_len));
         let next_page_token = page.last().filter(|_| is_more).map_or(String::new(), |(_, user)| user.clone());
         Ok(ListUncertifiedResponse {
             missing: page.into_iter().filter_map(|(missing, _)| missing).collect(),
@@ -113,7 +114,7 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// A field with a fingerprint, which may be empty.
+/// Parses an optional 32-byte fingerprint from a request field; `None` if the field is empty.
 fn fingerprint(field: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {
     if bytes.is_empty() {
         return Ok(None);

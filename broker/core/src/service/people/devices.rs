@@ -29,9 +29,10 @@ impl<E: Env> Service<E> {
         let (index, version) = self.put_devices(user, list, &request.bundles).await?;
         let mut missing = Vec::new();
         if self.ended_devices(user) != before {
-            missing = self.unconfirmed(&[GroupPosition { group: self.shards().of_user(user).0, index }]).await;
+            missing =
+                self.wait_for_confirmations(&[GroupPosition { group: self.shards().of_user(user).0, index }]).await;
         }
-        missing.extend(self.follow_applied(user).await);
+        missing.extend(self.rotate_epochs_if_pending(user).await);
         Ok(PublishDeviceListResponse { version, missing })
     }
 
@@ -66,8 +67,9 @@ impl<E: Env> Service<E> {
         signed.and_then(|signed| signed.decode_unverified::<DeviceList>().ok()).unwrap_or_default().ended
     }
 
-    /// The refusal of a device that is not live, with the reason.
-    pub(in crate::service) fn not_live(&self, user: &Handle, device: DeviceId) -> Failure {
+    /// Builds the failure for a sign-in by a device that is not on its user's device list. The message says whether the
+    /// device was revoked, retired or never listed.
+    pub(in crate::service) fn inactive_device_failure(&self, user: &Handle, device: DeviceId) -> Failure {
         let ended = self.ended_devices(user);
         let replaced = self.known_user(user).ok().filter(|user| user.key_change.is_some());
         let message = match ended.iter().find(|ended| ended.device_id == device.0[..]).map(EndedDevice::reason) {
@@ -77,7 +79,10 @@ impl<E: Env> Service<E> {
             Some(_) => format!("{SIGN_IN_DEVICE} {device} of user {user} was retired{DEVICE_ENDED}"),
             None => match replaced {
                 Some(owner) => {
-                    format!("{SIGN_IN_DEVICE} {device} is not on the device list of user {user}: {}", why(&owner))
+                    format!(
+                        "{SIGN_IN_DEVICE} {device} is not on the device list of user {user}: {}",
+                        explain_key_change(&owner)
+                    )
                 }
                 None => format!(
                     "{SIGN_IN_DEVICE} {device} is not on the device list of user {user}; publish a device list that \
@@ -98,7 +103,7 @@ impl<E: Env> Service<E> {
     ) -> Outcome<(u64, u64)> {
         let user_key = self.known_user(user)?.user_key;
         let put = DeviceListPut { device_list: Some(list.clone()), bundles: bundles.to_vec() };
-        self.admit_list(user, &user_key, &put)?;
+        self.check_device_list(user, &user_key, &put)?;
         let shard = self.shards().of_user(user);
         let is_attached = self.shards().group(shard)?.view(|machine| machine.devices(user)).is_some();
         if !is_attached {
@@ -111,8 +116,9 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Refuses what `apply` would refuse in any state; checks against the newest list are left to `apply`.
-    fn admit_list(&self, user: &Handle, user_key: &[u8], put: &DeviceListPut) -> Outcome<()> {
+    /// Rejects an invalid device list before it costs a log entry. Checks that depend on the newest stored list are
+    /// left to the state machine.
+    fn check_device_list(&self, user: &Handle, user_key: &[u8], put: &DeviceListPut) -> Outcome<()> {
         let cluster = self.inner.parts.identity.cluster;
         if let Some(list) = &put.device_list {
             list.verify::<DeviceList>(cluster, &[user_key])?;
@@ -126,7 +132,7 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// A user, from the local replica.
+    /// Returns a user from the local replica of meta, or fails with `UserNotFound`.
     pub(in crate::service) fn known_user(&self, user: &Handle) -> Outcome<User> {
         let row = self.shards().meta().view(|machine| machine.user(user));
         row.ok_or_else(|| {
@@ -136,7 +142,7 @@ impl<E: Env> Service<E> {
 }
 
 /// Explains why devices of a user's earlier key cannot sign in.
-fn why(user: &User) -> String {
+fn explain_key_change(user: &User) -> String {
     let change = user.key_change.as_ref().and_then(|proof| proof.change.as_ref());
     let change: KeyChange = change.and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default();
     format!(

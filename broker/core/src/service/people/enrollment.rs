@@ -1,5 +1,5 @@
-//! Relays letters between a new host and the admin's program that made its join token. Nodes cannot read them, and
-//! keep them for seconds: both sides ask repeatedly.
+//! Relays the messages between a new host and the admin's program that created its join token. Nodes cannot read these
+//! messages, and keep them for only seconds, because both sides poll.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,18 +10,18 @@ use unibus_raft_store::env::{Env, Instant, InstantOf, now};
 
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Time for which a token stays usable after its maker last asked.
-const ATTENDED: Duration = Duration::from_secs(10);
-/// Most tokens in use at the same time; more is a mistake in a script.
-const TOKENS_MAX: usize = 16;
+/// A join token stays usable for this long after the program that created it last polled.
+const TOKEN_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of join tokens in use at the same time. More would be a mistake in a script.
+const JOIN_TOKENS_MAX: usize = 16;
 const APPLICATION_BYTES_MAX: usize = 16 << 10;
 const ADMISSION_BYTES_MAX: usize = 256 << 10;
 
-/// The tokens in use, by id.
+/// The join tokens that are in use, by token id.
 pub(in crate::service) struct Enrollments<E: Env>(BTreeMap<[u8; 16], Enrollment<E>>);
 
 struct Enrollment<E: Env> {
-    attended: InstantOf<E>,
+    last_polled_at: InstantOf<E>,
     application: Option<Letter>,
     admission: Option<Letter>,
 }
@@ -33,10 +33,11 @@ impl<E: Env> Default for Enrollments<E> {
 }
 
 impl<E: Env> Service<E> {
-    /// Stores a host's letter, and returns the answer once there is one. The newest letter counts: the maker of the
-    /// token checks who sent it, and that the token makes only one node.
+    /// Stores a new host's application, and returns the admin's answer once there is one. A newer application replaces
+    /// an older one: the program that created the join token checks the sender, and that the token admits only one
+    /// node.
     pub fn enroll(&self, request: EnrollRequest) -> Outcome<EnrollResponse> {
-        let application = letter("application", request.application, APPLICATION_BYTES_MAX)?;
+        let application = checked_letter("application", request.application, APPLICATION_BYTES_MAX)?;
         let mut enrollments = self.enrollments();
         let attended = token_id(&request.token_id).ok().and_then(|id| enrollments.0.get_mut(&id));
         let attended = attended.ok_or_else(|| {
@@ -50,7 +51,8 @@ impl<E: Env> Service<E> {
         Ok(EnrollResponse { admission: attended.admission.clone() })
     }
 
-    /// Returns the host's letter to the maker of a token, and stores the maker's answer.
+    /// Serves the program that created a join token: keeps the token usable, stores the program's answer, and returns
+    /// the new host's application if there is one.
     pub async fn attend_enrollment(
         &self,
         caller: &Caller,
@@ -58,25 +60,27 @@ impl<E: Env> Service<E> {
     ) -> Outcome<AttendEnrollmentResponse> {
         self.admin_permit(caller, "serve a join token").await?;
         let id = token_id(&request.token_id)?;
-        let admission = request.admission.map(|admission| letter("admission", Some(admission), ADMISSION_BYTES_MAX));
+        let admission =
+            request.admission.map(|admission| checked_letter("admission", Some(admission), ADMISSION_BYTES_MAX));
         let admission = admission.transpose()?;
         let mut enrollments = self.enrollments();
-        if enrollments.0.len() >= TOKENS_MAX && !enrollments.0.contains_key(&id) {
+        if enrollments.0.len() >= JOIN_TOKENS_MAX && !enrollments.0.contains_key(&id) {
             return Err(Failure::invalid(format!(
-                "create a join token: this node has reached its limit of {TOKENS_MAX} active tokens; stop the \
+                "create a join token: this node has reached its limit of {JOIN_TOKENS_MAX} active tokens; stop the \
                  `unibusctl node join-token create` commands that are still waiting for hosts"
             )));
         }
-        let attended = now::<E>();
-        let enrollment = enrollments.0.entry(id).or_insert(Enrollment { attended, application: None, admission: None });
-        (enrollment.attended, enrollment.admission) = (attended, admission);
+        let last_polled_at = now::<E>();
+        let enrollment =
+            enrollments.0.entry(id).or_insert(Enrollment { last_polled_at, application: None, admission: None });
+        (enrollment.last_polled_at, enrollment.admission) = (last_polled_at, admission);
         Ok(AttendEnrollmentResponse { application: enrollment.application.clone() })
     }
 
-    /// The tokens in use; expired ones are removed first.
+    /// Locks the join tokens that are in use, after removing the expired ones.
     fn enrollments(&self) -> MutexGuard<'_, Enrollments<E>> {
         let mut enrollments = self.inner.enrollments.lock();
-        enrollments.0.retain(|_, enrollment| enrollment.attended.elapsed() < ATTENDED);
+        enrollments.0.retain(|_, enrollment| enrollment.last_polled_at.elapsed() < TOKEN_IDLE_TIMEOUT);
         enrollments
     }
 }
@@ -86,7 +90,7 @@ fn token_id(bytes: &[u8]) -> Outcome<[u8; 16]> {
     bytes.try_into().map_err(wrong)
 }
 
-fn letter(what: &str, letter: Option<Letter>, bytes_max: usize) -> Outcome<Letter> {
+fn checked_letter(what: &str, letter: Option<Letter>, bytes_max: usize) -> Outcome<Letter> {
     let letter = letter.ok_or_else(|| Failure::invalid(format!("{what}: not set, expected a Letter message")))?;
     let found = letter.payload.len() + letter.mac.len();
     match found > bytes_max {

@@ -1,8 +1,9 @@
 //! Fences: a change in meta that takes access away is also written into the log of each shard. Entries committed
 //! there after it do not reach the user who lost access, on any node, however far behind that node is.
 //!
-//! The caller is answered when each node has confirmed that it has applied the change, or could not have served
-//! anything newer for the length of a lease; the answer names the latter nodes.
+//! The caller is answered once each node has confirmed that it has applied the change, or after the duration of a
+//! lease, when a node that has not can no longer serve anything newer. The answer names the nodes that have not
+//! confirmed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,14 +23,14 @@ use unibus_raft_store::mutants;
 use crate::service::{Failure, Service};
 use crate::shard::propose::node_error;
 
-/// Pause before a node that could not be asked is asked again.
-const RETRY: Duration = Duration::from_millis(50);
-/// Most changes of access in one round of the reconciler.
-const LOOK: usize = 256;
+/// Pause before a node that has not confirmed a change of access is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of interrupted changes of access that one round of the reconciler resumes.
+const FENCES_PER_ROUND_MAX: usize = 256;
 
 impl<E: Env> Service<E> {
-    /// Writes a principal's current access from meta to every shard. Returns descriptions of the places where it does
-    /// not hold yet.
+    /// Writes a principal's current access rights from meta to every shard. Returns a message for each shard or node
+    /// where they are not yet in effect.
     pub(in crate::service) async fn fence(&self, principal: &Principal) -> Vec<String> {
         let known = self.shards().meta().view(|machine| machine.access(principal));
         let takes_away = known.grants.is_empty() || known.status == UserStatus::Revoked as i32;
@@ -37,7 +38,7 @@ impl<E: Env> Service<E> {
             return Vec::new();
         }
         let shards = self.shards().ids().filter(|group| !group.is_meta());
-        let told = join_all(shards.map(|shard| self.tell(shard, principal, &known))).await;
+        let told = join_all(shards.map(|shard| self.write_fence(shard, principal, &known))).await;
         let mut missing: Vec<String> = told.iter().filter_map(|told| told.as_ref().err().cloned()).collect();
         let positions: Vec<GroupPosition> = told.into_iter().filter_map(Result::ok).collect();
         let settles = async {
@@ -47,15 +48,20 @@ impl<E: Env> Service<E> {
                 drop(self.shards().propose(GroupId::META, Command::AccessSettled(settled)).await);
             }
         };
-        let ((), unconfirmed) = join(settles, self.unconfirmed(&positions)).await;
+        let ((), unconfirmed) = join(settles, self.wait_for_confirmations(&positions)).await;
         missing.extend(unconfirmed);
         if let Principal::User(user) = principal {
-            missing.extend(self.follow_revocation(user).await);
+            missing.extend(self.rotate_epochs_after_revocation(user).await);
         }
         missing
     }
 
-    async fn tell(&self, shard: GroupId, principal: &Principal, known: &AccessRow) -> Result<GroupPosition, String> {
+    async fn write_fence(
+        &self,
+        shard: GroupId,
+        principal: &Principal,
+        known: &AccessRow,
+    ) -> Result<GroupPosition, String> {
         let AccessRow { version, status, role, key_fingerprint, grants, user_key } = known.clone();
         let is_home = self.shards().feature_level() >= KEYRINGS_LEVEL
             && matches!(principal, Principal::User(user) if self.shards().of_user(user) == shard);
@@ -71,17 +77,23 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Describes the nodes that have not applied these entries within a lease.
-    pub(in crate::service) async fn unconfirmed(&self, positions: &[GroupPosition]) -> Vec<String> {
+    /// Waits for all nodes to apply the entries at `positions`, for at most the duration of a lease. Returns a message
+    /// for each node that has not confirmed them.
+    pub(in crate::service) async fn wait_for_confirmations(&self, positions: &[GroupPosition]) -> Vec<String> {
         let until = now::<E>() + LEASE;
         // A node that a spare is replacing counts too: it may only be cut off, and still hold a lease.
         let nodes = self.shards().meta().view(|machine| machine.nodes());
         let nodes: Vec<NodeId> = nodes.iter().map(|node| NodeId(node.node_id)).collect();
-        let asked = nodes.into_iter().map(|node| self.confirms(node, positions, until));
+        let asked = nodes.into_iter().map(|node| self.wait_for_confirmation(node, positions, until));
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    async fn confirms(&self, node: NodeId, positions: &[GroupPosition], until: InstantOf<E>) -> Option<String> {
+    async fn wait_for_confirmation(
+        &self,
+        node: NodeId,
+        positions: &[GroupPosition],
+        until: InstantOf<E>,
+    ) -> Option<String> {
         loop {
             let left = until.saturating_duration_since(now::<E>());
             if left.is_zero() {
@@ -101,7 +113,7 @@ impl<E: Env> Service<E> {
             if let Some(Response::Confirmed(_)) = answer {
                 return None;
             }
-            sleep::<E>(RETRY.min(left)).await;
+            sleep::<E>(RETRY_PAUSE.min(left)).await;
         }
     }
 
@@ -111,10 +123,11 @@ impl<E: Env> Service<E> {
         applied.map_or_else(|failure| node_error(&failure), |_| Response::Confirmed(Confirmed {}))
     }
 
-    /// Completes interrupted changes of access. `seen` has the principals that were pending in the last round: only
-    /// those are taken up, as the changing call may still be at work on the others.
+    /// Completes interrupted changes of access. Only those that were already pending in the last round are resumed,
+    /// because the original call may still be working on the others. `seen` holds their principals, and is updated for
+    /// the next round.
     pub(in crate::service) async fn finish_fences(&self, seen: &mut BTreeSet<String>) {
-        let pending = self.shards().meta().view(|machine| machine.pending_access(LOOK));
+        let pending = self.shards().meta().view(|machine| machine.pending_access(FENCES_PER_ROUND_MAX));
         let waiting = pending.iter().map(Principal::to_string).collect();
         for principal in pending.iter().filter(|principal| seen.contains(&principal.to_string())) {
             let missing = self.fence(principal).await;

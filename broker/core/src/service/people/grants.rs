@@ -42,7 +42,7 @@ impl<E: Env> Service<E> {
         check::request_id(&change.request_id)?;
         let principal: Principal = change.principal.parse()?;
         if change.grant.as_ref().is_some_and(|grant| grant.rights().any(|right| right == Right::Backup)) {
-            self.needs_level("the right to back up", BACKUP_RIGHT_LEVEL).await?;
+            self.require_level("the right to back up", BACKUP_RIGHT_LEVEL).await?;
         }
         let (index, reply) = self.shards().propose(GroupId::META, Command::GrantChange(change)).await?;
         self.shards().wait_applied(GroupId::META, index, PROPOSE_PATIENCE).await?;
@@ -80,7 +80,7 @@ impl<E: Env> Service<E> {
             return Ok(ListGrantsResponse { principals: vec![of((principal, row))], next_page_token: String::new() });
         }
         let mut page = meta.view(|machine| machine.access_page(after.as_ref(), size + 1));
-        let is_more = check::cut(&mut page, size, |(_, row)| row.encoded_len());
+        let is_more = check::truncate_to_page(&mut page, size, |(_, row)| row.encoded_len());
         let next_page_token = page.last().filter(|_| is_more).map_or(String::new(), |(last, _)| last.to_string());
         Ok(ListGrantsResponse { principals: page.into_iter().map(of).collect(), next_page_token })
     }

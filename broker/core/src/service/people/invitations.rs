@@ -18,7 +18,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use crate::service::permit::{Action, Permit, Wanted};
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
@@ -44,7 +44,7 @@ impl<E: Env> Service<E> {
         let earlier = self.invited_rooms(&user).await?;
         let put = InvitationPut { request_id, invitation, proof, actor: admin.actor(), origin: self.origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::InvitationPut(put)).await?;
-        self.tell_rooms(&user, earlier).await?;
+        self.record_invitation_in_rooms(&user, earlier).await?;
         Ok(CreateInvitationResponse {})
     }
 
@@ -59,12 +59,13 @@ impl<E: Env> Service<E> {
         self.shards().barrier(GroupId::META).await?;
         let size = PAGE_DEFAULT as usize;
         let mut page = self.shards().meta().view(|machine| machine.invitations(after.as_ref(), size + 1));
-        let is_more = check::cut(&mut page, size, |(_, row)| row.encoded_len());
+        let is_more = check::truncate_to_page(&mut page, size, |(_, row)| row.encoded_len());
         let next_page_token = page.last().filter(|_| is_more).map_or(String::new(), |(user, _)| user.clone());
         Ok(ListInvitationsResponse { invitations: page.into_iter().map(|(_, row)| row).collect(), next_page_token })
     }
 
-    /// Returns an invitation, and to its user the places at which they can join its rooms.
+    /// Returns a user's invitation. The invited user also gets the newest roster event of each room in it, which is
+    /// needed to join that room.
     pub async fn get_invitation(
         &self,
         caller: &Caller,
@@ -90,13 +91,14 @@ impl<E: Env> Service<E> {
         Ok(GetInvitationResponse { invitation: Some(row), heads })
     }
 
-    /// The newest roster event of an invitation's room, unless the invitation's author or the user has lost the room.
+    /// Returns the height and hash of the newest roster event in the room of an invitation; `None` unless `user` is a
+    /// member, or the inviter is still an admin of the room.
     fn roster_head(&self, invitation: &Signed, user: &Handle) -> Option<RosterHead> {
         let invitation: RoomInvitation = invitation.decode_unverified().ok()?;
-        let wanted = Wanted::Id(RoomId::from_bytes(&invitation.room_id).ok()?);
-        let own = self.permit_here(user, &wanted, Action::Find).filter(|permit| permit.member().is_some());
+        let wanted = RoomLookup::Id(RoomId::from_bytes(&invitation.room_id).ok()?);
+        let own = self.local_permit(user, &wanted, Action::Find).filter(|permit| permit.member().is_some());
         let is_member = own.is_some();
-        let inviters = || self.permit_here(&invitation.actor_user.parse().ok()?, &wanted, Action::Oversee);
+        let inviters = || self.local_permit(&invitation.actor_user.parse().ok()?, &wanted, Action::Oversee);
         let row = own.or_else(inviters)?.row;
         Some(RosterHead { room_id: invitation.room_id, height: row.roster_height, hash: row.roster_hash, is_member })
     }
@@ -117,11 +119,11 @@ impl<E: Env> Service<E> {
         let withdraw = InvitationWithdraw { request_id, user, actor: admin.actor(), origin: self.origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::InvitationWithdraw(withdraw)).await?;
         // The withdrawal holds without the rooms: nodes ask meta before they list an invitation or take a wrap for it.
-        self.tell_rooms(&handle, earlier).await.ok();
+        self.record_invitation_in_rooms(&handle, earlier).await.ok();
         Ok(WithdrawInvitationResponse {})
     }
 
-    /// The rooms of a user's invitation, each with its proof.
+    /// Returns the rooms that a user's invitation includes, each with the signed proof of the invitation to that room.
     async fn invited_rooms(&self, user: &Handle) -> Outcome<BTreeMap<RoomId, RoomInvitationProof>> {
         self.shards().barrier(GroupId::META).await?;
         let (row, invitation) = self.shards().meta().view(|machine| machine.invitation(user)).unwrap_or_default();
@@ -137,8 +139,13 @@ impl<E: Env> Service<E> {
         Ok(invitation.rooms.into_iter().filter_map(with_room).collect())
     }
 
-    /// Records a user's invitation in its rooms, and ends it in the other rooms of the earlier one.
-    async fn tell_rooms(&self, user: &Handle, mut earlier: BTreeMap<RoomId, RoomInvitationProof>) -> Outcome<()> {
+    /// Records a user's current invitation in each of its rooms, and removes it from those rooms of the `earlier`
+    /// invitation that it no longer includes.
+    async fn record_invitation_in_rooms(
+        &self,
+        user: &Handle,
+        mut earlier: BTreeMap<RoomId, RoomInvitationProof>,
+    ) -> Outcome<()> {
         if self.shards().feature_level() < INVITEES_LEVEL {
             return Ok(());
         }
@@ -146,7 +153,7 @@ impl<E: Env> Service<E> {
         earlier.extend(current.clone());
         let mut proposals = Vec::new();
         for room in earlier.into_keys() {
-            let Some(shard) = self.shard_for_outsider(&Wanted::Id(room)) else { continue };
+            let Some(shard) = self.shard_for_outsider(&RoomLookup::Id(room)) else { continue };
             let invitation = current.get(&room).cloned();
             let set = InviteeSet { room_id: room.to_bytes(), user: user.to_string(), invitation };
             proposals.push(self.shards().propose_and_see(shard, Command::InviteeSet(set)));
@@ -164,19 +171,22 @@ impl<E: Env> Service<E> {
         failures.find(|failure| !refusals.contains(&failure.code)).map_or(Ok(()), Err)
     }
 
-    /// The id under which wraps for a user's invitation are stored; `None` if it has expired or was withdrawn.
+    /// Returns the stand-in device id under which keyrings are wrapped for an invited user; `None` if the invitation
+    /// has expired or was withdrawn.
     pub(in crate::service) fn invited_reader(&self, user: &Handle) -> Option<DeviceId> {
         let (_, invitation) = self.shards().meta().view(|machine| machine.invitation(user))?;
         (self.now_ms() < invitation.expires_ms).then(|| stand_in_device(&invitation.invitation_key))
     }
 
-    /// The id under which wraps were stored for the invitation that a user has accepted.
+    /// Returns the stand-in device id under which keyrings were wrapped for a user's invitation; `None` unless the user
+    /// has accepted it.
     pub(in crate::service) fn accepted_reader(&self, user: &Handle) -> Option<DeviceId> {
         let (row, invitation) = self.shards().meta().view(|machine| machine.invitation(user))?;
         row.acceptance.map(|_| stand_in_device(&invitation.invitation_key))
     }
 
-    /// The open invitations of a room, each with the id under which its wraps are stored.
+    /// Returns the open invitations to a room, each with the stand-in device id under which keyrings are wrapped for
+    /// it.
     pub(in crate::service) fn invitees(&self, permit: &Permit) -> Outcome<Vec<(RoomInvitationProof, DeviceId)>> {
         let recorded = self.shards().group(permit.shard)?.view(|machine| machine.invitees(permit.room));
         let open = recorded.into_iter().filter_map(|(proof, invitation)| {
@@ -200,14 +210,15 @@ impl<E: Env> Service<E> {
         Ok(AcceptInvitationResponse {})
     }
 
-    /// Refuses an invitation whose device has ended: a thief may have signed it. Meta does not know devices.
+    /// Refuses an invitation if the device that signed it is no longer active, because a thief may have signed it. The
+    /// state machine of meta cannot check this, since devices are stored in the shards.
     async fn check_inviter(&self, row: &StoredInvitation) -> Outcome<()> {
         let signed = check::signed("invitation", &row.invitation)?;
         let proof = row.actor.clone().unwrap_or_default();
         let (invitation, device) = verify_invitation(self.inner.parts.identity.cluster, signed, &proof)?;
         let inviter = check::handle(&invitation.actor_user)?;
         self.shards().barrier(self.shards().of_user(&inviter)).await?;
-        self.bundle(&inviter, device).map(drop).map_err(|failure| match failure.code {
+        self.device_bundle(&inviter, device).map(drop).map_err(|failure| match failure.code {
             ErrorCode::Unauthenticated => {
                 Failure::forbidden(format!("the invitation is void: the device of {inviter} that made it has ended"))
             }
@@ -219,7 +230,7 @@ impl<E: Env> Service<E> {
     pub(in crate::service) async fn admit_invited(
         &self,
         user: &Handle,
-        room: &Wanted,
+        room: &RoomLookup,
         proof: &RoomInvitationProof,
     ) -> Outcome<GroupId> {
         self.shards().barrier(GroupId::META).await?;

@@ -22,33 +22,33 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::{Env, Instant, now};
 
 use crate::service::check::unexpected;
-use crate::service::permit::{Action, Wanted};
+use crate::service::permit::{Action, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
-/// Longest wait for a letter when reading a mailbox.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+/// Maximum time that a read of an empty mailbox waits for a letter.
+const MAILBOX_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Parts of a request by shard, with their positions in it.
+/// The items of a request, grouped by shard. Each shard has the items' indexes in the request, and the items.
 type ByShard<T> = BTreeMap<GroupId, (Vec<usize>, Vec<T>)>;
 
 impl<E: Env> Service<E> {
     /// Fills the pool of one-time keys of the caller's device.
     pub async fn publish_keys(&self, caller: &Caller, request: PublishKeysRequest) -> Outcome<PublishKeysResponse> {
         let (user, device) = caller.user()?;
-        let bundle: DeviceBundle = self.bundle(user, device)?.decode_unverified()?;
+        let bundle: DeviceBundle = self.device_bundle(user, device)?.decode_unverified()?;
         let cluster = self.inner.parts.identity.cluster;
         for signed in request.one_time_keys.iter().chain(&request.fallback_key) {
             signed.verify::<OneTimeKey>(cluster, &[&bundle.ed25519_key])?;
         }
         let PublishKeysRequest { one_time_keys, fallback_key, replace, reads_keyrings } = request;
         let reads_keyrings = reads_keyrings && self.enable_keyrings().await?;
-        let device = Some(name(user, device));
+        let device = Some(device_name(user, device));
         let publish = KeysPublish { device, one_time_keys, fallback_key, replace, reads_keyrings };
         match self.shards().propose_and_see(self.shards().of_user(user), Command::KeysPublish(publish)).await? {
             (_, Reply::Keys(reply)) if reads_keyrings => Ok(reply),
             (_, Reply::Keys(reply)) => {
                 // Writers must learn that this device needs letters. The leader of meta completes what is missing.
-                self.follow_applied(user).await;
+                self.rotate_epochs_if_pending(user).await;
                 Ok(reply)
             }
             (_, other) => Err(unexpected("publish keys", &other)),
@@ -65,11 +65,12 @@ impl<E: Env> Service<E> {
             devices.iter().map(|device| ClaimedKey { device: Some(device.clone()), key: None }).collect();
         let parts = self.by_shard(devices, |device| Some(device))?;
         let users = parts.values().flat_map(|(_, devices)| devices).map(|device| check::handle(&device.user));
-        let met = self.who_meets(caller, room.as_ref(), users.collect::<Outcome<_>>()?).await?;
+        let met = self.users_sharing_room(caller, room.as_ref(), users.collect::<Outcome<_>>()?).await?;
         let claims = parts.into_iter().map(|(shard, (places, devices))| {
             let of_met = places.into_iter().zip(devices).filter(|(_, device)| met.contains(&device.user));
             let (places, devices): (Vec<_>, Vec<_>) = of_met.unzip();
-            let claim = KeysClaim { request_id: request_id.clone(), claimant: Some(name(user, device)), devices };
+            let claim =
+                KeysClaim { request_id: request_id.clone(), claimant: Some(device_name(user, device)), devices };
             async move {
                 if claim.devices.is_empty() {
                     return Ok(Vec::new());
@@ -84,8 +85,9 @@ impl<E: Env> Service<E> {
         Ok(ClaimKeysResponse { keys })
     }
 
-    /// Those of `users` that share the room with the caller, and the caller if it is one of them.
-    async fn who_meets(
+    /// Returns those of `users` who have access to `room`, as the caller must too. The caller's own user is always
+    /// kept.
+    async fn users_sharing_room(
         &self,
         caller: &Caller,
         room: Option<&RoomRef>,
@@ -93,21 +95,21 @@ impl<E: Env> Service<E> {
     ) -> Outcome<BTreeSet<String>> {
         let (own, _) = caller.user()?;
         if users.iter().any(|user| user != own) {
-            let wanted = Wanted::of(room)?;
-            let is_in = |user: &Handle| self.permit_here(user, &wanted, Action::Find).is_some();
+            let wanted = RoomLookup::of(room)?;
+            let is_in = |user: &Handle| self.local_permit(user, &wanted, Action::Find).is_some();
             if !is_in(own) || !users.iter().all(is_in) {
                 // This node may not know the room's newest members yet.
-                self.permit_now(caller, &wanted, Action::Find).await?;
+                self.linearizable_permit(caller, &wanted, Action::Find).await?;
             }
             users.retain(|user| user == own || is_in(user));
         }
         Ok(users.iter().map(Handle::to_string).collect())
     }
 
-    /// The newest message that the caller's device has sealed for a room.
+    /// Returns the session id and index of the newest message that the caller's device has encrypted for a room.
     pub async fn last_sealed(&self, caller: &Caller, request: LastSealedRequest) -> Outcome<LastSealedResponse> {
         let (_, device) = caller.user()?;
-        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Find).await?;
+        let permit = self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Find).await?;
         let last = self.shards().group(permit.shard)?.view(|machine| machine.last_sealed(permit.room, device));
         let (session_id, index) = last.unwrap_or_default();
         Ok(LastSealedResponse { session_id, index })
@@ -120,10 +122,10 @@ impl<E: Env> Service<E> {
         let SendMailRequest { request_id, mail, room } = request;
         let parts = self.by_shard(mail, |mail| mail.to.as_ref())?;
         let users = parts.values().flat_map(|(_, mail)| mail).map(|mail| check::handle(addressee(mail)));
-        let met = self.who_meets(caller, room.as_ref(), users.collect::<Outcome<_>>()?).await?;
+        let met = self.users_sharing_room(caller, room.as_ref(), users.collect::<Outcome<_>>()?).await?;
         let sends = parts.into_iter().map(|(shard, (_, mail))| {
             let (mail, strange): (Vec<_>, Vec<_>) = mail.into_iter().partition(|mail| met.contains(addressee(mail)));
-            let send = MailSend { request_id: request_id.clone(), from: Some(name(user, device)), mail };
+            let send = MailSend { request_id: request_id.clone(), from: Some(device_name(user, device)), mail };
             async move {
                 if send.mail.is_empty() {
                     return Ok(strange.into_iter().map(undeliverable).collect());
@@ -145,7 +147,7 @@ impl<E: Env> Service<E> {
         let (user, device) = caller.user()?;
         let shard = self.shards().of_user(user);
         self.shards().barrier(shard).await?;
-        let deadline = now::<E>() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
+        let deadline = now::<E>() + Duration::from_millis(request.wait_ms.into()).min(MAILBOX_WAIT_MAX);
         let replica = self.shards().group(shard)?;
         loop {
             let (applied, time_ms) = (replica.status().applied_index, self.now_ms());
@@ -162,7 +164,7 @@ impl<E: Env> Service<E> {
     /// Removes letters from the mailbox of the caller's device.
     pub async fn take_mail(&self, caller: &Caller, request: TakeMailRequest) -> Outcome<TakeMailResponse> {
         let (user, device) = caller.user()?;
-        let taken = MailTaken { device: Some(name(user, device)), up_to: request.up_to };
+        let taken = MailTaken { device: Some(device_name(user, device)), up_to: request.up_to };
         self.shards().propose(self.shards().of_user(user), Command::MailTaken(taken)).await?;
         Ok(TakeMailResponse {})
     }
@@ -185,7 +187,7 @@ impl<E: Env> Service<E> {
         let (user, _) = caller.user()?;
         let PutBackupRequest { version, keys } = request;
         if keys.iter().any(|key| key.is_keyring) {
-            self.needs_level("keyrings in a key backup", KEYRINGS_LEVEL).await?;
+            self.require_level("keyrings in a key backup", KEYRINGS_LEVEL).await?;
         }
         let put = Command::BackupPut(BackupPut { user: user.to_string(), version, keys });
         self.shards().propose(self.shards().of_user(user), put).await?;
@@ -219,7 +221,8 @@ impl<E: Env> Service<E> {
         Ok(found.unwrap_or_default())
     }
 
-    /// Splits a list by the shards of the devices' users, with the positions in the list.
+    /// Groups the items of a request by the shard of each item's user, keeping their indexes. `device` returns the
+    /// device that an item names.
     fn by_shard<T>(&self, all: Vec<T>, device: impl Fn(&T) -> Option<&DeviceName>) -> Outcome<ByShard<T>> {
         if all.is_empty() || all.len() > DEVICES_PER_REQUEST_MAX {
             let found = all.len();
@@ -246,6 +249,6 @@ fn undeliverable(mail: OutgoingMail) -> Undelivered {
     Undelivered { to: mail.to, code: ErrorCode::DeviceNotFound.as_str().into() }
 }
 
-fn name(user: &Handle, device: DeviceId) -> DeviceName {
+fn device_name(user: &Handle, device: DeviceId) -> DeviceName {
     DeviceName { user: user.to_string(), device_id: device.to_bytes() }
 }

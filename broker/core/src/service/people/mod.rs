@@ -1,4 +1,4 @@
-//! Users and their devices: sign-ins, keys, grants, and the end of an access.
+//! The API for users and their devices: sign-ins, keys, grants, invitations and revocations.
 
 pub(super) mod audit;
 pub mod auth;

@@ -24,16 +24,17 @@ use super::challenges::{Challenges, Nonce};
 use crate::service::{Failure, Outcome, Service, check};
 use crate::shard::propose::node_error;
 
-/// Most time by which a client's clock may be ahead: it got this node's time with the challenge.
+/// Maximum time by which the start of a requested token may be ahead of this node's clock. It can be short, because the
+/// client got this node's time with the challenge.
 const CLAIMS_AHEAD_MS_MAX: u64 = 5 * CLOCK_SKEW_MAX.as_millis() as u64;
 
-/// Most concurrent sign-ins that wait for other nodes: their callers are not authenticated yet, and the links carry
-/// proposals too.
-pub(in crate::service) const ELSEWHERE_MAX: usize = 32;
-/// Time limit for another node's decision. A first sign-in waits for a log entry.
-const ELSEWHERE_PATIENCE: Duration = Duration::from_secs(5);
-/// Retry hint when too many wait.
-const ELSEWHERE_HINT: Duration = Duration::from_millis(200);
+/// Maximum number of sign-ins that this node forwards to other nodes at the same time. Their callers are not
+/// authenticated yet, and the same links carry proposals.
+pub(in crate::service) const FORWARDED_SIGN_INS_MAX: usize = 32;
+/// Timeout for a sign-in that is forwarded to another node. A device's first sign-in waits for a log entry there.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Retry delay suggested to a client when too many sign-ins are being forwarded to other nodes.
+const FORWARD_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl<E: Env> Service<E> {
     /// Issues a nonce to sign, good for one sign-in within a minute.
@@ -41,12 +42,12 @@ impl<E: Env> Service<E> {
         self.challenge_for(None)
     }
 
-    /// Like [`challenge`](Self::challenge), for a caller of whom only the source is known yet.
+    /// Like [`challenge`](Self::challenge), but counts the nonce towards the limit of the client's source address.
     pub fn challenge_for(&self, source: Option<IpAddr>) -> Outcome<ChallengeResponse> {
         self.check_running()?;
         let mut nonce = Nonce::default();
         self.inner.parts.env.rng().fill(&mut nonce);
-        self.challenges().give(now::<E>(), nonce, source);
+        self.challenges().issue(now::<E>(), nonce, source);
         Ok(ChallengeResponse {
             nonce: Bytes::copy_from_slice(&nonce),
             cluster_id: self.inner.parts.identity.cluster.to_bytes(),
@@ -56,13 +57,13 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// Exchanges claims over a nonce for a token. The node that issued the nonce decides, so that it is used only
-    /// once; behind a load balancer that is often not the node that the client talks to. The nonce is used up first,
-    /// whatever the result.
+    /// Verifies a device's signed claims, which contain a challenge's nonce, and returns a token. The request is
+    /// forwarded to the node that issued the nonce, so that the nonce is used only once; behind a load balancer, that
+    /// is often another node. The nonce is consumed even if the sign-in fails.
     pub async fn sign_in(&self, request: SignInRequest) -> Outcome<SignInResponse> {
-        let signed_in = match self.giver(&request) {
-            Some(giver) => self.exchange_at(giver, request).await,
-            None => self.exchange(request).await,
+        let signed_in = match self.challenge_issuer(&request) {
+            Some(giver) => self.forward_sign_in(giver, request).await,
+            None => self.sign_in_locally(request).await,
         };
         match &signed_in {
             // The first sign-in of a device starts like this.
@@ -72,14 +73,15 @@ impl<E: Env> Service<E> {
         signed_in
     }
 
-    /// The other node that issued the nonce, according to the claims.
-    fn giver(&self, request: &SignInRequest) -> Option<NodeId> {
+    /// Returns the peer that issued the request's nonce, according to its claims; `None` if that is this node or no
+    /// peer.
+    fn challenge_issuer(&self, request: &SignInRequest) -> Option<NodeId> {
         let claims: TokenClaims = request.claims.as_ref()?.decode_unverified().ok()?;
         let giver = NodeId(claims.node_id);
         (giver != self.node() && self.shards().peers().link(giver).is_some()).then_some(giver)
     }
 
-    async fn exchange_at(&self, giver: NodeId, request: SignInRequest) -> Outcome<SignInResponse> {
+    async fn forward_sign_in(&self, giver: NodeId, request: SignInRequest) -> Outcome<SignInResponse> {
         self.check_running()?;
         let name = self.name_of(giver);
         if self.shards().feature_level() < FORWARDED_SIGN_INS_LEVEL {
@@ -88,13 +90,13 @@ impl<E: Env> Service<E> {
                  versions; sign in at {name}, or ask for a new challenge from this node"
             )));
         }
-        let _permit = self.inner.sign_ins_elsewhere.try_acquire().map_err(|_| {
+        let _permit = self.inner.forwarded_sign_in_permits.try_acquire().map_err(|_| {
             let message = format!(
                 "sign-in: this node must forward the sign-in to {name}, which issued the challenge, but \
-                 {ELSEWHERE_MAX} sign-ins are already waiting for other nodes, which is the limit; try again, or \
-                 sign in directly at {name}"
+                 {FORWARDED_SIGN_INS_MAX} sign-ins are already waiting for other nodes, which is the limit; try again, \
+                 or sign in directly at {name}"
             );
-            Failure::new(ErrorCode::Overloaded, message).after(ELSEWHERE_HINT)
+            Failure::new(ErrorCode::Overloaded, message).after(FORWARD_RETRY_DELAY)
         })?;
         let link = self.shards().peers().link(giver).ok_or_else(|| {
             Failure::unauthenticated(format!(
@@ -102,7 +104,7 @@ impl<E: Env> Service<E> {
                  challenge, and sign in again"
             ))
         })?;
-        match link.request::<E>(Request::SignIn(request), ELSEWHERE_PATIENCE).await {
+        match link.request::<E>(Request::SignIn(request), FORWARD_TIMEOUT).await {
             Ok(Response::SignedIn(signed_in)) => Ok(signed_in),
             Ok(Response::Error(error)) => {
                 Err(Failure::new(error.code.parse().unwrap_or(ErrorCode::Internal), error.message))
@@ -118,12 +120,12 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Decides on a sign-in for another node.
+    /// Handles a sign-in that another node has forwarded, because this node issued its challenge.
     pub(in crate::service) async fn serve_sign_in(&self, request: SignInRequest) -> Response {
-        self.exchange(request).await.map_or_else(|failure| node_error(&failure), Response::SignedIn)
+        self.sign_in_locally(request).await.map_or_else(|failure| node_error(&failure), Response::SignedIn)
     }
 
-    async fn exchange(&self, request: SignInRequest) -> Outcome<SignInResponse> {
+    async fn sign_in_locally(&self, request: SignInRequest) -> Outcome<SignInResponse> {
         self.check_running()?;
         let signed = check::signed("claims", &request.claims)?;
         let claims: TokenClaims = signed.decode_unverified()?;
@@ -136,7 +138,7 @@ impl<E: Env> Service<E> {
         }
         let (user, device) = self.check_claims(&claims)?;
         self.check_user(&user).await?;
-        if request.device_list.is_some() && self.bundle(&user, device).is_err() {
+        if request.device_list.is_some() && self.device_bundle(&user, device).is_err() {
             self.check_first_list(&user, device, signed, &request)?;
             self.put_first_list(&user, &request).await?;
         }
@@ -145,7 +147,7 @@ impl<E: Env> Service<E> {
     }
 
     fn check_claims(&self, claims: &TokenClaims) -> Outcome<(Handle, DeviceId)> {
-        let named = auth::named(claims)?;
+        let named = auth::claimed_user_and_device(claims)?;
         if claims.node_id != self.node().0 {
             let (found, own) = (claims.node_id, self.node());
             return Err(Failure::unauthenticated(format!(
@@ -183,8 +185,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Checks the device list of a first sign-in. Only the holder of a listed device's key may cost the cluster a log
-    /// entry; lists and bundles are public, so having them proves nothing.
+    /// Checks that a first sign-in is signed by the device whose bundle it carries. Only the holder of that device's
+    /// key may cause a log entry; device lists and bundles are public, so presenting them proves nothing.
     fn check_first_list(
         &self,
         user: &Handle,
@@ -214,11 +216,11 @@ impl<E: Env> Service<E> {
     }
 
     async fn device_or_barrier(&self, user: &Handle, device: DeviceId) -> Outcome<DeviceBundle> {
-        let bundle = match self.bundle(user, device) {
+        let bundle = match self.device_bundle(user, device) {
             Ok(bundle) => bundle,
             Err(_) => {
                 self.shards().barrier(self.shards().of_user(user)).await?;
-                self.bundle(user, device).map_err(|_| self.not_live(user, device))?
+                self.device_bundle(user, device).map_err(|_| self.inactive_device_failure(user, device))?
             }
         };
         Ok(bundle.decode_unverified()?)
@@ -248,7 +250,7 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Checks that a token ends after it starts, and within the bound.
+/// Checks that a token expires after it was issued, and that its lifetime does not exceed the maximum.
 pub(in crate::service) fn check_lifetime(issued_ms: u64, expires_ms: u64) -> Outcome<()> {
     let longest = TOKEN_LIFETIME_MAX.as_millis() as u64;
     match expires_ms.checked_sub(issued_ms) {

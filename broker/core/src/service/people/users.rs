@@ -39,7 +39,8 @@ impl<E: Env> Service<E> {
             actor: admin.actor(),
             origin: self.origin(admin),
         };
-        let Changed { index: applied_index, user, created, .. } = self.change(Command::UserAdd(add)).await?;
+        let UserChangeResult { index: applied_index, user, created, .. } =
+            self.commit_user_command(Command::UserAdd(add)).await?;
         if let Some(list) = &request.device_list {
             self.put_devices(&handle, list, &request.bundles).await?;
         }
@@ -61,7 +62,7 @@ impl<E: Env> Service<E> {
         let after: Option<Handle> = check::page_token(&request.page_token)?;
         self.shards().barrier(GroupId::META).await?;
         let mut users = self.shards().meta().view(|machine| machine.users(after.as_ref(), size + 1));
-        let is_more = check::cut(&mut users, size, Message::encoded_len);
+        let is_more = check::truncate_to_page(&mut users, size, Message::encoded_len);
         let next_page_token = users.last().filter(|_| is_more).map_or(String::new(), |last| last.handle.clone());
         Ok(ListUsersResponse { users, next_page_token })
     }
@@ -107,7 +108,7 @@ impl<E: Env> Service<E> {
                 change.actor_user
             )));
         }
-        self.needs_level("change the key of a user", REKEY_LEVEL).await?;
+        self.require_level("change the key of a user", REKEY_LEVEL).await?;
         let request_id = request.request_id;
         let rekey = UserRekey {
             request_id: request_id.clone(),
@@ -115,9 +116,9 @@ impl<E: Env> Service<E> {
             actor: admin.actor(),
             origin: self.origin(admin),
         };
-        let Changed { missing, .. } = self.change(Command::UserRekey(rekey)).await?;
+        let UserChangeResult { missing, .. } = self.commit_user_command(Command::UserRekey(rekey)).await?;
         // The devices of the old key have ended: the user may sign in with the new key.
-        let request_id = second_id(&request_id);
+        let request_id = reinstate_request_id(&request_id);
         let answer = self.reinstate_user(caller, ReinstateUserRequest { request_id, handle: change.user }).await;
         let (user, _) = answer.map_err(|failure| {
             let what = "the key was changed, but the user stays revoked until `unibusctl user reinstate` succeeds";
@@ -126,7 +127,8 @@ impl<E: Env> Service<E> {
         Ok(RekeyUserResponse { user: Some(user), missing })
     }
 
-    /// Fails while the user's shard lists devices of a replaced key: they could sign in again.
+    /// Fails while the user's shard still lists the devices of a replaced user key, because reinstating the user would
+    /// let those devices sign in again.
     async fn check_rekeyed(&self, handle: &Handle) -> Outcome<()> {
         self.shards().barrier(GroupId::META).await?;
         let user = self.known_user(handle)?;
@@ -165,10 +167,10 @@ impl<E: Env> Service<E> {
         check::request_id(&request_id)?;
         let (role, status) = (role.into(), status.into());
         let change = UserChange { request_id, handle, role, status, actor: admin.actor(), origin: self.origin(admin) };
-        self.change(Command::UserChange(change)).await.map(|changed| (changed.user, changed.missing))
+        self.commit_user_command(Command::UserChange(change)).await.map(|changed| (changed.user, changed.missing))
     }
 
-    async fn change(&self, command: Command) -> Outcome<Changed> {
+    async fn commit_user_command(&self, command: Command) -> Outcome<UserChangeResult> {
         // An earlier change may not hold everywhere yet, and a retry reports that.
         let asks_again = matches!(command, Command::UserChange(_) | Command::UserRekey(_));
         let (index, reply) = self.shards().propose(GroupId::META, command).await?;
@@ -180,24 +182,24 @@ impl<E: Env> Service<E> {
                     0 if !asks_again => Vec::new(),
                     _ => self.fence(&Principal::User(user.handle.parse()?)).await,
                 };
-                Ok(Changed { index, user, created: reply.created, missing })
+                Ok(UserChangeResult { index, user, created: reply.created, missing })
             }
             other => Err(unexpected("user", &other)),
         }
     }
 }
 
-/// The id of the second command of a request, the same at each retry.
-fn second_id(request_id: &[u8]) -> Bytes {
+/// Derives the request id for the reinstatement that follows a key change. Each retry of the request gets the same id.
+fn reinstate_request_id(request_id: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&sha256(&[request_id, b"reinstate"].concat())[..16])
 }
 
-/// A user after a change.
-struct Changed {
+/// The result of adding or changing a user.
+struct UserChangeResult {
     /// Index of the change in the log of meta.
     index: u64,
     user: User,
     created: bool,
-    /// Descriptions of the places where the change does not hold yet.
+    /// A message for each shard or node where the change is not yet in effect.
     missing: Vec<String>,
 }

@@ -1,5 +1,5 @@
-//! Consumers. The log decides which consumer gets which message (`machine/src/consumer/mod.rs`). Any node can propose,
-//! wait for messages and read their bodies, and keeps no state of its own.
+//! The API for consumers. The state machine decides which messages a fetch gets (`machine/src/consumer/mod.rs`). Any
+//! node can propose a fetch, wait for messages and read their bodies, and keeps no state of its own for that.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -29,42 +29,44 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
 
 use crate::service::check::unexpected;
-use crate::service::permit::{Action, Permit, Refusal, Wanted};
+use crate::service::permit::{Action, Permit, Refusal, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Most entries without work that are passed over in search of the oldest message.
-const OTHERS_LOOKED_AT: u64 = 32;
-/// Entries between two jobs of a fetch that are read with them. Each read takes whole records from the disk anyway.
-const GAP_MAX: u64 = 16;
-/// Interval at which a waiting fetch checks that this node still receives entries; short against a failover.
-pub(super) const STALENESS_CHECK: Duration = Duration::from_millis(500);
-/// A message that is due by this node's clock may not be due by the leader's.
-const CLOCKS_APART: Duration = Duration::from_millis(50);
-/// Consumers examined at a time.
-const LOOK: usize = 1_000;
-/// Consumers in a list over all rooms.
-const BUSIEST_MAX: usize = 100;
+/// Maximum number of entries that are read in search of a consumer's oldest job, skipping entries that are not jobs.
+const NON_JOBS_SKIPPED_MAX: u64 = 32;
+/// Two jobs of a fetch are read together if at most this many entries lie between them. Each read takes whole records
+/// from the disk anyway.
+const READ_GAP_MAX: u64 = 16;
+/// Interval at which a waiting fetch checks that this node still receives entries. It is short compared to a failover.
+pub(super) const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay before a fetch is proposed again after it found nothing. A message that is due by this node's clock may not be
+/// due yet by the leader's.
+const CLOCK_SKEW_PAUSE: Duration = Duration::from_millis(50);
+/// Number of consumers that one step of a listing examines.
+const SCAN_BATCH_SIZE: usize = 1_000;
+/// Maximum number of consumers in a listing that covers all rooms.
+const LISTED_CONSUMERS_MAX: usize = 100;
 
-/// The consumer of a request, in a room that its user may read.
-struct Asked {
+/// The consumer that a request names, with the caller's permit for its room.
+struct AuthorizedConsumer {
     permit: Permit,
-    /// The caller.
+    /// The user who made the request.
     actor: Handle,
-    /// The user whose consumer it is.
+    /// The user who owns the consumer.
     user: Handle,
     name: ConsumerName,
 }
 
-/// The things that a caller may do with the consumer of another user.
+/// What a caller wants to do with a consumer. If another user owns the consumer, this decides which right is needed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Use {
-    /// Fetch and settle messages: for admins of the room, and for users with whom it is shared.
+enum ConsumerAction {
+    /// Fetch and settle messages. Admins of the room may do this, and so may users with whom the consumer is shared.
     Work,
-    /// Change or remove it: for admins of the room.
-    Repair,
+    /// Change or remove the consumer. Beside its owner, only admins of the room may do this.
+    Manage,
 }
 
-/// Splits "USER/NAME"; a name alone is that of one of the caller's own consumers.
+/// Parses a consumer's name of the form "USER/NAME" into owner and name. Without "USER/", the owner is `caller`.
 pub(super) fn owner_and_name(caller: &Handle, name: &str) -> Outcome<(Handle, ConsumerName)> {
     Ok(match name.split_once('/') {
         Some((user, name)) => (user.parse()?, name.parse()?),
@@ -72,7 +74,7 @@ pub(super) fn owner_and_name(caller: &Handle, name: &str) -> Outcome<(Handle, Co
     })
 }
 
-impl Asked {
+impl AuthorizedConsumer {
     fn reference(&self) -> Option<ConsumerRef> {
         let room_id = self.permit.room.to_bytes();
         let user = self.user.to_string();
@@ -80,13 +82,15 @@ impl Asked {
         Some(ConsumerRef { room_id, user, name })
     }
 
-    /// The sequence at which the caller became a member, in an encrypted room.
+    /// Returns the sequence at which the caller became a member; `None` if the room is not encrypted, or the caller is
+    /// not a member.
     fn member_since(&self) -> Option<u64> {
         let is_encrypted = self.permit.row.policy.is_some_and(|policy| policy.encrypt);
         self.permit.member().filter(|_| is_encrypted).map(|member| member.since_sequence)
     }
 
-    /// The same, if the workers of later members have declined jobs from there on.
+    /// Returns the sequence at which the caller joined the encrypted room, if workers who joined later have declined
+    /// jobs from that sequence on, which the caller can take instead.
     fn takes_declined_from<R: Rows>(&self, machine: &Machine<R>) -> Option<u64> {
         self.member_since().filter(|since| machine.has_declined(self.permit.room, (&self.user, &self.name), *since))
     }
@@ -100,22 +104,33 @@ impl Asked {
 }
 
 impl<E: Env> Service<E> {
-    async fn asked(&self, caller: &Caller, room: Option<&RoomRef>, name: &str, purpose: Use) -> Outcome<Asked> {
+    async fn authorize_consumer(
+        &self,
+        caller: &Caller,
+        room: Option<&RoomRef>,
+        name: &str,
+        purpose: ConsumerAction,
+    ) -> Outcome<AuthorizedConsumer> {
         let (actor, _) = caller.user()?;
-        let wanted = Wanted::of(room)?;
+        let wanted = RoomLookup::of(room)?;
         let permit = self.permit(caller, &wanted, Action::Read).await?;
         let (user, name) = owner_and_name(actor, name)?;
-        let mut asked = Asked { permit, actor: actor.clone(), user, name };
-        if asked.user == *actor {
-            return Ok(asked);
+        let mut target = AuthorizedConsumer { permit, actor: actor.clone(), user, name };
+        if target.user == *actor {
+            return Ok(target);
         }
         // The sharing may have ended a moment ago.
-        asked.permit = self.permit_now(caller, &wanted, Action::Read).await?;
-        self.check_use(&asked, &asked.permit, purpose)?;
-        Ok(asked)
+        target.permit = self.linearizable_permit(caller, &wanted, Action::Read).await?;
+        self.check_consumer_access(&target, &target.permit, purpose)?;
+        Ok(target)
     }
 
-    fn check_use(&self, Asked { actor, user, name, .. }: &Asked, permit: &Permit, purpose: Use) -> Outcome<()> {
+    fn check_consumer_access(
+        &self,
+        AuthorizedConsumer { actor, user, name, .. }: &AuthorizedConsumer,
+        permit: &Permit,
+        purpose: ConsumerAction,
+    ) -> Outcome<()> {
         if actor == user {
             return Ok(());
         }
@@ -125,13 +140,17 @@ impl<E: Env> Service<E> {
         }
         let shared =
             self.shards().group(permit.shard)?.view(|machine| machine.consumer_shared_with(permit.room, user, name));
-        if purpose == Use::Work && shared.is_some_and(|users| users.iter().any(|user| user == actor.as_str())) {
+        if purpose == ConsumerAction::Work
+            && shared.is_some_and(|users| users.iter().any(|user| user == actor.as_str()))
+        {
             return Ok(());
         }
         let subject = &permit.row.subject;
         let remedy = match purpose {
-            Use::Work => format!("ask {user} to run: unibusctl consumer put {subject} {name} --share {actor}"),
-            Use::Repair => format!("only {user} and the admins of the room may change or remove it"),
+            ConsumerAction::Work => {
+                format!("ask {user} to run: unibusctl consumer put {subject} {name} --share {actor}")
+            }
+            ConsumerAction::Manage => format!("only {user} and the admins of the room may change or remove it"),
         };
         Err(Failure::new(
             ErrorCode::Forbidden,
@@ -139,40 +158,43 @@ impl<E: Env> Service<E> {
         ))
     }
 
-    /// Returns whether a work queue keeps the jobs that this caller skips, on request or because the caller may not purge it.
-    fn keeps_skipped(&self, Asked { permit, actor, .. }: &Asked, is_wanted: bool) -> bool {
+    /// Returns true if a work queue must keep the jobs that the caller skips: either the caller asks for that
+    /// (`is_wanted`), or the caller may not purge the room.
+    fn keeps_skipped(&self, AuthorizedConsumer { permit, actor, .. }: &AuthorizedConsumer, is_wanted: bool) -> bool {
         let may_purge = self.decide(actor, permit, Action::Purge).is_ok();
         (is_wanted || !may_purge) && self.shards().feature_level() >= JOBS_LEVEL
     }
 
-    /// Creates a consumer, or changes it.
+    /// Creates a consumer, or changes an existing one.
     pub async fn put_consumer(&self, caller: &Caller, request: PutConsumerRequest) -> Outcome<PutConsumerResponse> {
-        let mut asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Repair).await?;
-        self.needs_level("consumers", CONSUMERS_LEVEL).await?;
+        let mut target =
+            self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Manage).await?;
+        self.require_level("consumers", CONSUMERS_LEVEL).await?;
         // "Latest" refers to what is committed now.
-        asked.permit = self.permit_now(caller, &Wanted::Id(asked.permit.room), Action::Read).await?;
-        let must_exist = request.must_exist || asked.user != asked.actor;
+        target.permit = self.linearizable_permit(caller, &RoomLookup::Id(target.permit.room), Action::Read).await?;
+        let must_exist = request.must_exist || target.user != target.actor;
         if request.sharing.is_some() {
-            self.enable_work_queues(&format!("consumer {}: sharing", asked.name)).await?;
+            self.enable_work_queues(&format!("consumer {}: sharing", target.name)).await?;
         }
         if request.rate.is_some() {
-            self.enable_level(&format!("consumer {}: a rate", asked.name), JOBS_LEVEL).await?;
+            self.enable_level(&format!("consumer {}: a rate", target.name), JOBS_LEVEL).await?;
         }
         if request.clears || must_exist || request.paused.is_some() {
-            self.needs_level(&format!("consumer {}: resetting or pausing", asked.name), CONSUMER_CHANGES_LEVEL).await?;
+            self.require_level(&format!("consumer {}: resetting or pausing", target.name), CONSUMER_CHANGES_LEVEL)
+                .await?;
         }
         if !request.key_header.is_empty() {
-            self.needs_level(&format!("consumer {}: ordering by key", asked.name), ORDERING_KEYS_LEVEL).await?;
+            self.require_level(&format!("consumer {}: ordering by key", target.name), ORDERING_KEYS_LEVEL).await?;
         }
-        let is_partial = (request.keeps_unset || request.moves) && self.changes_in_part(&asked).await?;
+        let is_partial = (request.keeps_unset || request.moves) && self.supports_partial_change(&target).await?;
         let start = match request.start.and_then(|start| start.from) {
             Some(start) => start,
-            None if asked.permit.row.until_acked => From::Earliest(Earliest {}),
+            None if target.permit.row.until_acked => From::Earliest(Earliest {}),
             None => From::Latest(Latest {}),
         };
-        let next_sequence = self.start_position(&asked.permit, start).await?;
+        let next_sequence = self.start_position(&target.permit, start).await?;
         let put = ConsumerPut {
-            consumer: asked.reference(),
+            consumer: target.reference(),
             settings: request.settings,
             next_sequence,
             keeps_unset: is_partial && request.keeps_unset,
@@ -183,11 +205,11 @@ impl<E: Env> Service<E> {
             sharing: request.sharing,
             rate: request.rate,
             key_header: request.key_header,
-            keeps_skipped: self.keeps_skipped(&asked, request.keeps_skipped),
+            keeps_skipped: self.keeps_skipped(&target, request.keeps_skipped),
         };
-        match self.shards().propose_and_see(asked.permit.shard, Command::ConsumerPut(put)).await? {
+        match self.shards().propose_and_see(target.permit.shard, Command::ConsumerPut(put)).await? {
             (_, Reply::Consumer(mut reply)) => {
-                let Asked { permit, user, name, .. } = asked;
+                let AuthorizedConsumer { permit, user, name, .. } = target;
                 let replica = self.shards().group(permit.shard)?;
                 let undelivered =
                     replica.view(|machine| machine.consumer_backlog(permit.room, &user, &name)).unwrap_or(0);
@@ -198,9 +220,13 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Returns true if a partial change can be proposed. Fails if the consumer exists and an older node would change
-    /// all of it; returns false if it does not exist, where the difference does not matter.
-    async fn changes_in_part(&self, Asked { permit, user, name, .. }: &Asked) -> Outcome<bool> {
+    /// Returns true if every node supports changing single settings of a consumer. Otherwise fails if the consumer
+    /// exists, because an older node would replace all its settings, and returns false for a new consumer, where that
+    /// makes no difference.
+    async fn supports_partial_change(
+        &self,
+        AuthorizedConsumer { permit, user, name, .. }: &AuthorizedConsumer,
+    ) -> Outcome<bool> {
         if self.shards().feature_level() >= CONSUMER_CHANGES_LEVEL {
             return Ok(true);
         }
@@ -208,7 +234,7 @@ impl<E: Env> Service<E> {
         if !known.iter().any(|consumer| consumer.name == name.as_str()) {
             return Ok(false);
         }
-        self.needs_level(
+        self.require_level(
             &format!("consumer {name}: changing individual settings or the position of an existing consumer"),
             CONSUMER_CHANGES_LEVEL,
         )
@@ -216,8 +242,8 @@ impl<E: Env> Service<E> {
         Ok(true)
     }
 
-    /// The consumers of a room, or those with the most to do of all rooms: the caller's own, and on request those of
-    /// others that the caller may see.
+    /// Lists the consumers of one room, or, without a room, those with the largest backlogs in all rooms. The list has
+    /// the caller's own consumers and, on request, those of other users that the caller may see.
     pub async fn list_consumers(
         &self,
         caller: &Caller,
@@ -228,7 +254,7 @@ impl<E: Env> Service<E> {
         if request.room.is_none() {
             return self.busiest_consumers(user, &request, is_admin).await;
         }
-        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Read).await?;
+        let permit = self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
         let sees_all = is_admin || request.of_all_users && self.decide(user, &permit, Action::Oversee).is_ok();
         let replica = self.shards().group(permit.shard)?;
         let (mut found, others) = replica.view(|machine| {
@@ -239,7 +265,7 @@ impl<E: Env> Service<E> {
             });
             let others = (all - consumers.len()) as u32;
             let row = machine.room(permit.room).unwrap_or_default();
-            let todo = |consumer| ToDo::of(permit.shard, permit.room, &row, consumer);
+            let todo = |consumer| ConsumerBacklog::of(permit.shard, permit.room, &row, consumer);
             (consumers.into_iter().map(todo).collect::<Vec<_>>(), others)
         });
         if request.counts_workers {
@@ -254,7 +280,7 @@ impl<E: Env> Service<E> {
         Ok(ListConsumersResponse { consumers, others, more: false })
     }
 
-    /// The consumers with the most to do among those that the user may see.
+    /// Lists the consumers with the most unfinished jobs in all rooms, among those that `user` may see.
     async fn busiest_consumers(
         &self,
         user: &Handle,
@@ -267,7 +293,7 @@ impl<E: Env> Service<E> {
             let (replica, mut after) = (self.shards().group(group)?, None);
             loop {
                 let last = replica.view(|machine| {
-                    let (page, last) = machine.consumer_page(after.as_ref(), LOOK);
+                    let (page, last) = machine.consumer_page(after.as_ref(), SCAN_BATCH_SIZE);
                     // Consumers of a room follow each other.
                     let mut rooms = None;
                     for (room, consumer) in page {
@@ -280,14 +306,14 @@ impl<E: Env> Service<E> {
                         }
                         let Some((_, Some((row, may)))) = &rooms else { continue };
                         if may.subscribe && (is_own || is_admin || may.manage || is_shared(&consumer, user)) {
-                            busiest.push(ToDo::of(group, room, row, consumer));
+                            busiest.push(ConsumerBacklog::of(group, room, row, consumer));
                         }
                     }
                     last
                 });
                 busiest.sort_by_cached_key(|todo| (Reverse(todo.count()), todo.consumer.subject.clone()));
-                more |= busiest.len() > BUSIEST_MAX;
-                busiest.truncate(BUSIEST_MAX);
+                more |= busiest.len() > LISTED_CONSUMERS_MAX;
+                busiest.truncate(LISTED_CONSUMERS_MAX);
                 if last.is_none() {
                     break;
                 }
@@ -301,7 +327,7 @@ impl<E: Env> Service<E> {
         }
         let mut consumers = Vec::new();
         for mut todo in busiest {
-            if todo.left.end - todo.left.start <= OTHERS_LOOKED_AT {
+            if todo.unfinished.end - todo.unfinished.start <= NON_JOBS_SKIPPED_MAX {
                 drop(self.first_message_ms(&mut todo).await);
             }
             consumers.push(todo.consumer);
@@ -309,70 +335,73 @@ impl<E: Env> Service<E> {
         Ok(ListConsumersResponse { consumers, others: 0, more })
     }
 
-    /// Counts the workers of listed consumers, which are those of one room if it is given.
-    async fn add_workers(&self, listed: &mut [ToDo], room: Option<RoomId>) {
+    /// Fills in the number of workers of each consumer in `listed`. If `room` is given, all of them must belong to that
+    /// room.
+    async fn add_workers(&self, listed: &mut [ConsumerBacklog], room: Option<RoomId>) {
         if !listed.is_empty() {
-            let census = self.census(room).await;
+            let census = self.collect_workers(room).await;
             listed.iter_mut().for_each(|todo| self.count_workers(todo, census.as_ref()));
         }
     }
 
-    /// Drops the first entries that a consumer has left, as far as the shard knows that they hold no work.
-    pub(in crate::service) fn skip_to_job(&self, todo: &mut ToDo) {
+    /// Advances the start of a consumer's unfinished range past the entries that the shard knows are not jobs.
+    pub(in crate::service) fn skip_to_job(&self, todo: &mut ConsumerBacklog) {
         let Ok(replica) = self.shards().group(todo.shard) else { return };
         let has_work = todo.consumer.undelivered > 0 || todo.consumer.unacked > 0;
-        let first = replica.view(|machine| machine.next_job(todo.room, todo.left.start)).filter(|_| has_work);
-        todo.left.start = first.map_or(todo.left.end, |first| first.min(todo.left.end));
+        let first = replica.view(|machine| machine.next_job(todo.room, todo.unfinished.start)).filter(|_| has_work);
+        todo.unfinished.start = first.map_or(todo.unfinished.end, |first| first.min(todo.unfinished.end));
     }
 
-    /// Log time of the first message that a consumer has not finished; `None` if it has none, and then its backlog is 0.
-    /// Entries from before feature level 9 have to be read to tell whether they hold work. After many that hold none, the
-    /// result is the time of the last one that was read.
-    pub(in crate::service) async fn first_message_ms(&self, todo: &mut ToDo) -> Outcome<Option<u64>> {
+    /// Returns the log time of a consumer's oldest unfinished message. If there is none, returns `None` and sets the
+    /// consumer's backlog to 0. Entries from before feature level 9 must be read to tell whether they are jobs. If many
+    /// in a row are not, the result is the time of the last one that was read.
+    pub(in crate::service) async fn first_message_ms(&self, todo: &mut ConsumerBacklog) -> Outcome<Option<u64>> {
         self.skip_to_job(todo);
         let mut passed_ms = None;
-        for sequence in todo.left.clone().take(OTHERS_LOOKED_AT as usize) {
+        for sequence in todo.unfinished.clone().take(NON_JOBS_SKIPPED_MAX as usize) {
             let found = self.read_timeline(todo.shard, todo.room, sequence, 1, 1).await?;
             let Some(entry) = found.first() else { return Ok(None) };
-            if is_message(entry)? {
+            if is_job(entry)? {
                 return Ok(Some(entry.at_ms));
             }
             passed_ms = Some(entry.at_ms);
         }
-        if todo.left.end - todo.left.start > OTHERS_LOOKED_AT {
+        if todo.unfinished.end - todo.unfinished.start > NON_JOBS_SKIPPED_MAX {
             return Ok(passed_ms);
         }
         todo.consumer.undelivered = 0;
         Ok(None)
     }
 
-    /// A page of the dead messages of a consumer, with the reasons.
+    /// Returns a page of a consumer's dead letters, each with the reason why it failed.
     pub async fn list_dead(&self, caller: &Caller, request: ListDeadRequest) -> Outcome<ListDeadResponse> {
-        let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Work).await?;
-        self.shards().barrier(asked.permit.shard).await?;
-        let replica = self.shards().group(asked.permit.shard)?;
+        let target =
+            self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Work).await?;
+        self.shards().barrier(target.permit.shard).await?;
+        let replica = self.shards().group(target.permit.shard)?;
         let page = DEAD_MAX as usize;
-        let consumer = (&asked.user, &asked.name);
+        let consumer = (&target.user, &target.name);
         let found =
-            replica.view(|machine| machine.dead_page(asked.permit.room, consumer, request.from_sequence, page + 1));
-        let mut messages = found.ok_or_else(|| asked.not_found())?;
+            replica.view(|machine| machine.dead_page(target.permit.room, consumer, request.from_sequence, page + 1));
+        let mut messages = found.ok_or_else(|| target.not_found())?;
         let next_sequence = messages.get(page).map_or(0, |next| next.sequence);
         messages.truncate(page);
         Ok(ListDeadResponse { messages, next_sequence })
     }
 
-    /// The state of a message in a consumer.
+    /// Returns the delivery state of one message in a consumer.
     pub async fn explain_delivery(
         &self,
         caller: &Caller,
         request: ExplainDeliveryRequest,
     ) -> Outcome<ExplainDeliveryResponse> {
-        let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Work).await?;
-        self.shards().barrier(asked.permit.shard).await?;
-        let replica = self.shards().group(asked.permit.shard)?;
-        let consumer = (&asked.user, &asked.name);
-        let found = replica.view(|machine| machine.explain_delivery(asked.permit.room, consumer, request.sequence));
-        found.ok_or_else(|| asked.not_found())
+        let target =
+            self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Work).await?;
+        self.shards().barrier(target.permit.shard).await?;
+        let replica = self.shards().group(target.permit.shard)?;
+        let consumer = (&target.user, &target.name);
+        let found = replica.view(|machine| machine.explain_delivery(target.permit.room, consumer, request.sequence));
+        found.ok_or_else(|| target.not_found())
     }
 
     /// Deletes a consumer.
@@ -381,17 +410,18 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: RemoveConsumerRequest,
     ) -> Outcome<RemoveConsumerResponse> {
-        let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Repair).await?;
-        let remove = ConsumerRemove { consumer: asked.reference() };
-        self.shards().propose(asked.permit.shard, Command::ConsumerRemove(remove)).await?;
+        let target =
+            self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Manage).await?;
+        let remove = ConsumerRemove { consumer: target.reference() };
+        self.shards().propose(target.permit.shard, Command::ConsumerRemove(remove)).await?;
         Ok(RemoveConsumerResponse {})
     }
 
-    /// Hands out messages; waits for one if there is none.
+    /// Delivers a consumer's next messages to a worker. If there are none, waits up to the request's `wait_ms` for one.
     pub async fn fetch(&self, caller: &Caller, request: FetchRequest) -> Outcome<FetchResponse> {
         let FetchRequest { room, name, count_max, wait_ms, fetch_id, bytes_max, confirmed } = request;
         let confirmed = confirmed && self.shards().feature_level() >= JOBS_LEVEL;
-        let fetch_id = self.known_fetch_id(fetch_id);
+        let fetch_id = self.fetch_id_for_log(fetch_id);
         let bytes_max = if bytes_max == 0 { PAGE_BYTES_MAX } else { PAGE_BYTES_MAX.min(bytes_max as usize) };
         if !(1..=BATCH_MESSAGES_MAX as u32).contains(&count_max) {
             let why = format!(
@@ -400,35 +430,36 @@ impl<E: Env> Service<E> {
             );
             return Err(Failure::invalid(why));
         }
-        let asked = self.asked(caller, room.as_ref(), &name, Use::Work).await?;
+        let target = self.authorize_consumer(caller, room.as_ref(), &name, ConsumerAction::Work).await?;
         let ends = now::<E>() + Duration::from_millis(wait_ms).min(FETCH_WAIT_MAX);
         if wait_ms == 0 {
             // A caller that does not wait gets everything committed before its request.
-            self.shards().barrier(asked.permit.shard).await?;
+            self.shards().barrier(target.permit.shard).await?;
         }
-        let Asked { permit, user, name, .. } = &asked;
+        let AuthorizedConsumer { permit, user, name, .. } = &target;
         let replica = self.shards().group(permit.shard)?;
         let overflows = || replica.view(|machine| machine.consumer_overflows(permit.room, user, name));
         let mut looked_at = count_max as usize * if overflows() { 2 } else { 1 };
         let mut patience = Duration::ZERO;
         let mut response = FetchResponse::default();
-        while self.until_ready(&asked, fetch_id, ends, patience).await? {
+        while self.wait_for_jobs(&target, fetch_id, ends, patience).await? {
             let keys = self.next_keys(permit, (user, name), looked_at).await?;
-            let takes_declined_from = replica.view(|machine| asked.takes_declined_from(machine));
+            let takes_declined_from = replica.view(|machine| target.takes_declined_from(machine));
             let fetch = ConsumerFetch {
-                consumer: asked.reference(),
+                consumer: target.reference(),
                 count_max,
                 keys,
                 fetch_id,
                 confirmed,
                 takes_declined_from,
             };
-            let fetched = match self.shards().propose_and_see(asked.permit.shard, Command::ConsumerFetch(fetch)).await {
+            let fetched = match self.shards().propose_and_see(target.permit.shard, Command::ConsumerFetch(fetch)).await
+            {
                 Ok((_, Reply::Fetched(fetched))) => fetched,
                 Ok((_, other)) => return Err(unexpected("consumer fetch", &other)),
-                Err(error) => return Err(self.explain_lost_room(&asked, error).await),
+                Err(error) => return Err(self.explain_lost_room(&target, error).await),
             };
-            let found = self.read_out(&asked, fetched, bytes_max).await?;
+            let found = self.read_fetched(&target, fetched, bytes_max).await?;
             if !found.deliveries.is_empty() {
                 self.counters().delivered(found.deliveries.len());
                 response = found;
@@ -436,7 +467,7 @@ impl<E: Env> Service<E> {
             }
             // All of those entries may have to wait for others with the same key.
             looked_at = (2 * looked_at).min(if overflows() { KEYS_AHEAD_MAX } else { BATCH_MESSAGES_MAX });
-            patience = CLOCKS_APART;
+            patience = CLOCK_SKEW_PAUSE;
         }
 
         let now_ms = self.shards().log_time_now(permit.shard);
@@ -445,24 +476,25 @@ impl<E: Env> Service<E> {
         Ok(response)
     }
 
-    /// The id of a fetch for the log: none while an older node would ignore it.
-    fn known_fetch_id(&self, fetch_id: u64) -> u64 {
+    /// Returns the fetch id to put into a log entry: `fetch_id`, or 0 while an older node would ignore it.
+    fn fetch_id_for_log(&self, fetch_id: u64) -> u64 {
         if self.shards().feature_level() >= FETCH_IDS_LEVEL { fetch_id } else { 0 }
     }
 
-    /// Settles messages that were handed out.
+    /// Settles delivered messages: acknowledges them, asks for a retry, or gives them up.
     pub async fn ack(&self, caller: &Caller, request: AckRequest) -> Outcome<AckResponse> {
-        let asked = self.asked(caller, request.room.as_ref(), &request.name, Use::Work).await?;
+        let target =
+            self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Work).await?;
         if request.settlements.iter().any(|settlement| settlement.outcome() == Became::Due) {
-            self.enable_work_queues(&format!("consumer {}: ending the pause before a retry", asked.name)).await?;
+            self.enable_work_queues(&format!("consumer {}: ending the pause before a retry", target.name)).await?;
         }
-        self.tell_consumer(&asked, request).await
+        self.propose_ack(&target, request).await
     }
 
-    async fn tell_consumer(&self, asked: &Asked, request: AckRequest) -> Outcome<AckResponse> {
+    async fn propose_ack(&self, target: &AuthorizedConsumer, request: AckRequest) -> Outcome<AckResponse> {
         let AckRequest { mut settlements, mut reasons, fetch_id, history, skips, unreadable, long_delays, .. } =
             request;
-        let fetch_id = self.known_fetch_id(fetch_id);
+        let fetch_id = self.fetch_id_for_log(fetch_id);
         let waits = self.shards().feature_level() >= CONSUMER_CHANGES_LEVEL;
         for settlement in &mut settlements {
             settlement.waits = waits;
@@ -475,7 +507,7 @@ impl<E: Env> Service<E> {
             reasons.clear();
         }
 
-        let Asked { permit, actor, user, name } = asked;
+        let AuthorizedConsumer { permit, actor, user, name } = target;
         let knows_jobs = self.shards().feature_level() >= JOBS_LEVEL;
         let unreadable = unreadable && knows_jobs;
         let mut set_aside = Vec::new();
@@ -488,38 +520,43 @@ impl<E: Env> Service<E> {
             set_aside = times.unwrap_or_default();
         }
         let ack = ConsumerAck {
-            consumer: asked.reference(),
+            consumer: target.reference(),
             settlements,
             reasons,
             fetch_id,
             history,
-            keeps_skipped: skips && self.keeps_skipped(asked, false),
+            keeps_skipped: skips && self.keeps_skipped(target, false),
             unreadable,
             set_aside: set_aside.clone(),
-            member_since: asked.member_since().filter(|_| unreadable).unwrap_or(0),
+            member_since: target.member_since().filter(|_| unreadable).unwrap_or(0),
             long_delays: long_delays && knows_jobs,
         };
         match self.shards().propose(permit.shard, Command::ConsumerAck(ack)).await {
             Ok(_) => Ok(AckResponse { set_aside }),
-            Err(error) => Err(self.explain_lost_room(asked, error).await),
+            Err(error) => Err(self.explain_lost_room(target, error).await),
         }
     }
 
-    /// Tells a worker why it has lost its room during a call. The log's own refusal names only the room's id.
-    async fn explain_lost_room(&self, Asked { permit, actor, .. }: &Asked, error: impl Into<Failure>) -> Failure {
+    /// Replaces a `RoomNotFound` error of the state machine, which names only the room's id, with one that tells the
+    /// worker why it has lost access. Other errors are returned unchanged.
+    async fn explain_lost_room(
+        &self,
+        AuthorizedConsumer { permit, actor, .. }: &AuthorizedConsumer,
+        error: impl Into<Failure>,
+    ) -> Failure {
         let failure: Failure = error.into();
         if failure.code != ErrorCode::RoomNotFound || self.shards().barrier(permit.shard).await.is_err() {
             return failure;
         }
-        let wanted = permit.row.subject.parse().map_or(Wanted::Id(permit.room), Wanted::Subject);
-        self.lost(actor, permit.shard, permit.room, &wanted)
+        let wanted = permit.row.subject.parse().map_or(RoomLookup::Id(permit.room), RoomLookup::Subject);
+        self.lost_access_failure(actor, permit.shard, permit.room, &wanted)
     }
 
-    /// Waits until there is something to hand out; returns false when the time is up first. If an entry is due only by
-    /// this node's clock, it waits for `patience` more.
-    async fn until_ready(
+    /// Waits until the consumer has a message to deliver, and returns false if `ends` passes first. If a message is due
+    /// only by this node's clock, waits an additional `patience` for the leader's clock.
+    async fn wait_for_jobs(
         &self,
-        asked @ Asked { permit, user, name, .. }: &Asked,
+        target @ AuthorizedConsumer { permit, user, name, .. }: &AuthorizedConsumer,
         fetch_id: u64,
         ends: InstantOf<E>,
         patience: Duration,
@@ -531,7 +568,7 @@ impl<E: Env> Service<E> {
             let pause = match replica.view(|machine| machine.fetch_ready_ms(permit.room, user, name, fetch_id)) {
                 // A consumer that is unknown here may have been created a moment ago.
                 None | Some(0) => return Ok(true),
-                Some(_) if replica.view(|machine| asked.takes_declined_from(machine)).is_some() => return Ok(true),
+                Some(_) if replica.view(|machine| target.takes_declined_from(machine)).is_some() => return Ok(true),
                 Some(due_ms) => Duration::from_millis(due_ms.saturating_sub(self.shards().log_time_now(permit.shard))),
             };
             if pause.is_zero() {
@@ -546,26 +583,32 @@ impl<E: Env> Service<E> {
             if fetch_id != 0 {
                 self.shards().check_current("fetch", |group| group == permit.shard)?;
             }
-            replica.wait_applied(applied + 1, pause.min(left).min(STALENESS_CHECK)).await.ok();
+            replica.wait_applied(applied + 1, pause.min(left).min(STALENESS_CHECK_INTERVAL)).await.ok();
         }
     }
 
-    /// Reads the messages that were handed out. Entries that are no messages are settled here; messages that do not
-    /// fit are given back.
-    async fn read_out(&self, asked: &Asked, fetched: FetchReply, bytes_max: usize) -> Outcome<FetchResponse> {
-        let mut out = ReadOut { bytes_max, ..ReadOut::default() };
-        for runs in fetched.runs.chunk_by(|run, next| next.first_sequence <= end_of(run) + GAP_MAX) {
-            self.read_runs(&asked.permit, runs, &mut out).await?;
+    /// Reads the messages that the log has assigned to a fetch, and builds the response. Acknowledges the entries that
+    /// are not jobs, and releases the messages that exceed `bytes_max`.
+    async fn read_fetched(
+        &self,
+        target: &AuthorizedConsumer,
+        fetched: FetchReply,
+        bytes_max: usize,
+    ) -> Outcome<FetchResponse> {
+        let mut out = FetchResponseBuilder { bytes_max, ..FetchResponseBuilder::default() };
+        for runs in fetched.runs.chunk_by(|run, next| next.first_sequence <= end_of(run) + READ_GAP_MAX) {
+            self.read_runs(&target.permit, runs, &mut out).await?;
         }
-        let ReadOut { chunk, deliveries, others, .. } = out;
-        if !others.is_empty() {
-            self.tell_consumer(asked, AckRequest { settlements: others, ..AckRequest::default() }).await?;
+        let FetchResponseBuilder { chunk, deliveries, own_settlements, .. } = out;
+        if !own_settlements.is_empty() {
+            self.propose_ack(target, AckRequest { settlements: own_settlements, ..AckRequest::default() }).await?;
         }
         // The entries may lie behind a removal that this node has applied since.
-        let wanted = Wanted::Id(asked.permit.room);
-        let permit =
-            self.permit_here(&asked.actor, &wanted, Action::Read).ok_or_else(|| self.gone(&asked.actor, &wanted))?;
-        self.check_use(asked, &permit, Use::Work)?;
+        let wanted = RoomLookup::Id(target.permit.room);
+        let permit = self
+            .local_permit(&target.actor, &wanted, Action::Read)
+            .ok_or_else(|| self.no_access_failure(&target.actor, &wanted))?;
+        self.check_consumer_access(target, &permit, ConsumerAction::Work)?;
         let mut batch = DeliveryBatch::new(permit.room.to_bytes(), permit.row.subject.into());
         if !deliveries.is_empty() {
             batch.push(chunk.finish());
@@ -575,8 +618,8 @@ impl<E: Env> Service<E> {
         Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms, history, missed: 0 })
     }
 
-    /// Reads runs that lie close together, in as few reads as their size allows.
-    async fn read_runs(&self, permit: &Permit, runs: &[HandedOut], out: &mut ReadOut) -> Outcome<()> {
+    /// Reads nearby runs of fetched entries into `out`, in as few reads as their size allows.
+    async fn read_runs(&self, permit: &Permit, runs: &[HandedOut], out: &mut FetchResponseBuilder) -> Outcome<()> {
         let last_end = runs.last().map_or(0, end_of);
         let mut read = Vec::<StoredDelivery>::new().into_iter();
         for run in runs {
@@ -599,7 +642,7 @@ impl<E: Env> Service<E> {
                 };
             }
             if next < end_of(run) {
-                out.others.push(settlement(next, (end_of(run) - next) as u32, Became::Release));
+                out.own_settlements.push(settlement(next, (end_of(run) - next) as u32, Became::Release));
             }
         }
         Ok(())
@@ -610,22 +653,22 @@ fn end_of(run: &HandedOut) -> u64 {
     run.first_sequence + u64::from(run.count)
 }
 
-/// A consumer with the entries of its room from the first one on that is not done.
+/// A consumer, with the range of its room's timeline from its first unfinished entry to the end.
 #[derive(Clone)]
-pub(in crate::service) struct ToDo {
+pub(in crate::service) struct ConsumerBacklog {
     pub shard: GroupId,
     pub room: RoomId,
     pub consumer: Consumer,
-    pub left: Range<u64>,
+    pub unfinished: Range<u64>,
 }
 
-impl ToDo {
+impl ConsumerBacklog {
     pub fn of(shard: GroupId, room: RoomId, row: &RoomRow, consumer: Consumer) -> Self {
-        let left = consumer.acked_to.max(row.floor).min(row.next_sequence)..row.next_sequence;
-        Self { shard, room, consumer: Consumer { subject: row.subject.clone(), ..consumer }, left }
+        let unfinished = consumer.acked_to.max(row.floor).min(row.next_sequence)..row.next_sequence;
+        Self { shard, room, consumer: Consumer { subject: row.subject.clone(), ..consumer }, unfinished }
     }
 
-    /// Entries that the consumer has not finished.
+    /// Returns the number of the consumer's unfinished jobs: undelivered, unacknowledged and dead ones.
     pub fn count(&self) -> u64 {
         self.consumer.undelivered + u64::from(self.consumer.unacked) + u64::from(self.consumer.dead)
     }
@@ -639,22 +682,22 @@ fn settlement(first_sequence: u64, count: u32, outcome: Became) -> Settlement {
     Settlement { first_sequence, count, outcome: outcome.into(), ..Settlement::default() }
 }
 
-/// The answer to a fetch while it is assembled.
+/// The response to a fetch while it is being built.
 #[derive(Default)]
-struct ReadOut {
+struct FetchResponseBuilder {
     chunk: ChunkWriter,
     deliveries: Vec<u32>,
-    /// Entries that the service settles itself, and not the caller.
-    others: Vec<Settlement>,
+    /// Settlements that the node makes itself, for fetched entries that the worker does not get.
+    own_settlements: Vec<Settlement>,
     bytes_max: usize,
     is_full: bool,
 }
 
-impl ReadOut {
-    /// Adds an entry; returns false when it no longer fits.
+impl FetchResponseBuilder {
+    /// Adds a fetched entry to the response, or skips it if it is not a job. Returns false if the entry does not fit.
     fn take(&mut self, stored: &StoredDelivery, deliveries: u32) -> Outcome<bool> {
-        if !is_message(stored)? {
-            self.pass_over(stored.sequence.0);
+        if !is_job(stored)? {
+            self.ack_non_job(stored.sequence.0);
             return Ok(true);
         }
         let bytes = self.chunk.bytes() + shown_bytes(&stored.bytes);
@@ -666,24 +709,26 @@ impl ReadOut {
         Ok(!self.is_full)
     }
 
-    /// Skips an entry that holds no work: a change of the roster, a part of a blob, or a search for a replier.
-    fn pass_over(&mut self, sequence: u64) {
-        match self.others.last_mut() {
+    /// Acknowledges an entry that is not a job, without delivering it: a roster change, a part of a file, or a search
+    /// for a replier.
+    fn ack_non_job(&mut self, sequence: u64) {
+        match self.own_settlements.last_mut() {
             Some(last) if last.outcome() == Became::Ack && last.first_sequence + u64::from(last.count) == sequence => {
                 last.count += 1;
             }
-            _ => self.others.push(settlement(sequence, 1, Became::Ack)),
+            _ => self.own_settlements.push(settlement(sequence, 1, Became::Ack)),
         }
     }
 }
 
-/// Returns true if an entry holds work for a consumer.
-pub(in crate::service) fn is_message(stored: &StoredDelivery) -> Outcome<bool> {
-    Ok(work_in(stored)?.is_some())
+/// Returns true if a timeline entry is a job for consumers, and not a roster change, a part of a file or a search for a
+/// replier.
+pub(in crate::service) fn is_job(stored: &StoredDelivery) -> Outcome<bool> {
+    Ok(job_message(stored)?.is_some())
 }
 
-/// The message in which an entry holds work for a consumer.
-pub(super) fn work_in(stored: &StoredDelivery) -> Outcome<Option<StoredMessage>> {
+/// Returns the message in a timeline entry if the entry is a job for consumers.
+pub(super) fn job_message(stored: &StoredDelivery) -> Outcome<Option<StoredMessage>> {
     let entry = super::messages::decode(std::slice::from_ref(stored))?.pop().and_then(|Delivery { entry, .. }| entry);
     Ok(match entry {
         Some(delivery::Entry::Message(message)) if !is_search(&message.headers) => Some(message),

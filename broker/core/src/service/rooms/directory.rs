@@ -1,4 +1,4 @@
-//! Searches the directory of rooms, as this node has it.
+//! Searches the local replica of the directory of rooms.
 
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -6,13 +6,13 @@ use unibus_raft_store::env::Env;
 
 use crate::service::Service;
 
-/// Subjects read from the directory at a time.
-const LOOK: usize = 1_000;
+/// Number of subjects that are read from the directory at a time.
+const SCAN_BATCH_SIZE: usize = 1_000;
 
 impl<E: Env> Service<E> {
-    /// The subjects that begin as a filter with a wildcard does, ascending, with their rooms. The filter need not select
-    /// all of them. They are read while the iterator advances.
-    pub(in crate::service) fn subjects_below<'a>(
+    /// Iterates over the subjects that start with the literal prefix of a wildcard filter, in ascending order and with
+    /// their room ids. The caller must still match each subject against the filter. The directory is read lazily.
+    pub(in crate::service) fn subjects_with_prefix<'a>(
         &'a self,
         filter: &'a SubjectFilter,
     ) -> impl Iterator<Item = (Subject, RoomId)> + 'a {
@@ -24,8 +24,8 @@ impl<E: Env> Service<E> {
             if is_last {
                 return None;
             }
-            let page = self.shards().meta().view(|machine| machine.directory_page(after.as_ref(), LOOK));
-            is_last = page.len() < LOOK;
+            let page = self.shards().meta().view(|machine| machine.directory_page(after.as_ref(), SCAN_BATCH_SIZE));
+            is_last = page.len() < SCAN_BATCH_SIZE;
             after = page.last().map(|(subject, _)| subject.clone());
             Some(page)
         });
@@ -34,7 +34,7 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// The tokens before the first wildcard, with the following dot.
+/// Returns the part of a filter before its first wildcard, including the trailing dot.
 fn literal_prefix(filter: &SubjectFilter) -> &str {
     let text = filter.as_str();
     match text.find(['*', '>']) {

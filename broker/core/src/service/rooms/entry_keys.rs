@@ -1,5 +1,5 @@
-//! Keys of messages, for consumers that keep an order. The rules of the log see no headers, so the node that fetches
-//! reads them and sends their hashes along.
+//! Reads the ordering keys of messages, for consumers that have a key header. The state machine cannot see headers, so
+//! the node that proposes a fetch reads them and includes their hashes in the command.
 
 use unibus_machine::StoredDelivery;
 use unibus_proto::code::ErrorCode;
@@ -9,12 +9,13 @@ use unibus_proto::log::EntryKeys;
 use unibus_proto::signed::sha256;
 use unibus_raft_store::env::Env;
 
-use super::consumers::work_in;
+use super::consumers::job_message;
 use crate::service::permit::Permit;
 use crate::service::{Outcome, Service};
 
 impl<E: Env> Service<E> {
-    /// The keys of the entries that a consumer delivers next, at most `count_max`; `None` if it keeps no order.
+    /// Returns the hashed ordering keys of up to `count_max` entries that a consumer delivers next; `None` if the
+    /// consumer has no key header.
     pub(super) async fn next_keys(
         &self,
         permit: &Permit,
@@ -36,9 +37,9 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// A hash of the value that a message has for a header; 0 if it has none, or the entry holds no work.
+/// Returns a hash of the value of `header` in an entry; 0 if the entry lacks that header or is not a job.
 fn key_hash(stored: &StoredDelivery, header: &str) -> Outcome<u64> {
-    let message = work_in(stored)?;
+    let message = job_message(stored)?;
     let headers = || message.iter().flat_map(|message| &message.headers);
     // The gate, like HTTP/2, writes the names of headers in lower case.
     let similar = || headers().find(|found| found.name.eq_ignore_ascii_case(header));

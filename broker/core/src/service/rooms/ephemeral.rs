@@ -1,4 +1,5 @@
-//! Publishing to ephemeral rooms: decided on this node, under the leases of all groups involved, and sent at once.
+//! Publishes to ephemeral rooms. This node checks the rights itself, while it holds the leases of all groups involved,
+//! and sends the messages at once.
 
 use prost::Message;
 use unibus_machine::is_ephemeral;
@@ -13,11 +14,12 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::Env;
 
 use crate::delivery::fanout::{Burst, CHUNK_BYTES};
-use crate::service::permit::{Action, Permit, Wanted};
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Outcome, Service};
 
 impl<E: Env> Service<E> {
-    /// Sends the messages of a request that was checked as a whole.
+    /// Sends the messages of a publish request to the subscribers of an ephemeral room. The caller must have validated
+    /// the request's size and its permit `found`.
     pub(in crate::service) async fn publish_ephemeral(
         &self,
         caller: &Caller,
@@ -28,9 +30,9 @@ impl<E: Env> Service<E> {
         self.inner.ephemeral.obtain(found.shard, user).await?;
         // The earlier checks of user, device and membership may be older than the leases.
         self.reauthenticate_stream(caller).await?;
-        let (permit, refusals) = self.sealable(caller, found.room, &request.messages).await?;
+        let (permit, refusals) = self.check_ephemeral_messages(caller, found.room, &request.messages).await?;
         let (time_ms, tag) = (self.now_ms(), request.request);
-        let mut writer = Writer { room: permit.room, chunk: ChunkWriter::default(), count: 0, nodes: 0 };
+        let mut writer = BurstWriter { room: permit.room, chunk: ChunkWriter::default(), count: 0, nodes: 0 };
         let mut outcomes = Vec::new();
         for ((number, message), refusal) in (request.first_number..).zip(request.messages).zip(refusals) {
             if let Some(reject) = refusal {
@@ -39,7 +41,7 @@ impl<E: Env> Service<E> {
             }
             let delivery = delivery((user, device), &request.producer_id, number, message, time_ms);
             writer.push(self, &delivery.encode_to_vec());
-            accept(&mut outcomes, number);
+            record_accepted(&mut outcomes, number);
         }
         writer.flush(self);
         let nodes = writer.nodes;
@@ -56,27 +58,28 @@ impl<E: Env> Service<E> {
         Ok(PublishResponse { request: tag, outcomes, time_ms, ..PublishResponse::default() })
     }
 
-    /// The room and the refusal of each message, once this node has the state of the members and the keyring that the
-    /// sender sealed for: the node may be behind the sender.
-    async fn sealable(
+    /// Returns the permit to publish, and for each message the reason to reject it, if any. If a message's encryption
+    /// epoch does not match, checks again after a read barrier, because this node may not yet have the members and
+    /// keyring that the sender used.
+    async fn check_ephemeral_messages(
         &self,
         caller: &Caller,
         room: RoomId,
         messages: &[OutgoingMessage],
     ) -> Outcome<(Permit, Vec<Option<Reject>>)> {
         let (_, device) = caller.user()?;
-        let permit = self.permit(caller, &Wanted::Id(room), Action::Publish).await?;
+        let permit = self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?;
         let replica = self.shards().group(permit.shard)?;
         let refusals = replica.view(|machine| machine.refusals(room, device, messages));
         if !refusals.iter().flatten().any(|reject| reject.error_code() == ErrorCode::EpochStale) {
             return Ok((permit, refusals));
         }
         self.shards().barrier(permit.shard).await?;
-        let permit = self.permit(caller, &Wanted::Id(room), Action::Publish).await?;
+        let permit = self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?;
         Ok((permit, replica.view(|machine| machine.refusals(room, device, messages))))
     }
 
-    /// Number of nodes that know which ephemeral rooms the subscribers of this one listen to.
+    /// Returns the number of nodes that have confirmed which ephemeral rooms have subscribers on this node.
     pub fn told_nodes(&self) -> usize {
         self.inner.ephemeral.told_nodes()
     }
@@ -87,15 +90,15 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Joins messages into bursts.
-struct Writer {
+/// Collects the ephemeral messages of one request into bursts of limited size, and sends them.
+struct BurstWriter {
     room: RoomId,
     chunk: ChunkWriter,
     count: u32,
     nodes: u32,
 }
 
-impl Writer {
+impl BurstWriter {
     fn push<E: Env>(&mut self, service: &Service<E>, delivery: &[u8]) {
         if self.count > 0 && self.chunk.bytes() + delivery.len() > CHUNK_BYTES {
             self.flush(service);
@@ -132,7 +135,7 @@ fn delivery(
 }
 
 /// Adds one accepted message to the outcomes.
-fn accept(outcomes: &mut Vec<PublishOutcome>, number: u64) {
+fn record_accepted(outcomes: &mut Vec<PublishOutcome>, number: u64) {
     match outcomes.last_mut() {
         Some(last) if matches!(last.outcome, Some(Became::Accepted(_))) => last.count += 1,
         _ => {

@@ -12,13 +12,13 @@ use unibus_raft_store::env::Env;
 
 use crate::service::{Outcome, Service};
 
-/// Most users per shard in one round of the reconciler.
-const LOOK: usize = 256;
+/// Maximum number of interrupted revocations per shard that one round of the reconciler resumes.
+const REVOCATIONS_PER_ROUND_MAX: usize = 256;
 
 impl<E: Env> Service<E> {
-    /// Raises the epochs of a user's rooms after the latest revocation of the user or of one of their devices.
-    /// Returns descriptions of the shards that are not done yet.
-    pub(in crate::service) async fn follow_revocation(&self, user: &Handle) -> Vec<String> {
+    /// Starts a new encryption epoch in each of a user's encrypted rooms, after the user or one of their devices was
+    /// revoked. Returns a message for each shard where that has not finished.
+    pub(in crate::service) async fn rotate_epochs_after_revocation(&self, user: &Handle) -> Vec<String> {
         let home = self.shards().of_user(user);
         let pending = async {
             self.shards().barrier(home).await?;
@@ -30,11 +30,14 @@ impl<E: Env> Service<E> {
         let (revocation, only_keyrings) = match pending.await {
             Ok(Some(revocation)) => revocation,
             Ok(None) => return Vec::new(),
-            Err(failure) => return vec![later(home, &failure)],
+            Err(failure) => return vec![unfinished_rotation_message(home, &failure)],
         };
         let shards = self.shards().ids().filter(|group| !group.is_meta());
         let followed = shards.map(async |shard| {
-            self.bump_epochs(shard, user, revocation, only_keyrings).await.err().map(|failure| later(shard, &failure))
+            self.bump_epochs(shard, user, revocation, only_keyrings)
+                .await
+                .err()
+                .map(|failure| unfinished_rotation_message(shard, &failure))
         });
         let missing: Vec<String> = join_all(followed).await.into_iter().flatten().collect();
         if missing.is_empty() {
@@ -45,12 +48,12 @@ impl<E: Env> Service<E> {
         missing
     }
 
-    /// Like [`follow_revocation`](Self::follow_revocation), for a change that this node has applied: if it has left no
-    /// mark, no barrier is needed.
-    pub(in crate::service) async fn follow_applied(&self, user: &Handle) -> Vec<String> {
+    /// Like [`rotate_epochs_after_revocation`](Self::rotate_epochs_after_revocation), for a change that this node has
+    /// already applied. Skips the read barrier if the change has left no pending revocation.
+    pub(in crate::service) async fn rotate_epochs_if_pending(&self, user: &Handle) -> Vec<String> {
         let home = self.shards().group(self.shards().of_user(user));
         let is_pending = home.is_ok_and(|home| home.view(|machine| machine.revocation(user)).is_some());
-        if is_pending { self.follow_revocation(user).await } else { Vec::new() }
+        if is_pending { self.rotate_epochs_after_revocation(user).await } else { Vec::new() }
     }
 
     async fn bump_epochs(&self, shard: GroupId, user: &Handle, revocation: u64, only_keyrings: bool) -> Outcome<()> {
@@ -77,22 +80,24 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Completes interrupted revocations. `seen` has the users that were pending in the last round: only those are
-    /// taken up, as the revoking call may still be at work on the others.
+    /// Completes interrupted revocations. Only those that were already pending in the last round are resumed, because
+    /// the original call may still be working on the others. `seen` holds their users, and is updated for the next
+    /// round.
     pub(in crate::service) async fn finish_revocations(&self, seen: &mut BTreeSet<Handle>) {
         let shards = self.shards().ids().filter(|group| !group.is_meta());
         let replicas = shards.filter_map(|shard| self.shards().group(shard).ok());
-        let waiting: BTreeSet<Handle> =
-            replicas.flat_map(|replica| replica.view(|machine| machine.pending_revocations(LOOK))).collect();
+        let waiting: BTreeSet<Handle> = replicas
+            .flat_map(|replica| replica.view(|machine| machine.pending_revocations(REVOCATIONS_PER_ROUND_MAX)))
+            .collect();
         for user in waiting.intersection(seen) {
-            let missing = self.follow_revocation(user).await;
+            let missing = self.rotate_epochs_after_revocation(user).await;
             tracing::info!(%user, ?missing, "resumed an interrupted revocation and rotated the room keys");
         }
         *seen = waiting;
     }
 }
 
-fn later(shard: GroupId, failure: &crate::service::Failure) -> String {
+fn unfinished_rotation_message(shard: GroupId, failure: &crate::service::Failure) -> String {
     format!(
         "the change of access rights is recorded, but the key rotation in shard {shard} did not finish, so its \
          encrypted rooms may still accept messages encrypted with keys that a revoked user or device holds. You do \

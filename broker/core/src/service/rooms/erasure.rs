@@ -1,4 +1,4 @@
-//! Erasing single messages, and following the wipes that remove deleted bytes from the nodes' files.
+//! Erases single messages, and starts and tracks the wipes that remove deleted bytes from the nodes' files.
 
 use std::time::Duration;
 
@@ -15,19 +15,20 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::Env;
 
 use super::messages::decode;
-use crate::service::permit::{Action, Permit, Wanted};
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 use crate::shard::propose::node_error;
 
-/// Time within which a node must say how far it has wiped, or it counts as unreachable.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for a node to report the progress of its wipes. After it, the node is listed as unreachable.
+const WIPE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<E: Env> Service<E> {
     /// Erases one message for every reader, and begins the wipe that removes its bytes.
     pub async fn erase_message(&self, caller: &Caller, request: EraseMessageRequest) -> Outcome<EraseMessageResponse> {
         let (user, _) = caller.user()?;
         let sequence = request.sequence;
-        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Moderate).await?;
+        let permit =
+            self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Moderate).await?;
         self.check_erasable(&permit, sequence).await?;
         self.enable_level("erasing messages", WIPES_LEVEL).await?;
 
@@ -38,7 +39,7 @@ impl<E: Env> Service<E> {
         Ok(EraseMessageResponse { wipe: Some(Wipe { shard: permit.shard.0, number }) })
     }
 
-    /// Refuses a sequence at which there is something else than a message. One that is deleted already passes.
+    /// Fails unless the entry at `sequence` is a message. An entry that is already deleted is accepted too.
     async fn check_erasable(&self, permit: &Permit, sequence: u64) -> Outcome<()> {
         let subject = &permit.row.subject;
         if sequence >= permit.row.next_sequence {
@@ -61,20 +62,21 @@ impl<E: Env> Service<E> {
         Err(Failure::invalid(format!("sequence {sequence} of room {subject} is not a message, but {found}")))
     }
 
-    /// Begins a wipe of everything that was deleted in a room, which may be a removed one.
+    /// Begins to wipe a room's deleted messages from the nodes' files. The room itself may have been removed.
     pub async fn begin_wipe(&self, caller: &Caller, request: BeginWipeRequest) -> Outcome<BeginWipeResponse> {
         let (user, _) = caller.user()?;
-        let wanted = Wanted::of(request.room.as_ref())?;
-        let found = self.permit_now(caller, &wanted, Action::Oversee).await.or_else(|failure| {
-            let removed = (failure.code == ErrorCode::RoomClosed).then(|| self.removed(user, &wanted)).flatten();
+        let wanted = RoomLookup::of(request.room.as_ref())?;
+        let found = self.linearizable_permit(caller, &wanted, Action::Oversee).await.or_else(|failure| {
+            let removed =
+                (failure.code == ErrorCode::RoomClosed).then(|| self.removed_room_permit(user, &wanted)).flatten();
             self.require(user, &wanted, removed.ok_or(failure)?, Action::Oversee)
         });
-        let permit = match (self.or_as_operator(caller, &wanted, found).await, &wanted) {
-            (Err(refusal), Wanted::Id(room))
+        let permit = match (self.or_operator_permit(caller, &wanted, found).await, &wanted) {
+            (Err(refusal), RoomLookup::Id(room))
                 if matches!(refusal.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden) =>
             {
                 let admin = self.admin_permit(caller, "wipe any room").await.ok();
-                admin.and_then(|admin| self.removed_for_operator(admin, *room)).ok_or(refusal)?
+                admin.and_then(|admin| self.removed_room_operator_permit(admin, *room)).ok_or(refusal)?
             }
             (found, _) => found?.0,
         };
@@ -95,7 +97,7 @@ impl<E: Env> Service<E> {
         caller.user()?;
         let Wipe { shard, number } = request.wipe.ok_or_else(|| Failure::invalid("wipe: not set"))?;
         self.shards().group(GroupId(shard))?;
-        self.needs_level("wiping deleted messages", WIPES_LEVEL).await?;
+        self.require_level("wiping deleted messages", WIPES_LEVEL).await?;
         // A node that has just joined may have the bytes too.
         self.shards().barrier(GroupId::META).await?;
 
@@ -112,11 +114,17 @@ impl<E: Env> Service<E> {
         Ok(response)
     }
 
-    /// The newest wipe that is complete on a node; `None` if the node does not answer.
+    /// Asks a node for the number of its newest completed wipe; `None` if the node does not answer.
     async fn ask_wiped(&self, node: NodeId, query: WipeQuery) -> Option<u64> {
         let answer = match node == self.node() {
             true => self.serve_wipe_query(query),
-            false => self.shards().peers().link(node)?.request::<E>(Request::WipeQuery(query), PATIENCE).await.ok()?,
+            false => self
+                .shards()
+                .peers()
+                .link(node)?
+                .request::<E>(Request::WipeQuery(query), WIPE_QUERY_TIMEOUT)
+                .await
+                .ok()?,
         };
         match answer {
             Response::Wiped(Wiped { number }) => Some(number),

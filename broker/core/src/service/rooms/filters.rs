@@ -1,5 +1,5 @@
-//! Consumers over filters (`machine/src/consumer/filter.rs`). Each shard has its own copy of one, and an index of the
-//! rooms that have work for it.
+//! The API for consumers that cover all rooms matching a subject filter (`machine/src/consumer/filter.rs`). Each shard
+//! has its own copy of such a consumer, and an index of the rooms that have jobs for it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,26 +21,26 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, Instant, now, sleep};
 
-use super::consumers::{STALENESS_CHECK, owner_and_name};
+use super::consumers::{STALENESS_CHECK_INTERVAL, owner_and_name};
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Rooms in one answer to a search for work.
-const ROOMS_MAX: usize = 32;
-/// Least time between two searches of a waiting worker, however many entries the shards apply.
+/// Maximum number of rooms in one response to `FindWork`.
+const ROOMS_PER_RESPONSE_MAX: usize = 32;
+/// Minimum time between two searches for a waiting worker, however many entries the shards apply.
 const SEARCH_PAUSE: Duration = Duration::from_millis(2);
-/// Consumers examined at a time.
-const PAGE: usize = 1_000;
-/// Longest wait for a change to reach all rooms of a shard, at 32,000 rooms a second.
+/// Number of consumers that one step of a scan examines.
+const SCAN_BATCH_SIZE: usize = 1_000;
+/// Timeout for a change of a filter's consumer to reach all its rooms. A shard updates 32,000 rooms a second.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A consumer over a filter.
-struct Named {
+/// Identifies a consumer that covers all rooms matching a filter: by its owner, name and filter.
+struct FilterConsumerId {
     user: Handle,
     name: ConsumerName,
     filter: SubjectFilter,
 }
 
-impl Named {
+impl FilterConsumerId {
     fn selects(&self, room: &RoomRow) -> bool {
         room.subject.parse().is_ok_and(|subject| self.filter.matches(&subject))
     }
@@ -68,15 +68,18 @@ impl<E: Env> Service<E> {
     }
 
     /// Returns whether every shard has a consumer of this name over this or a wider filter.
-    fn has_filter(&self, named: &Named) -> bool {
+    fn all_shards_have_consumer(&self, named: &FilterConsumerId) -> bool {
         let has = |shard| self.shards().group(shard).is_ok_and(|it| it.view(|machine| named.is_covered(machine)));
         self.room_shards().all(has)
     }
 
     /// Creates, changes or removes a consumer over a filter in all shards.
     pub async fn change_filter(&self, caller: &Caller, request: ChangeFilterRequest) -> Outcome<ChangeFilterResponse> {
-        let named =
-            Named { user: caller.user()?.0.clone(), name: request.name.parse()?, filter: request.filter.parse()? };
+        let named = FilterConsumerId {
+            user: caller.user()?.0.clone(),
+            name: request.name.parse()?,
+            filter: request.filter.parse()?,
+        };
         let kind = match request.kind() {
             Kind::Put | Kind::Adopt => filter_change::Kind::Put,
             Kind::Change => filter_change::Kind::Change,
@@ -88,12 +91,15 @@ impl<E: Env> Service<E> {
             self.enable_level(&format!("consumer {}: a rate", named.name), JOBS_LEVEL).await?;
         }
         self.shards().barriers(self.room_shards()).await?;
-        if request.kind() == Kind::Adopt && self.has_filter(&named) {
-            return self.until_swept(&named).await.map(|()| ChangeFilterResponse {});
+        if request.kind() == Kind::Adopt && self.all_shards_have_consumer(&named) {
+            return self.wait_until_all_rooms_updated(&named).await.map(|()| ChangeFilterResponse {});
         }
 
-        let model =
-            if kind == filter_change::Kind::Put { self.model(&named, &request.key_header).await? } else { None };
+        let model = if kind == filter_change::Kind::Put {
+            self.find_template(&named, &request.key_header).await?
+        } else {
+            None
+        };
         if request.kind() == Kind::Adopt && model.is_none() {
             return Err(named.not_found(&named.user));
         }
@@ -111,12 +117,13 @@ impl<E: Env> Service<E> {
         let propose = |shard| self.shards().propose_and_see(shard, Command::FilterChange(change.clone()));
         try_join_all(self.room_shards().take(1).map(propose)).await?;
         try_join_all(self.room_shards().skip(1).map(propose)).await?;
-        self.until_swept(&named).await.map(|()| ChangeFilterResponse {})
+        self.wait_until_all_rooms_updated(&named).await.map(|()| ChangeFilterResponse {})
     }
 
-    /// The oldest consumer of this name in the filter's rooms or over a narrower filter, from which a new one takes over.
-    /// Fails if one of them keeps an order by another key than `key_header`.
-    async fn model(&self, named: &Named, key_header: &str) -> Outcome<Option<FilterConsumer>> {
+    /// Returns the consumer whose settings a new consumer over a filter inherits: the oldest one with the same owner
+    /// and name, in a matching room or over a narrower filter. Fails if `key_header` is set and any such consumer has a
+    /// different one.
+    async fn find_template(&self, named: &FilterConsumerId, key_header: &str) -> Outcome<Option<FilterConsumer>> {
         let mut oldest: Option<FilterConsumer> = None;
         let mut note = |found: FilterConsumer| {
             if !key_header.is_empty() && found.key_header != key_header {
@@ -139,13 +146,13 @@ impl<E: Env> Service<E> {
             let mut after = None;
             loop {
                 after = replica.view(|machine| {
-                    let (page, last) = machine.consumer_page(after.as_ref(), PAGE);
+                    let (page, last) = machine.consumer_page(after.as_ref(), SCAN_BATCH_SIZE);
                     for (room, found) in page {
                         let is_named = found.user == named.user.as_str() && found.name == named.name.as_str();
                         if let Some(row) =
                             is_named.then(|| machine.room(room)).flatten().filter(|row| named.selects(row))
                         {
-                            note(as_model(row.subject, found))?;
+                            note(as_template(row.subject, found))?;
                         }
                     }
                     Ok::<_, Failure>(last)
@@ -160,7 +167,10 @@ impl<E: Env> Service<E> {
         Ok(oldest)
     }
 
-    async fn until_swept(&self, Named { user, name, filter }: &Named) -> Outcome<()> {
+    async fn wait_until_all_rooms_updated(
+        &self,
+        FilterConsumerId { user, name, filter }: &FilterConsumerId,
+    ) -> Outcome<()> {
         let began = now::<E>();
         for shard in self.room_shards() {
             let replica = self.shards().group(shard)?;
@@ -170,7 +180,7 @@ impl<E: Env> Service<E> {
                         format!("consumer {name}: the change has not reached all rooms of {filter} yet; it goes on");
                     return Err(Failure::new(ErrorCode::OutcomeUnknown, message));
                 }
-                replica.wait_applied(replica.applied_index() + 1, STALENESS_CHECK).await.ok();
+                replica.wait_applied(replica.applied_index() + 1, STALENESS_CHECK_INTERVAL).await.ok();
             }
         }
         Ok(())
@@ -193,7 +203,7 @@ impl<E: Env> Service<E> {
     pub async fn find_work(&self, caller: &Caller, request: FindWorkRequest) -> Outcome<FindWorkResponse> {
         let (actor, _) = caller.user()?;
         let (user, name) = owner_and_name(actor, &request.name)?;
-        let named = Named { user, name, filter: request.filter.parse()? };
+        let named = FilterConsumerId { user, name, filter: request.filter.parse()? };
         let ends = now::<E>() + Duration::from_millis(request.wait_ms).min(FETCH_WAIT_MAX);
         let replicas = self.room_shards().map(|shard| self.shards().group(shard)).collect::<Result<Vec<_>, _>>()?;
         let _waiters: Vec<_> = replicas.iter().map(|replica| replica.await_commits()).collect();
@@ -201,11 +211,11 @@ impl<E: Env> Service<E> {
         let mut is_current = false;
         loop {
             let applied: Vec<u64> = replicas.iter().map(|replica| replica.applied_index()).collect();
-            let (room_ids, pause) = self.search(actor, &named, &parked)?;
+            let (room_ids, pause) = self.search_rooms_with_jobs(actor, &named, &parked)?;
             if !room_ids.is_empty() {
                 return Ok(FindWorkResponse { room_ids });
             }
-            let has_filter = self.has_filter(&named);
+            let has_filter = self.all_shards_have_consumer(&named);
             // This node may lag: it says that there is nothing only once it has all that was committed.
             if !is_current && (request.wait_ms == 0 || !has_filter) {
                 self.shards().barriers(self.room_shards()).await?;
@@ -221,29 +231,31 @@ impl<E: Env> Service<E> {
             }
             self.shards().check_current("find work", |group| !group.is_meta())?;
             sleep::<E>(SEARCH_PAUSE).await;
-            let patience = pause.min(left).min(STALENESS_CHECK);
+            let patience = pause.min(left).min(STALENESS_CHECK_INTERVAL);
             let waits =
                 replicas.iter().zip(applied).map(|(replica, at)| Box::pin(replica.wait_applied(at + 1, patience)));
             select_all(waits).await.0.ok();
         }
     }
 
-    /// The rooms whose work has waited longest, and the time until the next one has.
-    fn search(
+    /// Returns the rooms whose jobs have waited longest, and the time to wait before searching again.
+    fn search_rooms_with_jobs(
         &self,
         actor: &Handle,
-        named: &Named,
+        named: &FilterConsumerId,
         parked: &BTreeSet<RoomId>,
     ) -> Outcome<(Vec<bytes::Bytes>, Duration)> {
         let mut ready = Vec::new();
-        let mut pause = STALENESS_CHECK;
+        let mut pause = STALENESS_CHECK_INTERVAL;
         for shard in self.room_shards() {
             let estimate_ms = self.shards().log_time_now(shard);
             self.shards().group(shard)?.view(|machine| {
                 let now_ms = estimate_ms.max(machine.log_time());
-                let until_ms = now_ms + STALENESS_CHECK.as_millis() as u64;
+                let until_ms = now_ms + STALENESS_CHECK_INTERVAL.as_millis() as u64;
                 let wanted = |room| !parked.contains(&room) && may_work_in(machine, room, actor, named);
-                for (due_ms, room) in machine.rooms_with_work((&named.user, &named.name), until_ms, ROOMS_MAX, wanted) {
+                for (due_ms, room) in
+                    machine.rooms_with_work((&named.user, &named.name), until_ms, ROOMS_PER_RESPONSE_MAX, wanted)
+                {
                     match due_ms.saturating_sub(now_ms) {
                         0 => ready.push((due_ms, room)),
                         ms => pause = pause.min(Duration::from_millis(ms)),
@@ -252,7 +264,7 @@ impl<E: Env> Service<E> {
             });
         }
         ready.sort_unstable();
-        ready.truncate(ROOMS_MAX);
+        ready.truncate(ROOMS_PER_RESPONSE_MAX);
         // Ids ascend with the time of creation, so each round takes the rooms in the same order.
         ready.sort_unstable_by_key(|(_, room)| *room);
         Ok((ready.into_iter().map(|(_, room)| room.to_bytes()).collect(), pause))
@@ -260,7 +272,7 @@ impl<E: Env> Service<E> {
 }
 
 /// Returns whether the filter selects a room, and `actor` may fetch from its consumer there.
-fn may_work_in<R: Rows>(machine: &Machine<R>, room: RoomId, actor: &Handle, named: &Named) -> bool {
+fn may_work_in<R: Rows>(machine: &Machine<R>, room: RoomId, actor: &Handle, named: &FilterConsumerId) -> bool {
     let readable = |user| machine.room_access(room, user).filter(|(row, may)| may.subscribe && row.closed_ms == 0);
     if !readable(&named.user).is_some_and(|(row, _)| named.selects(&row)) {
         return false;
@@ -272,8 +284,9 @@ fn may_work_in<R: Rows>(machine: &Machine<R>, room: RoomId, actor: &Handle, name
     *actor == named.user || readable(actor).is_some_and(|(_, may)| may.manage || is_shared())
 }
 
-/// A room's consumer as the model of one over a filter. The pause of one room is not meant for the others.
-fn as_model(subject: String, consumer: Consumer) -> FilterConsumer {
+/// Converts the consumer of one room to the template for a consumer over a filter. The paused state is not copied,
+/// because it is meant for that room only.
+fn as_template(subject: String, consumer: Consumer) -> FilterConsumer {
     let Consumer { name, settings, key_header, created_ms, rate, .. } = consumer;
     FilterConsumer { filter: subject, name, settings, key_header, created_ms, rate, ..FilterConsumer::default() }
 }

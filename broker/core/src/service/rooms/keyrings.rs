@@ -1,5 +1,5 @@
-//! Keyrings: the readers for whom a writer wraps them, and storing and reading them. The rules are in the machine's
-//! `keyring/`.
+//! Stores and reads the keyrings of encrypted rooms, and lists the devices for which a publisher must wrap them. The
+//! rules are in the state machine's `keyring/`.
 
 use std::collections::BTreeSet;
 
@@ -19,22 +19,22 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::Env;
 
 use super::proof;
-use crate::service::permit::{Action, Permit, Wanted};
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
-/// Members in one page of an audience. Reading a member's devices takes several rows.
-const AUDIENCE_PAGE: usize = 500;
+/// Maximum number of members in one response to `GetAudience`. Reading each member's devices takes several rows.
+const AUDIENCE_PAGE_SIZE: usize = 500;
 
 impl<E: Env> Service<E> {
     /// Returns a room's roster, and a page of its members with their devices.
     pub async fn get_audience(&self, caller: &Caller, request: GetAudienceRequest) -> Outcome<GetAudienceResponse> {
         let (user, device) = caller.user()?;
-        let wanted = Wanted::of(request.room.as_ref())?;
+        let wanted = RoomLookup::of(request.room.as_ref())?;
         let after: Option<Handle> = check::page_token(&request.page_token)?;
         let (permit, users) = self.confirmed_members(caller, &wanted, after.as_ref()).await?;
 
         let mut members = users.iter().map(|user| self.audience_member(user)).collect::<Outcome<Vec<_>>>()?;
-        let is_more = check::cut(&mut members, AUDIENCE_PAGE, Message::encoded_len);
+        let is_more = check::truncate_to_page(&mut members, AUDIENCE_PAGE_SIZE, Message::encoded_len);
         let next_page_token = if is_more { users[members.len() - 1].to_string() } else { String::new() };
         let roster = match after {
             None => Some(self.roster_page(&permit, request.from_height, request.from_epoch, PAGE_DEFAULT as usize)?),
@@ -59,17 +59,19 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// A room and a page of its members, once this node has their devices at least as new as the room's state.
-    /// Otherwise a writer could wrap the keyring of a new epoch for the devices of the epoch before.
+    /// Returns the permit for a room and a page of its members, after read barriers that make their device lists at
+    /// least as new as the room's state. Otherwise a publisher could wrap the keyring of a new epoch for the devices of
+    /// the previous epoch.
     async fn confirmed_members(
         &self,
         caller: &Caller,
-        wanted: &Wanted,
+        wanted: &RoomLookup,
         after: Option<&Handle>,
     ) -> Outcome<(Permit, Vec<Handle>)> {
         let (user, _) = caller.user()?;
         let members_of = |permit: &Permit| -> Outcome<Vec<Handle>> {
-            let page = self.shards().group(permit.shard)?.view(|it| it.members(permit.room, after, AUDIENCE_PAGE + 1));
+            let page =
+                self.shards().group(permit.shard)?.view(|it| it.members(permit.room, after, AUDIENCE_PAGE_SIZE + 1));
             Ok(page.into_iter().map(|(user, _)| user).collect())
         };
         let confirm = |users: &[Handle]| {
@@ -78,10 +80,10 @@ impl<E: Env> Service<E> {
         };
 
         // Usually the room has not changed, and all barriers run side by side.
-        let expected = self.permit_here(user, wanted, Action::SeeAudience);
+        let expected = self.local_permit(user, wanted, Action::SeeAudience);
         let expected_users = expected.as_ref().map(members_of).transpose()?.unwrap_or_default();
         let (permit, confirmed) =
-            tokio::join!(self.permit_now(caller, wanted, Action::SeeAudience), confirm(&expected_users));
+            tokio::join!(self.linearizable_permit(caller, wanted, Action::SeeAudience), confirm(&expected_users));
         let permit = permit?;
         let state = |permit: &Permit| (permit.room, permit.row.epoch, permit.row.roster_height);
         if expected.as_ref().map(state) == Some(state(&permit)) {
@@ -115,24 +117,24 @@ impl<E: Env> Service<E> {
                 keyring.device.id, keyring.user
             )));
         }
-        let permit = self.permit(caller, &Wanted::Id(keyring.room), Action::Publish).await?;
-        self.needs_level("keyrings", KEYRINGS_LEVEL).await?;
+        let permit = self.permit(caller, &RoomLookup::Id(keyring.room), Action::Publish).await?;
+        self.require_level("keyrings", KEYRINGS_LEVEL).await?;
         if keyring.terms.is_for_state {
             self.enable_state(permit.shard).await?;
         }
-        self.keep_deliverable(&mut request.wraps).await?;
+        self.drop_wraps_for_unknown_devices(&mut request.wraps).await?;
         let stored = self.shards().propose_and_see(permit.shard, Command::KeyringPut(request)).await;
-        stored.map_err(|failure| self.advise(permit.shard, permit.room, failure))?;
+        stored.map_err(|failure| self.advise_if_no_admin(permit.shard, permit.room, failure))?;
         Ok(PutKeyringResponse {})
     }
 
-    /// Gives stored keyrings to more devices.
+    /// Adds wraps to stored keyrings, so that more devices can decrypt them.
     pub async fn add_wraps(&self, caller: &Caller, request: AddWrapsRequest) -> Outcome<AddWrapsResponse> {
         let (user, device) = caller.user()?;
-        let permit = self.permit(caller, &Wanted::of(request.room.as_ref())?, Action::Read).await?;
-        self.needs_level("keyrings", KEYRINGS_LEVEL).await?;
+        let permit = self.permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
+        self.require_level("keyrings", KEYRINGS_LEVEL).await?;
         let mut wraps = request.wraps;
-        self.keep_deliverable(&mut wraps).await?;
+        self.drop_wraps_for_unknown_devices(&mut wraps).await?;
         let giver = Some(DeviceName { user: user.to_string(), device_id: device.to_bytes() });
         let add = WrapsAdd { room_id: permit.room.to_bytes(), giver, wraps };
         self.shards().propose(permit.shard, Command::WrapsAdd(add)).await?;
@@ -141,7 +143,7 @@ impl<E: Env> Service<E> {
 
     /// Drops the wraps that nobody could fetch, so that invented devices take no space. The room's shard cannot decide
     /// that, because devices are stored in the shards of their users.
-    async fn keep_deliverable(&self, wraps: &mut Vec<Wrap>) -> Outcome<()> {
+    async fn drop_wraps_for_unknown_devices(&self, wraps: &mut Vec<Wrap>) -> Outcome<()> {
         if wraps.len() > WRAPS_PER_REQUEST_MAX {
             let found = wraps.len();
             return Err(Failure::invalid(format!(
@@ -171,8 +173,8 @@ impl<E: Env> Service<E> {
 
     /// Returns a keyring with the caller's wraps, and a ticket.
     pub async fn get_keyring(&self, caller: &Caller, request: GetKeyringRequest) -> Outcome<GetKeyringResponse> {
-        let readers = self.readers_of(caller)?;
-        let wanted = Wanted::of(request.room.as_ref())?;
+        let readers = self.wrap_recipient_ids(caller)?;
+        let wanted = RoomLookup::of(request.room.as_ref())?;
         let id = check::key("keyring_id", &request.keyring_id)?;
         let session = optional_id("session_id", &request.session_id)?;
         let read = |permit: Permit| -> Outcome<GetKeyringResponse> {
@@ -188,14 +190,14 @@ impl<E: Env> Service<E> {
         };
 
         // Stored keys do not change, so only a missing one needs a barrier. The writer's device needs no wrap.
-        if let Some(permit) = self.permit_here(caller.user()?.0, &wanted, Action::Read) {
+        if let Some(permit) = self.local_permit(caller.user()?.0, &wanted, Action::Read) {
             let found = read(permit)?;
             let can_open = found.keyring.as_ref().is_some_and(|keyring| !keyring.wraps.is_empty() || is_own(keyring));
             if can_open && (session.is_none() || !found.ticket.is_empty()) {
                 return Ok(found);
             }
         }
-        let permit = self.permit_now(caller, &wanted, Action::SeeAudience).await?;
+        let permit = self.linearizable_permit(caller, &wanted, Action::SeeAudience).await?;
         let is_guest = self.decide(caller.user()?.0, &permit, Action::Read).is_err();
         let found = read(permit)?;
         let is_hidden = is_guest && !found.keyring.as_ref().is_some_and(is_own);
@@ -204,33 +206,35 @@ impl<E: Env> Service<E> {
 
     /// Lists a page of a room's keyrings with the caller's wraps.
     pub async fn list_keyrings(&self, caller: &Caller, request: ListKeyringsRequest) -> Outcome<ListKeyringsResponse> {
-        let readers = self.readers_of(caller)?;
-        let wanted = Wanted::of(request.room.as_ref())?;
+        let readers = self.wrap_recipient_ids(caller)?;
+        let wanted = RoomLookup::of(request.room.as_ref())?;
         let after = optional_id("after", &request.after)?;
         if after.is_none()
-            && let Some(missing) = self.follow_revocation(caller.user()?.0).await.pop()
+            && let Some(missing) = self.rotate_epochs_after_revocation(caller.user()?.0).await.pop()
         {
             return Err(Failure::new(ErrorCode::NoLeader, format!("list keyrings: {missing}")));
         }
-        let permit = self.permit_now(caller, &wanted, Action::Read).await?;
+        let permit = self.linearizable_permit(caller, &wanted, Action::Read).await?;
         let invited: Vec<_> = readers.into_iter().chain(self.accepted_reader(caller.user()?.0)).collect();
         let shares_history = permit.row.policy.is_some_and(|policy| policy.share_history);
-        let since = permit.since();
+        let since = permit.member_since_sequence();
         let mut keyrings: Vec<_> = self.shards().group(permit.shard)?.view(|machine| {
             let ids = machine.keyring_ids(permit.room, after, PAGE_MAX as usize);
             let with_wraps = |id: &[u8; 32]| {
-                // A keyring that fell out of use before an invited user joined is history, which the room may not share.
+                // A keyring that fell out of use before an invited user joined is history, which the room may not
+                // share.
                 let is_due = shares_history || machine.state_keyring_end(permit.room, id).is_none_or(|end| since < end);
                 machine.keyring(permit.room, id, if is_due { &invited[..] } else { &readers[..] })
             };
             ids.iter().filter_map(with_wraps).collect()
         });
-        check::cut(&mut keyrings, PAGE_MAX as usize, Message::encoded_len);
+        check::truncate_to_page(&mut keyrings, PAGE_MAX as usize, Message::encoded_len);
         Ok(ListKeyringsResponse { keyrings })
     }
 
-    /// The ids under which wraps for the caller are stored: that of its device, and that of its user key.
-    pub(super) fn readers_of(&self, caller: &Caller) -> Outcome<[DeviceId; 2]> {
+    /// Returns the two device ids under which wraps for the caller are stored: the id of the caller's device, and the
+    /// stand-in id of the user key.
+    pub(super) fn wrap_recipient_ids(&self, caller: &Caller) -> Outcome<[DeviceId; 2]> {
         let (user, device) = caller.user()?;
         Ok([device, stand_in_device(&self.known_user(user)?.user_key)])
     }

@@ -23,12 +23,13 @@ use unibus_proto::v1::{
 use unibus_raft_store::TimelineError;
 use unibus_raft_store::env::Env;
 
-use crate::service::permit::{Action, Permit, Wanted};
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 use crate::spans::{Spans, TARGET};
 
-/// Pause for a room that is full of message ids: the interval of the ticks that forget them.
-const IDS_RETRY: Duration = Duration::from_secs(1);
+/// Retry delay suggested when a room cannot remember more message ids. It is the interval of the ticks that expire old
+/// ids.
+const IDS_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl<E: Env> Service<E> {
     /// Stores messages; returns when they are fsynced on a majority. Messages of an ephemeral room are sent instead.
@@ -39,7 +40,8 @@ impl<E: Env> Service<E> {
         self.admit_publish(caller, request).await?.await
     }
 
-    /// Looks up message ids for a caller who may publish, linearizable.
+    /// Looks up which message ids a room has stored for the caller, who needs the right to publish. The read is
+    /// linearizable.
     async fn find_ids(&self, caller: &Caller, request: &PublishRequest) -> Outcome<PublishResponse> {
         let (user, _) = caller.user()?;
         let ids = &request.find_ids;
@@ -49,8 +51,8 @@ impl<E: Env> Service<E> {
         }
         ids.iter().try_for_each(check_id)?;
         let room = RoomId::from_bytes(&request.room_id)?;
-        self.permit_now(caller, &Wanted::Id(room), Action::Find).await?;
-        let replica = self.shards().group(self.permit(caller, &Wanted::Id(room), Action::Publish).await?.shard)?;
+        self.linearizable_permit(caller, &RoomLookup::Id(room), Action::Find).await?;
+        let replica = self.shards().group(self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?.shard)?;
         let found_ids = replica.view(|machine| ids.iter().map(|id| machine.find_id(room, user, id)).collect());
         Ok(PublishResponse { request: request.request, found_ids, ..PublishResponse::default() })
     }
@@ -82,11 +84,11 @@ impl<E: Env> Service<E> {
         let room = RoomId::from_bytes(&request.room_id)?;
         ProducerId::from_bytes(&request.producer_id)?;
         check::publish(&request)?;
-        self.within_quota(user, &request.messages).await?;
-        let permit = self.permit(caller, &Wanted::Id(room), Action::Publish).await?;
+        self.apply_rate_limit(user, &request.messages).await?;
+        let permit = self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?;
         self.check_signatures(caller, &permit, &request)?;
         if request.ttl_ms > 0 {
-            self.needs_level("messages with a time to live", TTL_LEVEL).await?;
+            self.require_level("messages with a time to live", TTL_LEVEL).await?;
         }
         if let Some(level) = request.messages.iter().filter_map(|message| message.id.as_deref()).map(id_level).max() {
             self.admit_ids(&permit, level).await?;
@@ -163,7 +165,7 @@ impl<E: Env> Service<E> {
             let message = format!("publish: {subject} is ephemeral and remembers no ids; publish without an id");
             return Err(Failure::invalid(message));
         }
-        self.needs_level("messages with an id", level).await?;
+        self.require_level("messages with an id", level).await?;
         if self.shards().group(permit.shard)?.view(|machine| machine.takes_ids(permit.room)) {
             return Ok(());
         }
@@ -172,16 +174,17 @@ impl<E: Env> Service<E> {
              the rate, or publish without ids",
             MESSAGE_ID_LIFETIME_MIN.as_secs()
         );
-        Err(Failure::new(ErrorCode::RateLimited, message).after(IDS_RETRY))
+        Err(Failure::new(ErrorCode::RateLimited, message).after(IDS_FULL_RETRY_DELAY))
     }
 
-    /// Raises a shard to the level that checks replies, if all nodes know it. A restored shard has the level of its backup.
+    /// Raises the shard to the feature level at which it checks replies, if all nodes support that level. A restored
+    /// shard may be behind, because it has the level of its backup.
     async fn enable_reply_checks(&self, shard: GroupId) -> Outcome<()> {
         if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= REPLIES_LEVEL {
             return Ok(());
         }
         self.raise_level().await;
-        self.raise_shards().await
+        self.raise_shard_levels().await
     }
 
     fn count_outcomes(&self, outcomes: &[PublishOutcome]) {
@@ -194,27 +197,29 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// A range of a room's timeline.
+    /// Reads a range or a page of a room's timeline.
     pub async fn fetch_range(&self, caller: &Caller, request: FetchRangeRequest) -> Outcome<FetchRangeResponse> {
         if let Some(page) = &request.page {
-            return self.fetch_page(caller, &Wanted::of(request.room.as_ref())?, page).await;
+            return self.fetch_page(caller, &RoomLookup::of(request.room.as_ref())?, page).await;
         }
         let count = check::page_size("count_max", request.count_max)?;
         let (user, _) = caller.user()?;
-        let wanted = Wanted::of(request.room.as_ref())?;
+        let wanted = RoomLookup::of(request.room.as_ref())?;
         let from = request.from_sequence;
         let permit =
-            match self.permit_here(user, &wanted, Action::Read).filter(|permit| from <= permit.row.next_sequence) {
+            match self.local_permit(user, &wanted, Action::Read).filter(|permit| from <= permit.row.next_sequence) {
                 Some(permit) => permit,
-                None => self.permit_now(caller, &wanted, Action::SeeAudience).await?,
+                None => self.linearizable_permit(caller, &wanted, Action::SeeAudience).await?,
             };
         check_position(&permit.row, from)?;
         let stored = self.read_timeline(permit.shard, permit.room, from, PAGE_BYTES_MAX, count).await?;
         // The entries may lie behind a removal that this node has applied since.
-        let now = self.permit_here(user, &wanted, Action::SeeAudience).ok_or_else(|| self.gone(user, &wanted))?;
+        let now = self
+            .local_permit(user, &wanted, Action::SeeAudience)
+            .ok_or_else(|| self.no_access_failure(user, &wanted))?;
         let mut deliveries = decode(&stored)?;
         if self.decide(user, &now, Action::Read).is_err() {
-            deliveries.iter_mut().for_each(|delivery| hide_unless_of(user, delivery));
+            deliveries.iter_mut().for_each(|delivery| hide_unless_published_by(user, delivery));
         }
         self.counters().delivered(deliveries.len());
         Ok(FetchRangeResponse {
@@ -225,15 +230,16 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// Log time in ms by which a time to live is over for readers. While log time is in doubt, none is.
-    pub(in crate::service) fn readers_ms(&self, shard: GroupId) -> u64 {
+    /// Returns the log time, in milliseconds, against which reads check a message's time to live. Returns 0 while log
+    /// time is ahead of most clocks, so that no message expires early.
+    pub(in crate::service) fn expiry_clock_ms(&self, shard: GroupId) -> u64 {
         let Ok(replica) = self.shards().group(shard) else { return 0 };
         let is_in_doubt = replica.view(|machine| machine.group_row().time_in_doubt);
         if is_in_doubt { 0 } else { self.shards().log_time_now(shard) }
     }
 
-    /// Reads consecutive entries from a position on; none at the head. Messages whose time to live is over have no
-    /// content, also those that were deleted for it.
+    /// Reads consecutive entries of a room, starting at the sequence `from`; the result is empty at the end of the
+    /// timeline. An expired message is returned without its content, even if it has already been deleted.
     pub(in crate::service) async fn read_timeline(
         &self,
         shard: GroupId,
@@ -245,7 +251,7 @@ impl<E: Env> Service<E> {
         let replica = self.shards().group(shard)?;
         match replica.read_timeline(room, Sequence(from), bytes_max, count_max).await {
             Ok(mut deliveries) => {
-                let now_ms = self.readers_ms(shard);
+                let now_ms = self.expiry_clock_ms(shard);
                 for stored in &mut deliveries {
                     if (1..=now_ms).contains(&expires_ms(&stored.bytes)) {
                         stored.bytes = expired(&stored.bytes).map_err(|error| undecodable(stored.sequence, &error))?;
@@ -254,15 +260,15 @@ impl<E: Env> Service<E> {
                 Ok(deliveries)
             }
             Err(TimelineError::OutOfRange { floor, head }) => {
-                let row = replica.view(|machine| machine.room(room)).ok_or_else(|| Wanted::Id(room).not_found())?;
-                if (lowest(&row)..row.floor).contains(&from) {
+                let row = replica.view(|machine| machine.room(room)).ok_or_else(|| RoomLookup::Id(room).not_found())?;
+                if (lowest_readable_sequence(&row)..row.floor).contains(&from) {
                     let entry =
                         |sequence| StoredDelivery { sequence: Sequence(sequence), at_ms: 0, bytes: deleted(sequence) };
                     return Ok((from..row.floor).take(count_max).map(entry).collect());
                 }
                 Err(out_of_range(&row.subject, from, floor.0, head.0))
             }
-            Err(TimelineError::NotFound) => Err(Wanted::Id(room).not_found()),
+            Err(TimelineError::NotFound) => Err(RoomLookup::Id(room).not_found()),
             Err(TimelineError::Corrupt(why)) => {
                 let node = self.node();
                 let message = format!(
@@ -274,23 +280,24 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Leaves only the sequence of an entry that a guest has not published. Guests need their own entries to continue a
-/// producer.
-fn hide_unless_of(guest: &Handle, delivery: &mut Delivery) {
+/// Blanks an entry except for its sequence, unless `guest` published it. Guests may read their own entries, which they
+/// need to resume a producer.
+fn hide_unless_published_by(guest: &Handle, delivery: &mut Delivery) {
     let is_own = matches!(&delivery.entry, Some(Entry::Message(it) | Entry::Part(it)) if it.user == guest.as_str());
     if !is_own {
         *delivery = Delivery { sequence: delivery.sequence, ..Delivery::default() };
     }
 }
 
-/// The lowest position from which a reader misses nothing.
-fn lowest(row: &RoomRow) -> u64 {
+/// Returns the lowest sequence at which a reader may start: the room's floor, less the expired messages directly below
+/// it.
+fn lowest_readable_sequence(row: &RoomRow) -> u64 {
     row.floor.saturating_sub(row.expired)
 }
 
-/// Checks that a position lies between the lowest one and the head + 1.
+/// Fails with `OutOfRange` unless `from` lies between the room's lowest readable sequence and its next sequence.
 pub(in crate::service) fn check_position(row: &RoomRow, from: u64) -> Outcome<()> {
-    if from < lowest(row) || from > row.next_sequence {
+    if from < lowest_readable_sequence(row) || from > row.next_sequence {
         return Err(out_of_range(&row.subject, from, row.floor, row.next_sequence.saturating_sub(1)));
     }
     Ok(())

@@ -38,13 +38,14 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::Env;
 
 use super::check::unexpected;
-use super::permit::{Action, Permit, Wanted};
+use super::permit::{Action, Permit, RoomLookup};
 use super::{Caller, Failure, Outcome, Service, check};
 
-/// Most subjects that one call examines; a page may be shorter than requested, and its token continues.
+/// Maximum number of subjects that one listing call examines. Its page may then be shorter than requested, and the page
+/// token continues the scan.
 const SUBJECTS_PER_CALL_MAX: usize = 20_000;
-/// Subjects read from the directory at a time.
-const LOOK: usize = 1_000;
+/// Number of subjects that are read from the directory at a time.
+const SCAN_BATCH_SIZE: usize = 1_000;
 
 impl<E: Env> Service<E> {
     /// Creates a room from the creator's signed event; a repeated event gets the same answer.
@@ -53,7 +54,7 @@ impl<E: Env> Service<E> {
         let actor = proof(&request.actor)?;
         let creation = verify_create(self.inner.parts.identity.cluster, event, actor)?;
         self.check_actor(caller, &creation.creator, creation.device.id, actor).await?;
-        self.needs_known(&creation.policy, creation.until_acked).await?;
+        self.check_policy_supported(&creation.policy, creation.until_acked).await?;
         if creation.policy.sign {
             self.enable_level("signed rooms", SIGNED_ROOMS_LEVEL).await?;
         }
@@ -62,21 +63,21 @@ impl<E: Env> Service<E> {
             self.enable_keyrings().await?;
         }
         self.enable_guests(&document).await?;
-        let created = self.make_room(creation.room, &creation.subject, event, actor).await?;
-        let permit = self.permit(caller, &Wanted::Id(creation.room), Action::Read).await?;
+        let created = self.run_room_creation(creation.room, &creation.subject, event, actor).await?;
+        let permit = self.permit(caller, &RoomLookup::Id(creation.room), Action::Read).await?;
         Ok(CreateRoomResponse { room: Some(self.describe(&permit)), created })
     }
 
     /// Returns one room.
     pub async fn get_room(&self, caller: &Caller, request: GetRoomRequest) -> Outcome<GetRoomResponse> {
-        let wanted = Wanted::of(request.room.as_ref())?;
+        let wanted = RoomLookup::of(request.room.as_ref())?;
         if request.leader_only {
             let permit =
-                self.permit_here(caller.user()?.0, &wanted, Action::Find).filter(|permit| !Self::is_ephemeral(permit));
+                self.local_permit(caller.user()?.0, &wanted, Action::Find).filter(|permit| !Self::is_ephemeral(permit));
             let leader = permit.map_or(0, |permit| self.describe(&permit).leader);
             return Ok(GetRoomResponse { room: Some(Room { leader, ..Room::default() }) });
         }
-        let permit = self.permit_now(caller, &wanted, Action::Find).await?;
+        let permit = self.linearizable_permit(caller, &wanted, Action::Find).await?;
         Ok(GetRoomResponse { room: Some(self.describe(&permit)) })
     }
 
@@ -92,12 +93,12 @@ impl<E: Env> Service<E> {
         self.shards().barriers(self.shards().ids()).await?;
         let mut after = after.map(|room| self.subject_of(room)).transpose()?;
         let (mut rooms, mut last, mut bytes) = (Vec::new(), None, 0);
-        for _ in 0..SUBJECTS_PER_CALL_MAX / LOOK {
-            let page = self.shards().meta().view(|machine| machine.directory_page(after.as_ref(), LOOK));
-            let is_last = page.len() < LOOK;
+        for _ in 0..SUBJECTS_PER_CALL_MAX / SCAN_BATCH_SIZE {
+            let page = self.shards().meta().view(|machine| machine.directory_page(after.as_ref(), SCAN_BATCH_SIZE));
+            let is_last = page.len() < SCAN_BATCH_SIZE;
             for (subject, room) in page {
                 let matches = filter.as_ref().is_none_or(|filter| filter.matches(&subject));
-                let permit = matches.then(|| self.permit_here(user, &Wanted::Id(room), Action::Find)).flatten();
+                let permit = matches.then(|| self.local_permit(user, &RoomLookup::Id(room), Action::Find)).flatten();
                 (after, last) = (Some(subject), Some(room));
                 let found = permit.map(|permit| self.describe(&permit));
                 bytes += found.as_ref().map_or(0, Message::encoded_len);
@@ -113,8 +114,8 @@ impl<E: Env> Service<E> {
         Ok(ListRoomsResponse { rooms, next_page_token: last.map_or(String::new(), |last| last.to_string()) })
     }
 
-    /// The subject at which a page of rooms starts. Tokens name rooms by id: the last room examined may be one that
-    /// the caller may not read, and its subject must not be disclosed.
+    /// Returns the subject of the room that a page token names. Tokens contain a room id instead of a subject, because
+    /// the caller may not be allowed to see the last room that was examined.
     fn subject_of(&self, room: RoomId) -> Outcome<Subject> {
         let row = self.shards().meta().view(|machine| machine.directory(room));
         let row = row.ok_or_else(|| {
@@ -130,10 +131,10 @@ impl<E: Env> Service<E> {
     pub async fn list_members(&self, caller: &Caller, request: ListMembersRequest) -> Outcome<ListMembersResponse> {
         let size = check::page_size("page_size", request.page_size)?;
         let after: Option<Handle> = check::page_token(&request.page_token)?;
-        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Read).await?;
+        let permit = self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
         let shard = self.shards().group(permit.shard)?;
         let mut page = shard.view(|machine| machine.members(permit.room, after.as_ref(), size + 1));
-        let is_more = check::cut(&mut page, size, |(_, row)| row.encoded_len());
+        let is_more = check::truncate_to_page(&mut page, size, |(_, row)| row.encoded_len());
         let next_page_token = page.last().filter(|_| is_more).map_or(String::new(), |(last, _)| last.to_string());
         let member = |(user, row): (Handle, unibus_proto::row::MemberRow)| RoomMember {
             user: user.to_string(),
@@ -147,10 +148,10 @@ impl<E: Env> Service<E> {
     /// Reads the signed roster events of a room, also of a removed one.
     pub async fn read_roster(&self, caller: &Caller, request: ReadRosterRequest) -> Outcome<ReadRosterResponse> {
         let size = check::page_size("page_size", request.page_size)?;
-        let wanted = Wanted::of(request.room.as_ref())?;
-        let permit = match self.permit_now(caller, &wanted, Action::SeeAudience).await {
+        let wanted = RoomLookup::of(request.room.as_ref())?;
+        let permit = match self.linearizable_permit(caller, &wanted, Action::SeeAudience).await {
             Ok(permit) => permit,
-            Err(failure) => self.removed(caller.user()?.0, &wanted).ok_or(failure)?,
+            Err(failure) => self.removed_room_permit(caller.user()?.0, &wanted).ok_or(failure)?,
         };
         self.roster_page(&permit, request.from_height, request.from_epoch, size)
     }
@@ -166,8 +167,8 @@ impl<E: Env> Service<E> {
         let (mut entries, mut bumps) = self.shards().group(permit.shard)?.view(|machine| {
             (machine.roster(permit.room, from_height, size + 1), machine.epoch_bumps(permit.room, from_epoch, size + 1))
         });
-        let has_more_entries = check::cut(&mut entries, size, Message::encoded_len);
-        let has_more_bumps = check::cut(&mut bumps, size, Message::encoded_len);
+        let has_more_entries = check::truncate_to_page(&mut entries, size, Message::encoded_len);
+        let has_more_bumps = check::truncate_to_page(&mut bumps, size, Message::encoded_len);
         let is_complete = !has_more_entries && !has_more_bumps;
         let history = self.history_of(permit.shard)?;
         Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings: uses_keyrings(&permit.row), history })
@@ -178,7 +179,7 @@ impl<E: Env> Service<E> {
         let event = check::signed("event", &request.event)?;
         let actor = proof(&request.actor)?;
         let document: RosterEvent = event.decode_unverified()?;
-        let wanted = Wanted::Id(RoomId::from_bytes(&document.room_id)?);
+        let wanted = RoomLookup::Id(RoomId::from_bytes(&document.room_id)?);
         let (user, _) = caller.user()?;
         self.check_actor(caller, &document.actor_user.parse()?, DeviceId::from_bytes(&document.actor_device)?, actor)
             .await?;
@@ -186,25 +187,27 @@ impl<E: Env> Service<E> {
         let leaves = document.op() == RosterOp::Leave && document.subject_user == user.as_str();
         let closes = document.op() == RosterOp::Close;
         if closes {
-            self.needs_level("removing rooms", REMOVALS_LEVEL).await?;
+            self.require_level("removing rooms", REMOVALS_LEVEL).await?;
         }
         let shard = match &document.invitation {
             Some(proof) => self.admit_invited(user, &wanted, proof).await?,
             None => match self.permit(caller, &wanted, Action::Read).await {
                 Ok(permit) => permit.shard,
                 // So must one of the event that removed the room.
-                Err(failure) if closes => self.removed(user, &wanted).ok_or(failure)?.shard,
+                Err(failure) if closes => self.removed_room_permit(user, &wanted).ok_or(failure)?.shard,
                 Err(failure) if !leaves => return Err(failure),
                 Err(failure) => self.shard_for_outsider(&wanted).ok_or(failure)?,
             },
         };
         let room = RoomId::from_bytes(&document.room_id)?;
-        self.admit_roster(shard, event, actor).await.map_err(|failure| self.advise(shard, room, failure))?;
+        self.admit_roster(shard, event, actor)
+            .await
+            .map_err(|failure| self.advise_if_no_admin(shard, room, failure))?;
         if document.op() == RosterOp::Add {
-            self.check_added(&document).await?;
+            self.check_added_member(&document).await?;
         }
         if let Some(policy) = &document.policy {
-            self.needs_known(policy, document.until_acked()).await?;
+            self.check_policy_supported(policy, document.until_acked()).await?;
         }
         if document.keyrings() {
             self.enable_keyrings().await?;
@@ -213,7 +216,7 @@ impl<E: Env> Service<E> {
         let append = RosterAppend {
             event: Some(event.clone()),
             actor: Some(actor.clone()),
-            until_acked: self.follows_until_acked(),
+            until_acked: self.supports_until_acked(),
         };
         let sequence = match self.shards().propose_and_see(shard, Command::RosterAppend(append)).await? {
             (_, Reply::Roster(reply)) => reply.sequence,
@@ -222,11 +225,12 @@ impl<E: Env> Service<E> {
         if closes {
             self.forget_room(room, shard).await?;
         }
-        let room = self.permit_here(user, &wanted, Action::Read).map(|permit| self.describe(&permit));
+        let room = self.local_permit(user, &wanted, Action::Read).map(|permit| self.describe(&permit));
         Ok(AppendRosterResponse { sequence, room })
     }
 
-    /// Runs the state machine's own check on the local rows, and again after a barrier if they refuse.
+    /// Verifies a roster event with the state machine's own check, before it costs a log entry. If the local replica
+    /// refuses the event, checks again after a read barrier.
     async fn admit_roster(&self, shard: GroupId, event: &Signed, actor: &ActorProof) -> Outcome<()> {
         let cluster = self.inner.parts.identity.cluster;
         let now_ms = self.now_ms();
@@ -240,20 +244,21 @@ impl<E: Env> Service<E> {
         check()?.map(drop).map_err(Failure::from)
     }
 
-    /// True if every node can keep messages until they are acknowledged.
-    pub(in crate::service) fn follows_until_acked(&self) -> bool {
+    /// Returns true if every node supports rooms that keep their messages until these are acknowledged.
+    pub(in crate::service) fn supports_until_acked(&self) -> bool {
         self.shards().feature_level() >= UNTIL_ACKED_LEVEL
     }
 
-    /// Refuses an event that lets guests in, unless every node knows guests.
+    /// If the event allows guests in an encrypted room, enables that feature. Fails unless every node supports it.
     async fn enable_guests(&self, event: &RosterEvent) -> Outcome<()> {
         if event.guests() { self.enable_level("encrypted rooms with guests", GUESTS_LEVEL).await } else { Ok(()) }
     }
 
-    /// Refuses a policy that some node does not know.
-    async fn needs_known(&self, policy: &RoomPolicy, until_acked: bool) -> Outcome<()> {
+    /// Fails if a room policy needs a feature that some node does not support, or combines `until_acked` with an
+    /// ephemeral room.
+    async fn check_policy_supported(&self, policy: &RoomPolicy, until_acked: bool) -> Outcome<()> {
         if until_acked {
-            self.needs_level("rooms that keep messages until they are acknowledged", UNTIL_ACKED_LEVEL).await?;
+            self.require_level("rooms that keep messages until they are acknowledged", UNTIL_ACKED_LEVEL).await?;
             if !policy.persist {
                 return Err(Failure::invalid(
                     "policy: until_acked keeps messages until they are acknowledged, but an ephemeral room \
@@ -263,17 +268,17 @@ impl<E: Env> Service<E> {
         }
         match policy {
             RoomPolicy { encrypt: true, persist: false, .. } => {
-                self.needs_level("encrypted ephemeral rooms", ROOM_POLICIES_LEVEL).await
+                self.require_level("encrypted ephemeral rooms", ROOM_POLICIES_LEVEL).await
             }
             RoomPolicy { share_history: true, .. } => {
-                self.needs_level("rooms that share their history", ROOM_POLICIES_LEVEL).await
+                self.require_level("rooms that share their history", ROOM_POLICIES_LEVEL).await
             }
             _ => Ok(()),
         }
     }
 
-    /// Checks that the event is the caller's own, signed by a device on the caller's list and proved with the
-    /// caller's key.
+    /// Checks that the caller is the author of a roster event: `actor` is the caller's user, `device` is one of that
+    /// user's active devices, and `proof` has the user's current key.
     async fn check_actor(&self, caller: &Caller, actor: &Handle, device: DeviceId, proof: &ActorProof) -> Outcome<()> {
         let (user, _) = caller.user()?;
         if actor != user {
@@ -282,7 +287,7 @@ impl<E: Env> Service<E> {
                  but the signed-in user is {user}; users can submit only their own changes"
             )));
         }
-        self.standing(user, device).await?;
+        self.check_active(user, device).await?;
         if self.known_user(user)?.user_key != proof.user_key {
             return Err(Failure::forbidden(format!(
                 "roster event: the user key sent with this change to the room's members or settings differs from the \
@@ -293,7 +298,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Checks that an added member is a user, and that the pinned key is that user's.
-    async fn check_added(&self, event: &RosterEvent) -> Outcome<()> {
+    async fn check_added_member(&self, event: &RosterEvent) -> Outcome<()> {
         let user: Handle = event.subject_user.parse()?;
         if self.known_user(&user).is_err() {
             self.shards().barrier(GroupId::META).await?;

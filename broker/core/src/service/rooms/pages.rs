@@ -1,4 +1,5 @@
-//! Pages: the messages and roster events on one side of a start. Retention may move the floor during a scan.
+//! Reads a page of a room's messages and roster events, forwards or backwards from a start position. Retention may
+//! delete entries while the page is read.
 
 use prost::Message as _;
 use unibus_proto::code::ErrorCode;
@@ -10,24 +11,26 @@ use unibus_proto::v1::{Delivery, FetchRangeResponse, PageExtent, PageRequest, Po
 use unibus_raft_store::env::Env;
 
 use super::messages::decode;
-use crate::service::permit::{Action, Permit, Wanted};
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Entries and bytes after which a scan ends, so that a call answers soon even if it meets a large file.
+/// Maximum number of entries that are scanned for one page. Together with the limit in bytes, it lets a call answer
+/// soon even if it meets a large file.
 const SCAN_ENTRIES_MAX: u64 = 32_768;
 const SCAN_BYTES_MAX: usize = 16 << 20;
-/// Scans of one call that retention may overtake before they have found a message.
-const ATTEMPTS_MAX: usize = 16;
+/// Maximum number of scans in one call. A scan restarts if retention deletes its entries before it has found a message.
+const SCAN_ATTEMPTS_MAX: usize = 16;
 
-/// A page while it is read.
-struct Scan<'a> {
+/// The state of a scan that reads one page of a room's timeline.
+struct PageScan<'a> {
     request: &'a PageRequest,
     start: u64,
-    /// The scan has covered the sequences between `start` and this one.
+    /// The sequence that the scan has reached. It has covered everything between `start` and here.
     reached: u64,
-    /// The floor, or the head + 1.
+    /// The sequence at which the scan must stop: the room's floor when reading backwards, and otherwise its next
+    /// sequence.
     end: u64,
-    /// In the order of the scan.
+    /// The entries of the page so far, in the order in which they were scanned.
     deliveries: Vec<Delivery>,
     messages: u64,
     bytes: usize,
@@ -36,7 +39,7 @@ struct Scan<'a> {
     window_max: u64,
 }
 
-impl<'a> Scan<'a> {
+impl<'a> PageScan<'a> {
     fn new(request: &'a PageRequest, start: u64, end: u64) -> Self {
         Self {
             request,
@@ -68,7 +71,8 @@ impl<'a> Scan<'a> {
         Some((if self.request.backward { self.reached - count } else { self.reached }, count))
     }
 
-    /// Takes the entries that were read from the beginning of a window of `count`.
+    /// Adds the result of one read to the page. `count` entries were requested, and `entries` may be only the first of
+    /// them.
     fn take(&mut self, mut entries: Vec<Delivery>, count: u64) {
         if self.request.backward {
             // Timelines are read forwards, so a short read lacks the entries that are needed first.
@@ -100,27 +104,28 @@ impl<'a> Scan<'a> {
 }
 
 impl<E: Env> Service<E> {
-    /// Reads a page, linearizable.
+    /// Reads one page of a room's timeline. The read is linearizable.
     pub(super) async fn fetch_page(
         &self,
         caller: &Caller,
-        wanted: &Wanted,
+        wanted: &RoomLookup,
         request: &PageRequest,
     ) -> Outcome<FetchRangeResponse> {
         let (user, _) = caller.user()?;
-        let mut permit = self.permit_now(caller, wanted, Action::Read).await?;
+        let mut permit = self.linearizable_permit(caller, wanted, Action::Read).await?;
         let from = match &request.start {
             Some(Start::Position(position)) => From::Sequence(self.checked_sequence(&permit, position)?),
             Some(Start::From(StartFrom { from: Some(from) })) => *from,
             _ => return Err(Failure::invalid("page.start: not set, expected `from` or `position`")),
         };
 
-        let by_id = Wanted::Id(permit.room);
-        for _ in 0..ATTEMPTS_MAX {
+        let by_id = RoomLookup::Id(permit.room);
+        for _ in 0..SCAN_ATTEMPTS_MAX {
             let mut scan = self.begin_scan(&permit, request, from).await?;
             let scanned = self.run_scan(&permit, &mut scan).await;
             // The entries may lie behind a removal that this node has applied since.
-            permit = self.permit_here(user, &by_id, Action::Read).ok_or_else(|| self.gone(user, &by_id))?;
+            permit =
+                self.local_permit(user, &by_id, Action::Read).ok_or_else(|| self.no_access_failure(user, &by_id))?;
             match scanned {
                 Err(failure) if failure.code != ErrorCode::OutOfRange => return Err(failure),
                 Err(_) if scan.messages == 0 => {}
@@ -133,7 +138,8 @@ impl<E: Env> Service<E> {
         Err(Failure::new(ErrorCode::Overloaded, message))
     }
 
-    /// The sequence of a position, if all entries before it are those that the reader knows.
+    /// Returns the sequence of a reader's position. Fails if the position belongs to another room, or if a restore may
+    /// have replaced entries before it.
     fn checked_sequence(&self, permit: &Permit, position: &Position) -> Outcome<u64> {
         let subject = &permit.row.subject;
         if position.room_id[..] != permit.room.0 {
@@ -153,19 +159,19 @@ impl<E: Env> Service<E> {
         Err(Failure::new(ErrorCode::OutOfRange, message).fact("expected", cut))
     }
 
-    async fn begin_scan<'a>(&self, permit: &Permit, request: &'a PageRequest, from: From) -> Outcome<Scan<'a>> {
+    async fn begin_scan<'a>(&self, permit: &Permit, request: &'a PageRequest, from: From) -> Outcome<PageScan<'a>> {
         let row = &permit.row;
         let start = match from {
             From::Sequence(sequence) if sequence < row.floor && (request.backward || request.skip_deleted) => sequence,
             from => self.start_position(permit, from).await?,
         };
         Ok(match request.backward {
-            true => Scan::new(request, start, row.floor.min(start)),
-            false => Scan::new(request, start.max(row.floor), row.next_sequence),
+            true => PageScan::new(request, start, row.floor.min(start)),
+            false => PageScan::new(request, start.max(row.floor), row.next_sequence),
         })
     }
 
-    async fn run_scan(&self, permit: &Permit, scan: &mut Scan<'_>) -> Outcome<()> {
+    async fn run_scan(&self, permit: &Permit, scan: &mut PageScan<'_>) -> Outcome<()> {
         while let Some((from, count)) = scan.window() {
             let stored = self.read_timeline(permit.shard, permit.room, from, PAGE_BYTES_MAX, count as usize).await?;
             if stored.is_empty() {
@@ -177,8 +183,8 @@ impl<E: Env> Service<E> {
         Ok(())
     }
 
-    fn page_of(&self, permit: &Permit, scan: Scan<'_>) -> FetchRangeResponse {
-        let Scan { request, start, reached, end, mut deliveries, messages, .. } = scan;
+    fn page_of(&self, permit: &Permit, scan: PageScan<'_>) -> FetchRangeResponse {
+        let PageScan { request, start, reached, end, mut deliveries, messages, .. } = scan;
         if request.backward {
             deliveries.reverse();
         }

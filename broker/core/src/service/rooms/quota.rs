@@ -1,8 +1,8 @@
 //! Limits on what each user may publish through this node. A user slightly above the limit is slowed down, which
 //! looks like a slower cluster; a user far above it is refused, with the time after which to retry.
 //!
-//! The generic cell rate algorithm (ITU-T I.371): it stores, per user and limit, the time at which the quota is
-//! unused again.
+//! The limiter uses the generic cell rate algorithm (ITU-T I.371). For each user and limit, it stores the time at which
+//! the full quota is available again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use unibus_raft_store::env::{Env, Instant, now, sleep};
 
 use crate::service::{Failure, Outcome, Service};
 
-/// Time whose quota a user may use up at once.
-const BURST: Duration = Duration::from_secs(1);
-/// Longest delay before a request is refused instead.
-const WAIT_MAX: Duration = Duration::from_millis(500);
+/// Size of the allowed burst: a user may use this much time's worth of the rate limit at once.
+const BURST_DURATION: Duration = Duration::from_secs(1);
+/// Maximum time by which the rate limit delays a request. A request that would wait longer is refused.
+const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(500);
 /// Number of remembered users above which those with an unused quota are forgotten.
-const REMEMBERED: usize = 4_096;
+const TRACKED_USERS_MAX: usize = 4_096;
 
-/// Limits per user and second.
+/// The rate limits on what each user may publish through one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quota {
     /// Messages per second; `None`: no limit.
@@ -31,14 +31,14 @@ pub struct Quota {
     pub bytes: Option<u64>,
 }
 
-/// The used quotas. Times are counted from the start of the service.
+/// The rate limiter for publishing, with each user's consumption. Times are measured from the start of the service.
 #[derive(Debug, Default)]
-pub(in crate::service) struct Quotas {
+pub(in crate::service) struct RateLimiter {
     quota: Quota,
-    free_at: Mutex<BTreeMap<Handle, [Duration; 2]>>,
+    refilled_at: Mutex<BTreeMap<Handle, [Duration; 2]>>,
 }
 
-impl Quotas {
+impl RateLimiter {
     pub(in crate::service) fn new(quota: Quota) -> Self {
         Self { quota, ..Self::default() }
     }
@@ -51,38 +51,41 @@ impl Quotas {
             limit.map_or(Duration::ZERO, |limit| Duration::from_secs_f64(used as f64 / limit.max(1) as f64))
         };
         let costs = [cost(messages, per_second), cost(bytes, bytes_per_second)];
-        let mut users = self.free_at.lock();
-        if users.len() >= REMEMBERED {
-            users.retain(|_, free_at| free_at.iter().any(|at| *at > now));
+        let mut users = self.refilled_at.lock();
+        if users.len() >= TRACKED_USERS_MAX {
+            users.retain(|_, refilled_at| refilled_at.iter().any(|at| *at > now));
         }
-        let free_at = users.get(user).copied().unwrap_or_default().map(|at| at.max(now));
-        let wait = free_at.into_iter().max().unwrap_or_default().saturating_sub(now + BURST);
-        if wait > WAIT_MAX {
-            return Err(wait - WAIT_MAX);
+        let refilled_at = users.get(user).copied().unwrap_or_default().map(|at| at.max(now));
+        let wait = refilled_at.into_iter().max().unwrap_or_default().saturating_sub(now + BURST_DURATION);
+        if wait > THROTTLE_DELAY_MAX {
+            return Err(wait - THROTTLE_DELAY_MAX);
         }
-        users.insert(user.clone(), [free_at[0] + costs[0], free_at[1] + costs[1]]);
+        users.insert(user.clone(), [refilled_at[0] + costs[0], refilled_at[1] + costs[1]]);
         Ok(wait)
     }
 }
 
 impl<E: Env> Service<E> {
-    /// Sets the quota of each user; only the first call counts.
+    /// Sets the rate limits that apply to each user's publishing. Later calls are ignored.
     pub fn set_quota(&self, quota: Quota) {
-        drop(self.inner.quotas.set(Quotas::new(quota)));
+        drop(self.inner.rate_limiter.set(RateLimiter::new(quota)));
     }
 
-    /// Waits until a user may publish these messages or make these writes, or refuses them.
-    pub(in crate::service) async fn within_quota(&self, user: &Handle, messages: &[impl Message]) -> Outcome<()> {
-        let Some(quotas) = self.inner.quotas.get().filter(|quotas| quotas.quota != Quota::default()) else {
+    /// Charges messages or writes to a user's rate limit. Delays the caller if the user is slightly above the limit,
+    /// and fails with `RateLimited` if far above.
+    pub(in crate::service) async fn apply_rate_limit(&self, user: &Handle, messages: &[impl Message]) -> Outcome<()> {
+        let Some(rate_limiter) =
+            self.inner.rate_limiter.get().filter(|rate_limiter| rate_limiter.quota != Quota::default())
+        else {
             return Ok(());
         };
         let bytes = messages.iter().map(Message::encoded_len).sum();
         let since_start = now::<E>().saturating_duration_since(self.inner.started);
-        match quotas.take(since_start, user, messages.len(), bytes) {
+        match rate_limiter.take(since_start, user, messages.len(), bytes) {
             Ok(Duration::ZERO) => {}
             Ok(wait) => sleep::<E>(wait).await,
             Err(after) => {
-                let Quota { messages, bytes } = quotas.quota;
+                let Quota { messages, bytes } = rate_limiter.quota;
                 let or = |limit: Option<u64>| limit.map_or_else(|| "any number of".into(), |limit| limit.to_string());
                 let message = format!(
                     "publish: {user} may publish {} messages and {} bytes per second through this node; lower the rate",
@@ -108,8 +111,8 @@ mod tests {
 
     #[test]
     fn p12_a_user_is_slowed_down_then_refused_and_another_is_not() {
-        let quotas = Quotas::new(Quota { messages: Some(100), bytes: None });
-        let take = |at_ms: u32, name| quotas.take(MS * at_ms, &user(name), 10, 1 << 30);
+        let rate_limiter = RateLimiter::new(Quota { messages: Some(100), bytes: None });
+        let take = |at_ms: u32, name| rate_limiter.take(MS * at_ms, &user(name), 10, 1 << 30);
         assert_eq!([0; 11].map(|_| take(0, "alice")), [Ok(Duration::ZERO); 11], "a second's worth at once");
         assert_eq!(take(0, "alice"), Ok(MS * 100));
         assert_eq!([0; 4].map(|_| take(0, "alice")).last(), Some(&Ok(MS * 500)));
@@ -122,12 +125,12 @@ mod tests {
 
     #[test]
     fn p12_bytes_count_and_idle_users_are_forgotten() {
-        let quotas = Quotas::new(Quota { messages: None, bytes: Some(1_000) });
-        assert_eq!(quotas.take(MS, &user("alice"), 1, 3_000), Ok(Duration::ZERO), "one batch may be larger");
-        assert_eq!(quotas.take(MS, &user("alice"), 1, 1), Err(MS * 1_500));
-        for at in 0..2 * REMEMBERED as u32 {
-            quotas.take(MS * (10 * at), &user(&format!("u{at}")), 1, 1).expect("within the quota");
+        let rate_limiter = RateLimiter::new(Quota { messages: None, bytes: Some(1_000) });
+        assert_eq!(rate_limiter.take(MS, &user("alice"), 1, 3_000), Ok(Duration::ZERO), "one batch may be larger");
+        assert_eq!(rate_limiter.take(MS, &user("alice"), 1, 1), Err(MS * 1_500));
+        for at in 0..2 * TRACKED_USERS_MAX as u32 {
+            rate_limiter.take(MS * (10 * at), &user(&format!("u{at}")), 1, 1).expect("within the quota");
         }
-        assert!(quotas.free_at.lock().len() <= REMEMBERED);
+        assert!(rate_limiter.refilled_at.lock().len() <= TRACKED_USERS_MAX);
     }
 }

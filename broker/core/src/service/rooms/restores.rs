@@ -1,4 +1,5 @@
-//! Restores as clients see them: where each room's timeline was cut, the signed notices, and restored consumers.
+//! The API with which clients recover after a restore of the cluster: where each room's timeline was cut, the signed
+//! restore notices, and restoring consumers.
 
 use unibus_machine::mutants;
 use unibus_proto::code::ErrorCode;
@@ -11,10 +12,10 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use crate::service::permit::{Action, Permit, Wanted};
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// A plan has at most two generations of its authority.
+/// Maximum number of signatures on a restore notice. A plan has at most two generations of its certificate authority.
 const SIGNATURES_MAX: usize = 2;
 /// Size of the longest ECDSA signature with P-256 in ASN.1.
 const SIGNATURE_BYTES_MAX: usize = 72;
@@ -26,7 +27,8 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: RestoreConsumerRequest,
     ) -> Outcome<RestoreConsumerResponse> {
-        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Moderate).await?;
+        let permit =
+            self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Moderate).await?;
         let consumer = request.consumer.unwrap_or_default();
         let user: Handle = consumer.user.parse()?;
         let name: ConsumerName = consumer.name.parse()?;
@@ -45,21 +47,24 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// The history of a group's local replica.
+    /// Returns the id of the local replica's history, which is the time of the cluster's last restore or recovery; 0
+    /// before the first.
     pub(super) fn history_of(&self, group: GroupId) -> Outcome<u64> {
         Ok(self.shards().group(group)?.view(|machine| machine.restored_ms()))
     }
 
-    /// The first sequence of a room that may name another entry than in `history`; `None` in the current history.
-    pub(super) fn cut(&self, permit: &Permit, history: u64) -> Outcome<Option<u64>> {
+    /// Returns the first sequence of a room that a restore may have changed since `history`; `None` if `history` is the
+    /// current one.
+    pub(super) fn restore_cut(&self, permit: &Permit, history: u64) -> Outcome<Option<u64>> {
         let cut = self.shards().group(permit.shard)?.view(|machine| machine.cut(&permit.row, history));
         Ok(cut.filter(|_| !mutants::is(mutants::CUT_IGNORED)))
     }
 
-    /// Like [`cut`](Self::cut), for a reader that must miss nothing. An unknown history may differ in all that the reader has
-    /// read since a restore, which begins at the sequence `restored_from`.
+    /// Like [`restore_cut`](Self::restore_cut), but cautious enough for a reader that must miss nothing. If the cluster
+    /// does not know `history`, everything that the reader has read since a restore may differ, so the result is at
+    /// most `restored_from`, where that reading began.
     pub(super) fn cut_for_reader(&self, permit: &Permit, history: u64, restored_from: u64) -> Outcome<Option<u64>> {
-        let cut = self.cut(permit, history)?;
+        let cut = self.restore_cut(permit, history)?;
         if !self.is_history_unknown(permit, history)? {
             return Ok(cut);
         }
@@ -71,15 +76,15 @@ impl<E: Env> Service<E> {
         Ok(self.shards().group(permit.shard)?.view(|machine| machine.is_history_unknown(history)))
     }
 
-    /// The cut of a room for a client that has read it in an earlier history.
+    /// Returns the first sequence of a room that a restore may have changed since the history that the client has read.
     pub async fn find_cut(&self, caller: &Caller, request: FindCutRequest) -> Outcome<FindCutResponse> {
-        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Read).await?;
-        let sequence = self.cut(&permit, request.history)?;
+        let permit = self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
+        let sequence = self.restore_cut(&permit, request.history)?;
         let is_history_unknown = self.is_history_unknown(&permit, request.history)?;
         Ok(FindCutResponse { sequence, history: self.history_of(permit.shard)?, is_history_unknown })
     }
 
-    /// The current history, and the notices of all restores.
+    /// Returns the id of the cluster's current history, and the signed notices of all restores.
     pub async fn list_restores(&self) -> Outcome<ListRestoresResponse> {
         self.shards().barrier(GroupId::META).await?;
         let meta = self.shards().meta();

@@ -1,4 +1,5 @@
-//! Admission to signed rooms: a message that readers would refuse is not stored or sent.
+//! Verifies the signatures of messages that are published to signed rooms, so that a message that readers would refuse
+//! is neither stored nor sent.
 
 use unibus_machine::{not_signed, verify_message};
 use unibus_proto::limits::PRODUCER_QUESTION;
@@ -29,7 +30,7 @@ impl<E: Env> Service<E> {
                      ask an admin of the room to remove {user} and add {user} again",
                     permit.row.subject
                 );
-                return Err(self.advise(permit.shard, permit.room, Failure::forbidden(message)));
+                return Err(self.advise_if_no_admin(permit.shard, permit.room, Failure::forbidden(message)));
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! Quotas for the size of rooms: a full room refuses new messages before they reach the log, and deletes nothing.
 //!
-//! The node that receives a publish decides by its own replicas. It acknowledges messages under a quota only once it has
-//! applied them itself, so a node that has fallen behind cannot keep filling a room that it takes for empty.
+//! The node that receives a publish decides by its own replicas. It acknowledges messages under a quota only once it
+//! has applied them itself, so a node that has fallen behind cannot keep filling a room that it takes for empty.
 
 use std::future::Future;
 use std::time::Duration;
@@ -24,20 +24,21 @@ use crate::service::{Caller, Failure, Outcome, Service, check};
 use crate::shard::batcher::Published;
 use crate::spans::Spans;
 
-/// Pause of a publisher whose room is full: the interval of the ticks that delete finished jobs.
-const FULL_RETRY: Duration = Duration::from_secs(1);
+/// Retry delay suggested to a publisher whose room is full. It is the interval of the ticks that delete finished jobs.
+const ROOM_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Approximate bytes that a stored message takes beside its content and its sender's handle: ids, numbers and a time.
-const ENTRY_BYTES: usize = 44;
+const ENTRY_OVERHEAD_BYTES: usize = 44;
 
-/// The quotas as of an applied index of meta, which spares each publish the lookup of their row.
+/// The room quotas, cached with the applied index of meta at which they were read, so that a publish need not look them
+/// up.
 #[derive(Default)]
-pub(in crate::service) struct KnownQuotas {
+pub(in crate::service) struct CachedQuotas {
     index: Option<u64>,
     quotas: Quotas,
 }
 
 impl<E: Env> Service<E> {
-    /// Returns the quotas.
+    /// Returns the cluster's quotas for the size of rooms.
     pub async fn get_quotas(&self) -> Outcome<GetQuotasResponse> {
         self.shards().barrier(GroupId::META).await?;
         Ok(GetQuotasResponse { quotas: Some(self.shards().meta().view(|machine| machine.quotas())) })
@@ -61,13 +62,14 @@ impl<E: Env> Service<E> {
         let index = Some(meta.applied_index());
         let mut known = self.inner.space_quotas.lock();
         if known.index != index {
-            *known = KnownQuotas { index, quotas: meta.view(|machine| machine.quotas()) };
+            *known = CachedQuotas { index, quotas: meta.view(|machine| machine.quotas()) };
         }
         known.quotas.limit(&room.subject, room.policy)
     }
 
-    /// Queues the first messages of a group, as far as the room has space for them. The others keep their numbers, and
-    /// their publisher sends them again. Only the returned future waits, so other rooms of the same stream do not.
+    /// Queues as many messages of a publish request as fit into the room's quota `limit`. The remaining messages keep
+    /// their numbers, and the publisher sends them again. Only the returned future waits, so other rooms on the same
+    /// stream are not held up.
     pub(super) fn publish_within(
         &self,
         limit: u64,
@@ -91,17 +93,18 @@ impl<E: Env> Service<E> {
             let Some(queued) = queued else {
                 // A replica that is stuck would refuse for ever. This code sends the publisher to another node.
                 shards.barrier(shard).await.map_err(|failure| Failure { code: ErrorCode::NoLeader, ..failure })?;
-                return Err(full(&row, limit));
+                return Err(room_full_failure(&row, limit));
             };
             let mut published = queued.await?;
             shards.wait_applied(shard, published.index, PROPOSE_PATIENCE).await?;
-            answer_rest(&mut published.outcomes, left as u32, &row.subject);
+            reject_remaining(&mut published.outcomes, left as u32, &row.subject);
             Ok(published)
         })
     }
 }
 
-/// The number of messages up to the one that takes a room of `size` bytes above `limit`. Repeats take no space.
+/// Returns how many messages fit into a room of `size` bytes, including the one that takes it above `limit`.
+/// Duplicates, which `repeats` marks, take no space.
 fn count_fitting(group: &PublishGroup, repeats: &[bool], mut size: u64, limit: u64) -> usize {
     for (at, message) in group.messages.iter().enumerate() {
         if repeats.get(at) == Some(&true) {
@@ -110,13 +113,13 @@ fn count_fitting(group: &PublishGroup, repeats: &[bool], mut size: u64, limit: u
         if size > limit {
             return at;
         }
-        size += (message.encoded_len() + group.user.len() + ENTRY_BYTES) as u64;
+        size += (message.encoded_len() + group.user.len() + ENTRY_OVERHEAD_BYTES) as u64;
     }
     group.messages.len()
 }
 
 /// Adds the outcome of the last `count` messages of a request, which were not proposed.
-fn answer_rest(outcomes: &mut Vec<PublishOutcome>, count: u32, subject: &str) {
+fn reject_remaining(outcomes: &mut Vec<PublishOutcome>, count: u32, subject: &str) {
     let Some(last) = outcomes.last_mut().filter(|_| count > 0) else { return };
     let names_position =
         |reject: &Reject| matches!(reject.error_code(), ErrorCode::OutOfOrder | ErrorCode::UnknownProducer);
@@ -132,8 +135,9 @@ fn answer_rest(outcomes: &mut Vec<PublishOutcome>, count: u32, subject: &str) {
     outcomes.push(PublishOutcome { first_number: expected, count, outcome: Some(Became::Reject(reject)) });
 }
 
-/// The refusal of a full room. Clients of all versions wait and retry after `DISK_FULL`, but not after `QUOTA_EXCEEDED`.
-fn full(room: &RoomRow, limit: u64) -> Failure {
+/// Builds the failure for a room that has exceeded its quota. The code is `DISK_FULL`, because clients of all versions
+/// wait and retry after it, but not after `QUOTA_EXCEEDED`.
+fn room_full_failure(room: &RoomRow, limit: u64) -> Failure {
     let RoomRow { subject, size_bytes, floor, .. } = room;
     let remedy = match room.until_acked {
         true => format!(
@@ -146,5 +150,5 @@ fn full(room: &RoomRow, limit: u64) -> Failure {
         "room {subject} has {ROOM_FULL}: found {size_bytes} bytes, at most {limit} are allowed; {remedy}, \
          or ask an admin of the cluster for a larger quota"
     );
-    Failure::new(ErrorCode::DiskFull, message).because(Reason::RoomFull).after(FULL_RETRY)
+    Failure::new(ErrorCode::DiskFull, message).with_cause(Reason::RoomFull).after(ROOM_FULL_RETRY_DELAY)
 }

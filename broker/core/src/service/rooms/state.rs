@@ -19,14 +19,15 @@ use unibus_raft_store::env::{Env, timeout};
 use unibus_raft_store::{GroupMachine, mutants};
 
 use super::keyrings::optional_id;
-use crate::service::permit::{Action, Permit, Wanted};
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
-/// Longest wait of a watch. A node that is cut off meanwhile hides a change for no longer than this.
-const WAIT_MAX: Duration = Duration::from_secs(4);
+/// Maximum time that a watch call waits for a change. A node that is cut off meanwhile hides a change for no longer
+/// than this.
+const WATCH_WAIT_MAX: Duration = Duration::from_secs(4);
 
 impl<E: Env> Service<E> {
-    /// Fails unless every node knows state, and enables it in a shard.
+    /// Enables keys, locks and schedules in a shard. Fails unless every node supports them.
     pub(super) async fn enable_state(&self, shard: GroupId) -> Outcome<()> {
         if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= STATE_LEVEL {
             return Ok(());
@@ -34,7 +35,7 @@ impl<E: Env> Service<E> {
         self.enable_level("keys, locks and schedules", STATE_LEVEL).await
     }
 
-    /// The size of each shard's state on this node.
+    /// Returns the statistics of each shard's keys, locks and schedules, from the local replicas.
     pub fn state_sizes(&self) -> Vec<(GroupId, ShardState)> {
         let of_shard = |shard| {
             let state = self.shards().group(shard).ok()?.view(|machine| machine.group_row().state);
@@ -43,17 +44,17 @@ impl<E: Env> Service<E> {
         self.shards().ids().filter(|group| !group.is_meta()).filter_map(of_shard).collect()
     }
 
-    /// Puts or deletes an entry; returns when that is fsynced on a majority.
+    /// Writes or deletes a key, lock or schedule. Returns when the change is fsynced on a majority.
     pub async fn write_state(&self, caller: &Caller, request: WriteStateRequest) -> Outcome<WriteStateResponse> {
         let (user, device) = caller.user()?;
         check_write(&request)?;
-        self.within_quota(user, std::slice::from_ref(&request)).await?;
+        self.apply_rate_limit(user, std::slice::from_ref(&request)).await?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
         let terms = request.content.as_ref().and_then(|content| content.terms.as_ref());
         self.shards().admit_lifetime(shard, terms.map_or(0, |terms| terms.ttl_ms))?;
         if request.id.is_some() {
             let permit =
-                self.permit(caller, &Wanted::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
+                self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
             self.admit_ids(&permit, BATCH_IDS_LEVEL).await?;
         }
 
@@ -62,7 +63,8 @@ impl<E: Env> Service<E> {
         let write =
             StateWrite { request: Some(request), user: user.to_string(), device_id: device.to_bytes(), agreed_ms };
         let written = self.shards().propose(shard, Command::StateWrite(write)).await;
-        let (_, Reply::State(answer)) = written.map_err(|failure| self.advise(shard, room, failure))? else {
+        let (_, Reply::State(answer)) = written.map_err(|failure| self.advise_if_no_admin(shard, room, failure))?
+        else {
             return Err(unexpected("a write"));
         };
         if answer.due_ms > 0 {
@@ -72,7 +74,7 @@ impl<E: Env> Service<E> {
         Ok(WriteStateResponse { leader, ..answer })
     }
 
-    /// Makes a held lock last longer.
+    /// Extends the time to live of a held lock.
     pub async fn renew_lock(&self, caller: &Caller, request: RenewLockRequest) -> Outcome<RenewLockResponse> {
         let (user, _) = caller.user()?;
         let lock = request.fence.as_ref().map_or("", |fence| &fence.lock);
@@ -86,18 +88,19 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// The shard of a room that the caller may publish to, once it takes writes of state.
+    /// Checks that the caller may publish to a room, enables keys, locks and schedules in its shard, and returns that
+    /// shard.
     async fn writable_shard(&self, caller: &Caller, room: &[u8]) -> Outcome<GroupId> {
-        let shard = self.permit(caller, &Wanted::Id(RoomId::from_bytes(room)?), Action::Publish).await?.shard;
+        let shard = self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(room)?), Action::Publish).await?.shard;
         self.enable_state(shard).await?;
         Ok(shard)
     }
 
-    /// Returns an entry, linearizable.
+    /// Returns one key, lock or schedule. The read is linearizable.
     pub async fn get_state(&self, caller: &Caller, request: GetStateRequest) -> Outcome<GetStateResponse> {
         let kind = check_kind(request.kind())?;
         kind.check_name(&request.name).map_err(Failure::invalid)?;
-        let permit = self.current_room(caller, &request.room_id).await?;
+        let permit = self.read_permit_after_barrier(caller, &request.room_id).await?;
         self.enable_state(permit.shard).await?;
         let read = || self.read_state(caller, &permit, |machine| machine.state_entry(permit.room, kind, &request.name));
 
@@ -116,11 +119,11 @@ impl<E: Env> Service<E> {
         read()
     }
 
-    /// Returns a page of entries, linearizable.
+    /// Returns a page of a room's keys, locks or schedules. The read is linearizable.
     pub async fn list_state(&self, caller: &Caller, request: ListStateRequest) -> Outcome<ListStateResponse> {
         let kind = check_kind(request.kind())?;
         check_prefix(&request.prefix)?;
-        let permit = self.current_room(caller, &request.room_id).await?;
+        let permit = self.read_permit_after_barrier(caller, &request.room_id).await?;
         let deadlines = self.shards().group(permit.shard)?.view(|machine| machine.state_deadlines());
         if deadlines.log_ms.is_some_and(|due_ms| due_ms <= self.shards().log_time_now(permit.shard)) {
             self.shards().tick_state(permit.shard).await?;
@@ -134,7 +137,8 @@ impl<E: Env> Service<E> {
         Ok(page)
     }
 
-    /// Shows the schedules that cannot fire as suspended, which the log decides only when their time has come.
+    /// Marks those of `schedules` that cannot fire as suspended, for a response. The state machine suspends a schedule
+    /// only when it is due.
     pub(in crate::service) async fn mark_suspended(&self, shard: GroupId, room: RoomId, schedules: &mut [StateEntry]) {
         let Ok(replica) = self.shards().group(shard) else { return };
         let active = schedules.iter().filter(|entry| entry.suspended.is_empty());
@@ -157,12 +161,13 @@ impl<E: Env> Service<E> {
         let room = RoomId::from_bytes(&request.room_id)?;
         // These bytes keep the call's receive buffer of 8 KiB alive.
         drop(request.room_id);
-        let permit = self.permit(caller, &Wanted::Id(room), Action::Read).await?;
+        let permit = self.permit(caller, &RoomLookup::Id(room), Action::Read).await?;
         let read = |after| {
             self.read_state(caller, &permit, |machine| machine.state_changes(permit.room, kind, &request.prefix, after))
         };
 
-        // Applied changes need no barrier. Their absence does, and so does a position that this replica has not reached.
+        // Applied changes need no barrier. Their absence does, and so does a position that this replica has not
+        // reached.
         let found = read(request.after)?;
         if !found.changes.is_empty() {
             return Ok(found);
@@ -185,38 +190,40 @@ impl<E: Env> Service<E> {
                 () = watcher.woken() => {}
             }
         };
-        timeout::<E, _>(Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX), woken).await;
+        timeout::<E, _>(Duration::from_millis(request.wait_ms.into()).min(WATCH_WAIT_MAX), woken).await;
         self.reauthenticate_stream(caller).await?;
         read(found.position.max(watcher.skipped()))
     }
 
-    /// A room that the caller may read, once this node has applied everything that its shard has committed.
-    async fn current_room(&self, caller: &Caller, room: &[u8]) -> Outcome<Permit> {
-        let permit = self.permit(caller, &Wanted::Id(RoomId::from_bytes(room)?), Action::Read).await?;
+    /// Returns a permit to read a room, after a read barrier in the room's shard.
+    async fn read_permit_after_barrier(&self, caller: &Caller, room: &[u8]) -> Outcome<Permit> {
+        let permit = self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(room)?), Action::Read).await?;
         if !mutants::is("state-barrier-skipped") {
             self.shards().barrier(permit.shard).await?;
         }
         Ok(permit)
     }
 
-    /// Reads the state of a room, if the caller may read it at the same place in the log.
+    /// Runs `read` on the local replica of a room's shard. Fails unless the caller may read the room in that same
+    /// state.
     fn read_state<T>(&self, caller: &Caller, permit: &Permit, read: impl FnOnce(&GroupMachine) -> T) -> Outcome<T> {
         let (user, _) = caller.user()?;
         let found = self.shards().group(permit.shard)?.view(|machine| {
             machine.room_access(permit.room, user).filter(|(_, may)| may.subscribe).map(|_| read(machine))
         });
-        found.ok_or_else(|| self.lost(user, permit.shard, permit.room, &Wanted::Id(permit.room)))
+        found.ok_or_else(|| self.lost_access_failure(user, permit.shard, permit.room, &RoomLookup::Id(permit.room)))
     }
 
-    /// Lists the keyrings of a room's state that some reader lacks, as far as this node knows the members' devices.
+    /// Lists the keyrings of a room's keys, locks and schedules for which some entitled device has no wrap, as far as
+    /// this node knows the members' devices.
     pub async fn find_missing_wraps(
         &self,
         caller: &Caller,
         request: FindMissingWrapsRequest,
     ) -> Outcome<FindMissingWrapsResponse> {
-        let own = self.readers_of(caller)?;
+        let own = self.wrap_recipient_ids(caller)?;
         let mut after = optional_id("after", &request.after)?;
-        let permit = self.current_room(caller, &request.room_id).await?;
+        let permit = self.read_permit_after_barrier(caller, &request.room_id).await?;
         if self.shards().group(permit.shard)?.view(|machine| !machine.invitees(permit.room).is_empty()) {
             self.shards().barrier(GroupId::META).await?;
         }
@@ -237,7 +244,7 @@ impl<E: Env> Service<E> {
                     let members = replica.view(|machine| machine.members(room, None, ROOM_MEMBERS_MAX as usize));
                     members
                         .iter()
-                        .filter_map(|(user, member)| Some((member.since_sequence, self.readers_here(user)?)))
+                        .filter_map(|(user, member)| Some((member.since_sequence, self.local_wrap_recipients(user)?)))
                         .chain(invitees.iter().map(|(_, reader)| (u64::MAX, vec![*reader])))
                         .collect::<Vec<_>>()
                 });
@@ -254,12 +261,13 @@ impl<E: Env> Service<E> {
                 }
             }
         }
-        check::cut(&mut keyrings, PAGE_MAX as usize, prost::Message::encoded_len);
+        check::truncate_to_page(&mut keyrings, PAGE_MAX as usize, prost::Message::encoded_len);
         Ok(FindMissingWrapsResponse { keyrings })
     }
 
-    /// The ids for which an active user's keyrings are wrapped: those of the devices, or else that of the user key.
-    fn readers_here(&self, user: &Handle) -> Option<Vec<DeviceId>> {
+    /// Returns the ids for which keyrings must be wrapped for a user: those of the unexpired devices, or the stand-in
+    /// id of the user key if there is no device list. Returns `None` for an unknown or revoked user.
+    fn local_wrap_recipients(&self, user: &Handle) -> Option<Vec<DeviceId>> {
         self.known_user(user).ok().filter(|about| about.status() != UserStatus::Revoked)?;
         let devices = self.known_devices(user).ok()?;
         if devices.device_list.is_none() {

@@ -1,4 +1,5 @@
-//! Finds the things that depend on a user, hands consumers over, and removes rooms without a working admin.
+//! The API for replacing a user who leaves: lists what depends on the user, hands consumers to a successor, and removes
+//! rooms that have no working admin.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
@@ -13,12 +14,12 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::LOOK;
-use crate::service::permit::{Action, Permit, Wanted};
+use super::SCAN_BATCH_SIZE;
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
-/// Maximum number of schedules that a dependency names. A room may have 200,000 delayed messages.
-const NAMES_MAX: usize = 20;
+/// Maximum number of schedule names that are listed per room. A room may have 200,000 delayed messages.
+const SCHEDULE_NAMES_MAX: usize = 20;
 
 impl<E: Env> Service<E> {
     /// Lists a page of the rooms in which a user is a member, or has schedules or consumers.
@@ -35,7 +36,7 @@ impl<E: Env> Service<E> {
         let key = sha256(&self.known_user(&user)?.user_key);
 
         let after = after.map(|room| self.subject_of(room)).transpose()?;
-        let page = self.shards().meta().view(|machine| machine.directory_page(after.as_ref(), LOOK));
+        let page = self.shards().meta().view(|machine| machine.directory_page(after.as_ref(), SCAN_BATCH_SIZE));
         let mut answer = ListDependenciesResponse::default();
         let mut bytes = 0;
         for (_, room) in &page {
@@ -44,8 +45,8 @@ impl<E: Env> Service<E> {
             }
             answer.next_page_token = room.to_string();
             let permit = match admin {
-                Some(admin) => self.operator_permit(admin, &Wanted::Id(*room)),
-                None => self.permit_here(actor, &Wanted::Id(*room), Action::Read),
+                Some(admin) => self.operator_permit(admin, &RoomLookup::Id(*room)),
+                None => self.local_permit(actor, &RoomLookup::Id(*room), Action::Read),
             };
             let Some(permit) = permit else { continue };
             let sees_consumers =
@@ -55,7 +56,7 @@ impl<E: Env> Service<E> {
                 answer.rooms.push(found);
             }
         }
-        if page.len() < LOOK {
+        if page.len() < SCAN_BATCH_SIZE {
             answer.next_page_token.clear();
         }
         Ok(answer)
@@ -89,7 +90,7 @@ impl<E: Env> Service<E> {
             other_admins: admins.iter().filter(|admin| *admin != user).map(Handle::to_string).collect(),
             schedules: schedules.len() as u64,
             suspended: schedules.iter().filter(|entry| !entry.suspended.is_empty()).count() as u64,
-            schedule_names: schedules.into_iter().take(NAMES_MAX).map(|entry| entry.name).collect(),
+            schedule_names: schedules.into_iter().take(SCHEDULE_NAMES_MAX).map(|entry| entry.name).collect(),
             consumers: consumers.into_iter().map(|consumer| consumer.name).collect(),
         }))
     }
@@ -101,7 +102,8 @@ impl<E: Env> Service<E> {
         request: HandOverConsumerRequest,
     ) -> Outcome<HandOverConsumerResponse> {
         let (actor, _) = caller.user()?;
-        let permit = self.permit_now(caller, &Wanted::of(request.room.as_ref())?, Action::Moderate).await?;
+        let permit =
+            self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Moderate).await?;
         let HandOverConsumerRequest { user, name, successor, .. } = request;
         check::handle(&user)?;
         name.parse::<ConsumerName>()?;
@@ -129,7 +131,7 @@ impl<E: Env> Service<E> {
 
         let free = RoomFree { room_id: request.room_id, actor: admin.actor(), origin: self.origin(admin) };
         // An earlier attempt may have closed the room already.
-        if self.operator_permit(admin, &Wanted::Id(room)).is_some() {
+        if self.operator_permit(admin, &RoomLookup::Id(room)).is_some() {
             self.shards().group(shard)?.view(|machine| machine.check_abandoned(room, &entry.subject))?;
             self.shards().propose(GroupId::META, Command::RoomFree(free.clone())).await?;
         }
@@ -138,8 +140,9 @@ impl<E: Env> Service<E> {
         Ok(FreeRoomResponse {})
     }
 
-    /// Replaces the remedy of a refusal in a room that has no admin whom the caller could ask.
-    pub(in crate::service) fn advise(&self, shard: GroupId, room: RoomId, failure: Failure) -> Failure {
+    /// If `failure` is a `Forbidden` in a room without a working admin, replaces its remedy with one that needs no
+    /// admin of the room. Other failures are returned unchanged.
+    pub(in crate::service) fn advise_if_no_admin(&self, shard: GroupId, room: RoomId, failure: Failure) -> Failure {
         let replica = self.shards().group(shard).ok().filter(|_| failure.code == ErrorCode::Forbidden);
         let abandoned = replica.and_then(|replica| {
             replica.view(|machine| machine.room(room).filter(|_| machine.working_admins(room).is_empty()))

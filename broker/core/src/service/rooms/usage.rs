@@ -1,5 +1,5 @@
-//! Finds the rooms that take space, and purges them. Members own a room's content, and the operator owns its bytes: an
-//! admin of the cluster sees and may purge every room, but gets no other right in it.
+//! Lists the disk usage of rooms, and purges rooms. An admin of the cluster sees the size of every room and may purge
+//! it, but gets no other right in it.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
@@ -14,11 +14,12 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::LOOK;
-use crate::service::permit::{Action, AdminPermit, Permit, Wanted};
+use super::SCAN_BATCH_SIZE;
+use crate::service::permit::{Action, AdminPermit, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
-/// Number of members after which a page ends, because all of them are read to find the admins.
+/// A page of room usage ends once its rooms have this many members in total, because all members are read to find the
+/// admins.
 const PAGE_MEMBERS_MAX: u32 = 20_000;
 
 impl<E: Env> Service<E> {
@@ -37,7 +38,7 @@ impl<E: Env> Service<E> {
 
         let page = self.shards().meta().view(|machine| match filter.as_subject() {
             Some(subject) => machine.room_of(&subject).map(|room| (subject, room)).into_iter().collect(),
-            None => machine.directory_page(after.as_ref(), LOOK),
+            None => machine.directory_page(after.as_ref(), SCAN_BATCH_SIZE),
         });
         let mut answer = ListRoomUsageResponse::default();
         let mut bytes = 0;
@@ -53,7 +54,7 @@ impl<E: Env> Service<E> {
             }
             answer.next_page_token = subject.to_string();
         }
-        if page.len() < LOOK {
+        if page.len() < SCAN_BATCH_SIZE {
             answer.next_page_token.clear();
         }
         Ok(answer)
@@ -61,18 +62,19 @@ impl<E: Env> Service<E> {
 
     fn usage(&self, admin: AdminPermit<'_>, room: RoomId) -> Option<RoomUsage> {
         let creator = self.shards().meta().view(|machine| machine.directory(room))?.creator;
-        let permit = self.operator_permit(admin, &Wanted::Id(room))?;
+        let permit = self.operator_permit(admin, &RoomLookup::Id(room))?;
         let members = self.shards().group(permit.shard).ok()?.view(|machine| machine.members(room, None, usize::MAX));
         let admins = members.iter().filter(|(_, member)| member.role() == RoomRole::Admin);
         let admins = admins.map(|(admin, _)| admin.to_string()).collect();
         Some(RoomUsage { room: Some(self.describe(&permit)), admins, creator })
     }
 
-    /// Overrides the refusal of a linearizable permit for lack of rights, if the caller is an admin of the cluster.
-    pub(super) async fn or_as_operator<'a>(
+    /// Returns the caller's `own` permit. If that was refused for lack of rights and the caller is an admin of the
+    /// cluster, returns an operator's permit instead, together with the admin permit. `own` must be linearizable.
+    pub(super) async fn or_operator_permit<'a>(
         &self,
         caller: &'a Caller,
-        wanted: &Wanted,
+        wanted: &RoomLookup,
         own: Outcome<Permit>,
     ) -> Outcome<(Permit, Option<AdminPermit<'a>>)> {
         let refusal = match own {
@@ -86,12 +88,12 @@ impl<E: Env> Service<E> {
     /// Deletes the oldest entries of a room.
     pub async fn purge_room(&self, caller: &Caller, request: PurgeRoomRequest) -> Outcome<PurgeRoomResponse> {
         let (user, _) = caller.user()?;
-        let wanted = Wanted::of(request.room.as_ref())?;
-        let own = self.permit_now(caller, &wanted, Action::Purge).await;
-        let (permit, operator) = self.or_as_operator(caller, &wanted, own).await?;
+        let wanted = RoomLookup::of(request.room.as_ref())?;
+        let own = self.linearizable_permit(caller, &wanted, Action::Purge).await;
+        let (permit, operator) = self.or_operator_permit(caller, &wanted, own).await?;
         let before_sequence = match request.before {
             Some(Before::Sequence(sequence)) => sequence,
-            Some(Before::TimeMs(time_ms)) => self.first_at(&permit, time_ms).await?,
+            Some(Before::TimeMs(time_ms)) => self.first_sequence_at(&permit, time_ms).await?,
             None => return Err(Failure::invalid("before: not set, expected a sequence or a time")),
         };
 
@@ -103,13 +105,13 @@ impl<E: Env> Service<E> {
             self.shards().propose(GroupId::META, Command::RoomReclaim(reclaim.clone())).await?;
             Command::RoomReclaim(reclaim)
         } else {
-            self.needs_level("purging rooms", REMOVALS_LEVEL).await?;
+            self.require_level("purging rooms", REMOVALS_LEVEL).await?;
             Command::RoomPurge(RoomPurge { room_id, user: user.to_string(), before_sequence })
         };
         self.shards().propose_and_see(permit.shard, command).await?;
         let after = match operator {
-            Some(admin) => self.operator_permit(admin, &Wanted::Id(permit.room)),
-            None => self.permit_here(user, &Wanted::Id(permit.room), Action::Find),
+            Some(admin) => self.operator_permit(admin, &RoomLookup::Id(permit.room)),
+            None => self.local_permit(user, &RoomLookup::Id(permit.room), Action::Find),
         };
         Ok(PurgeRoomResponse { room: after.map(|after| self.describe(&after)) })
     }

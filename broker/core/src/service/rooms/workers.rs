@@ -17,44 +17,45 @@ use unibus_proto::subject::{SubjectFilter, matches};
 use unibus_proto::v1::{Consumer, RoomRef};
 use unibus_raft_store::env::Env;
 
-use super::consumers::{ToDo, owner_and_name};
-use crate::service::permit::{Action, Wanted};
+use super::consumers::{ConsumerBacklog, owner_and_name};
+use crate::service::permit::{Action, RoomLookup};
 use crate::service::{Caller, Service};
 
 /// Time without a request after which a connection no longer counts. An idle worker asks every ten seconds.
-const IDLE_MAX_MS: u64 = 60_000;
+const WORKER_IDLE_MAX_MS: u64 = 60_000;
 /// Maximum number of consumers that are remembered for one connection.
-const CONSUMERS_MAX: usize = 1_024;
+const CONSUMERS_PER_CONNECTION_MAX: usize = 1_024;
 /// Maximum number of workers in a node's report, which must fit a frame.
-const REPORTED_MAX: usize = 30_000;
+const REPORTED_WORKERS_MAX: usize = 30_000;
 /// Time limit for a peer's report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The consumers that one connection works for, each with the time of its last request.
 #[derive(Default)]
-pub struct Presence(Mutex<BTreeMap<Work, Duration>>);
+pub struct Presence(Mutex<BTreeMap<WorkerRegistration, Duration>>);
 
 /// The connections that have asked this node for jobs.
 pub(in crate::service) type Presences = Mutex<Vec<Weak<Presence>>>;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Work {
-    rooms: Rooms,
+struct WorkerRegistration {
+    rooms: WorkerScope,
     owner: Handle,
     name: ConsumerName,
     actor: Handle,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Rooms {
+enum WorkerScope {
     Id(RoomId),
     /// A filter, or the subject of one room.
     Filter(String),
 }
 
-/// The workers of all nodes, by their consumer's owner and name, and by room id, which is empty for a filter.
+/// The workers that are connected to all reachable nodes, indexed by consumer owner, consumer name and room id. The
+/// room id is empty for a worker of a filter.
 #[derive(Default)]
-pub(in crate::service) struct Census(BTreeMap<(String, String, Bytes), Vec<Worker>>);
+pub(in crate::service) struct WorkerIndex(BTreeMap<(String, String, Bytes), Vec<Worker>>);
 
 /// The owner of a consumer, and the users with whom it is shared.
 pub(in crate::service) fn users_of(consumer: &Consumer) -> Vec<String> {
@@ -64,9 +65,11 @@ pub(in crate::service) fn users_of(consumer: &Consumer) -> Vec<String> {
 impl<E: Env> Service<E> {
     /// Notes that a connection works for a consumer of a room. An invalid request is ignored.
     pub fn note_worker(&self, presence: &Arc<Presence>, caller: &Caller, room: Option<&RoomRef>, name: &str) {
-        match Wanted::of(room) {
-            Ok(Wanted::Id(id)) => self.note_work(presence, caller, Rooms::Id(id), name),
-            Ok(Wanted::Subject(subject)) => self.note_work(presence, caller, Rooms::Filter(subject.to_string()), name),
+        match RoomLookup::of(room) {
+            Ok(RoomLookup::Id(id)) => self.note_work(presence, caller, WorkerScope::Id(id), name),
+            Ok(RoomLookup::Subject(subject)) => {
+                self.note_work(presence, caller, WorkerScope::Filter(subject.to_string()), name)
+            }
             Err(_) => {}
         }
     }
@@ -74,11 +77,11 @@ impl<E: Env> Service<E> {
     /// Like [`note_worker`](Self::note_worker), for a consumer over a filter.
     pub fn note_filter_worker(&self, presence: &Arc<Presence>, caller: &Caller, filter: &str, name: &str) {
         if filter.parse::<SubjectFilter>().is_ok() {
-            self.note_work(presence, caller, Rooms::Filter(filter.into()), name);
+            self.note_work(presence, caller, WorkerScope::Filter(filter.into()), name);
         }
     }
 
-    fn note_work(&self, presence: &Arc<Presence>, caller: &Caller, rooms: Rooms, name: &str) {
+    fn note_work(&self, presence: &Arc<Presence>, caller: &Caller, rooms: WorkerScope, name: &str) {
         let Ok((actor, _)) = caller.user() else { return };
         let Ok((owner, name)) = owner_and_name(actor, name) else { return };
         let mut seen = presence.0.lock();
@@ -88,8 +91,8 @@ impl<E: Env> Service<E> {
             all.push(Arc::downgrade(presence));
         }
 
-        seen.insert(Work { rooms, owner, name, actor: actor.clone() }, self.shards().since_boot());
-        if seen.len() > CONSUMERS_MAX
+        seen.insert(WorkerRegistration { rooms, owner, name, actor: actor.clone() }, self.shards().since_boot());
+        if seen.len() > CONSUMERS_PER_CONNECTION_MAX
             && let Some(oldest) = seen.iter().min_by_key(|(_, at)| **at).map(|(work, _)| work.clone())
         {
             seen.remove(&oldest);
@@ -104,9 +107,9 @@ impl<E: Env> Service<E> {
         for presence in presences {
             for (work, at) in presence.0.lock().iter() {
                 let (room_id, filter) = match &work.rooms {
-                    Rooms::Id(id) if query.room_id.is_empty() || query.room_id == id.0[..] => (id.to_bytes(), ""),
-                    Rooms::Id(_) => continue,
-                    Rooms::Filter(filter) => (Bytes::new(), filter.as_str()),
+                    WorkerScope::Id(id) if query.room_id.is_empty() || query.room_id == id.0[..] => (id.to_bytes(), ""),
+                    WorkerScope::Id(_) => continue,
+                    WorkerScope::Filter(filter) => (Bytes::new(), filter.as_str()),
                 };
                 workers.push(Worker {
                     room_id,
@@ -117,16 +120,16 @@ impl<E: Env> Service<E> {
                     idle_ms: now.saturating_sub(*at).as_millis() as u64,
                 });
             }
-            if workers.len() > REPORTED_MAX {
+            if workers.len() > REPORTED_WORKERS_MAX {
                 return WorkerReport { workers: Vec::new(), has_too_many: true };
             }
         }
         WorkerReport { workers, has_too_many: false }
     }
 
-    /// Asks the reachable nodes for the workers of one room, or of all. `None` if they are no majority, or if one of
-    /// them cannot tell.
-    pub(in crate::service) async fn census(&self, room: Option<RoomId>) -> Option<Census> {
+    /// Collects the workers of one room, or of all rooms, from the reachable nodes. Returns `None` if those nodes are
+    /// no majority, or if any of them cannot report its workers.
+    pub(in crate::service) async fn collect_workers(&self, room: Option<RoomId>) -> Option<WorkerIndex> {
         let peers = self.shards().peers();
         let reachable: Vec<NodeId> = peers.ids().into_iter().filter(|peer| peers.is_reachable(*peer)).collect();
         if self.shards().feature_level() < JOBS_LEVEL || 2 * (reachable.len() + 1) <= self.nodes().len() {
@@ -136,7 +139,7 @@ impl<E: Env> Service<E> {
         let mut reports = join_all(reachable.into_iter().map(|peer| self.ask_for_workers(peer, query.clone()))).await;
         reports.push(Some(self.worker_report(&query)));
 
-        let mut census = Census::default();
+        let mut census = WorkerIndex::default();
         for report in reports {
             for worker in report.filter(|report| !report.has_too_many)?.workers {
                 let key = (worker.owner.clone(), worker.name.clone(), worker.room_id.clone());
@@ -154,7 +157,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Sets `workers` and `owner_lacks_access` of a consumer.
-    pub(in crate::service) fn count_workers(&self, todo: &mut ToDo, census: Option<&Census>) {
+    pub(in crate::service) fn count_workers(&self, todo: &mut ConsumerBacklog, census: Option<&WorkerIndex>) {
         let consumer = &todo.consumer;
         let users = users_of(consumer);
         let may_work = |user: &str| user.parse().is_ok_and(|user| self.may_use_consumer(&user, todo.room, &users));
@@ -162,11 +165,11 @@ impl<E: Env> Service<E> {
         let holds_jobs = consumer.unacked > consumer.waiting;
         let busy_ms = consumer.settings.filter(|_| holds_jobs).map_or(0, |settings| settings.ack_wait_ms);
         let counts = |worker: &&Worker| {
-            worker.idle_ms <= IDLE_MAX_MS.max(busy_ms)
+            worker.idle_ms <= WORKER_IDLE_MAX_MS.max(busy_ms)
                 && (worker.filter.is_empty() || matches(&worker.filter, &consumer.subject))
                 && may_work(&worker.actor)
         };
-        let count = |census: &Census, room_id: Bytes| {
+        let count = |census: &WorkerIndex, room_id: Bytes| {
             let found = census.0.get(&(consumer.user.clone(), consumer.name.clone(), room_id));
             found.into_iter().flatten().filter(&counts).count() as u32
         };
@@ -178,9 +181,10 @@ impl<E: Env> Service<E> {
         todo.consumer.owner_lacks_access = owner_lacks_access;
     }
 
-    /// Returns whether a user reads a room, and is one of its admins or one of a consumer's `users`.
+    /// Returns true if `user` may read the room, and is either one of its admins or among `users`, who own or share a
+    /// consumer.
     pub(in crate::service) fn may_use_consumer(&self, user: &Handle, room: RoomId, users: &[String]) -> bool {
-        self.permit_here(user, &Wanted::Id(room), Action::Read).is_some_and(|permit| {
+        self.local_permit(user, &RoomLookup::Id(room), Action::Read).is_some_and(|permit| {
             users.iter().any(|it| it == user.as_str()) || self.decide(user, &permit, Action::Oversee).is_ok()
         })
     }

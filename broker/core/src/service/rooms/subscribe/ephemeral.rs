@@ -9,19 +9,19 @@ use unibus_proto::v1::{DeliveryBatch, SubscribeResponse, start_from::From, subsc
 use unibus_raft_store::env::Env;
 use unibus_raft_store::mutants;
 
-use super::stream::element;
-use super::{Mode, Subscription};
+use super::stream::response_of;
+use super::{DeliveryMode, Subscription};
 use crate::delivery::ephemeral::Listening;
 use crate::delivery::fanout::{Burst, CHUNK_BYTES};
 use crate::service::permit::Permit;
 use crate::service::{Failure, Outcome};
 
 impl<E: Env> Subscription<E> {
-    /// Refuses to read what an ephemeral room does not store. `is_resumed` means that it goes on from a live
-    /// position.
-    pub(super) fn check_live(&self, permit: &Permit, is_resumed: bool) -> Outcome<()> {
+    /// Fails if a subscription to one ephemeral room asks for stored messages, or to stop at the end. `is_resumed`
+    /// means that the subscription continues from an earlier position, which is allowed.
+    pub(super) fn check_ephemeral_start(&self, permit: &Permit, is_resumed: bool) -> Outcome<()> {
         let is_live = !self.until_end && (is_resumed || matches!(self.start, From::Latest(_)));
-        if is_live || self.single != Some(permit.room) || !is_ephemeral(&permit.row) {
+        if is_live || self.single_room != Some(permit.room) || !is_ephemeral(&permit.row) {
             return Ok(());
         }
         let subject = &permit.row.subject;
@@ -51,7 +51,7 @@ impl<E: Env> Subscription<E> {
     /// Delivers messages, if the user may still read them according to this node's leases.
     pub(super) fn deliver_burst(&mut self, burst: Burst) -> Outcome<()> {
         let Some(followed) = self.rooms.get(&burst.room) else { return Ok(()) };
-        let Some(listening) = followed.listening.as_ref().filter(|_| followed.mode != Mode::Left) else {
+        let Some(listening) = followed.listening.as_ref().filter(|_| followed.mode != DeliveryMode::Left) else {
             return Ok(());
         };
         if !listening.holds() {
@@ -64,29 +64,30 @@ impl<E: Env> Subscription<E> {
         if access.is_some_and(|(_, may)| may.subscribe) || mutants::is("removal-unnoticed") {
             let subject = followed.subject.clone();
             self.service.counters().ephemeral_delivered(u64::from(burst.count));
-            self.hand_out_burst(burst, subject);
+            self.queue_burst(burst, subject);
         }
         Ok(())
     }
 
-    fn hand_out_burst(&mut self, burst: Burst, subject: Arc<str>) {
-        let (room_id, filled) = (burst.room.to_bytes(), self.filled_bytes + burst.bytes.len());
-        if let Some(SubscribeResponse { item: Some(subscribe_response::Item::Ephemeral(last)) }) = self.out.back_mut()
+    fn queue_burst(&mut self, burst: Burst, subject: Arc<str>) {
+        let (room_id, filled) = (burst.room.to_bytes(), self.last_batch_bytes + burst.bytes.len());
+        if let Some(SubscribeResponse { item: Some(subscribe_response::Item::Ephemeral(last)) }) =
+            self.pending_responses.back_mut()
             && last.room_id == room_id
             && filled <= CHUNK_BYTES
         {
-            self.filled_bytes = filled;
+            self.last_batch_bytes = filled;
             return last.push(burst.bytes);
         }
-        self.filled_bytes = burst.bytes.len();
+        self.last_batch_bytes = burst.bytes.len();
         let mut batch = DeliveryBatch::new(room_id, subject);
         batch.push(burst.bytes);
-        self.out.push_back(element(subscribe_response::Item::Ephemeral(batch)));
+        self.pending_responses.push_back(response_of(subscribe_response::Item::Ephemeral(batch)));
     }
 
     /// Ends the subscription when a lease that it depends on has lapsed: messages may be missing, and this node may
     /// not know of a removal.
-    pub(super) fn look_at_leases(&self) -> Outcome<()> {
+    pub(super) fn check_leases(&self) -> Outcome<()> {
         let is_broken = |listening: &Listening<E>| !listening.holds();
         let broken = self.rooms.values().find(|followed| followed.listening.as_ref().is_some_and(is_broken));
         broken.map_or(Ok(()), |followed| Err(self.service.inner.ephemeral.refusal(followed.shard, &self.user)))

@@ -24,11 +24,11 @@ use unibus_raft_store::env::{Env, InstantOf, now};
 
 use crate::delivery::ephemeral::Listening;
 use crate::delivery::fanout::{Item, Mailbox, Registration};
-use crate::service::permit::{Action, Permit, Wanted};
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Most rooms of one subscription: its state per room must stay bounded.
-const ROOMS_MAX: usize = 20_000;
+/// Maximum number of rooms per subscription, which bounds the state that it keeps.
+const ROOMS_PER_SUBSCRIPTION_MAX: usize = 20_000;
 
 /// An open subscription; call [`next`](Self::next) until it returns `None`.
 pub struct Subscription<E: Env> {
@@ -36,64 +36,69 @@ pub struct Subscription<E: Env> {
     caller: Caller,
     user: Handle,
     filter: SubjectFilter,
-    /// The room, when the filter is a subject: the stream ends with the room's end.
-    single: Option<RoomId>,
+    /// The only room of the subscription, if its filter has no wildcard. The subscription ends when the user loses that
+    /// room.
+    single_room: Option<RoomId>,
     start: From,
     until_end: bool,
-    /// The number of entries after which a room ends before its head.
+    /// Maximum number of entries to deliver per room. Only a subscription that stops at the end can have this limit.
     entries_max: Option<u64>,
-    /// Limits the messages of ephemeral rooms to those of a requester or a replier.
+    /// Restricts the messages of ephemeral rooms to those that are addressed to one requester or replier.
     selector: Option<Selector>,
     mailbox: Arc<Mailbox>,
-    woken: mpsc::Receiver<()>,
+    wake_receiver: mpsc::Receiver<()>,
     registration: Registration,
-    rooms: BTreeMap<RoomId, Followed<E>>,
-    /// Rooms to be read from the segments, in turn.
-    behind: VecDeque<RoomId>,
-    /// Number of rooms whose head at the time of subscribing has not been delivered yet.
-    targets: usize,
+    rooms: BTreeMap<RoomId, FollowedRoom<E>>,
+    /// The rooms that must be read from the segment files, in round-robin order.
+    rooms_behind: VecDeque<RoomId>,
+    /// Number of rooms that have not yet delivered all entries that they had when the subscription began.
+    rooms_catching_up: usize,
     caught_up: bool,
-    /// Log time of each group when the subscription began: rooms created later start at 0.
+    /// Log time of each group when the subscription began. Rooms that are created later are delivered from their
+    /// beginning.
     opened_ms: BTreeMap<GroupId, u64>,
     /// Items from the mailbox that were not processed yet.
-    taken: VecDeque<Item>,
-    out: VecDeque<SubscribeResponse>,
-    /// Bytes of the entries in the last batch of `out`.
-    filled_bytes: usize,
-    history_turn: bool,
-    audited: InstantOf<E>,
-    /// Silence after which a sign of life is sent.
+    pending_items: VecDeque<Item>,
+    pending_responses: VecDeque<SubscribeResponse>,
+    /// Size in bytes of the entries in the last response that is queued in `pending_responses`.
+    last_batch_bytes: usize,
+    is_history_turn: bool,
+    rechecked_at: InstantOf<E>,
+    /// Idle time after which a heartbeat is sent to the subscriber.
     heartbeat: Duration,
     ended: bool,
 }
 
-/// The way in which a room is followed.
+/// Where a subscription currently gets a room's entries from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
-    /// Read from the segments; the mailbox ignores the room.
+enum DeliveryMode {
+    /// Entries are read from the segment files, and the mailbox ignores the room.
     Behind,
-    /// The head was reached and the mailbox takes entries: one more read closes the gap in between.
+    /// The segment files were read to the end, and the mailbox now queues new entries. One more read of the files gets
+    /// the entries that arrived in between.
     Joining,
-    /// Read from the mailbox.
+    /// Entries come from the mailbox as they are committed.
     Live,
     /// The user is no longer a member; the position is kept in case they return.
     Left,
 }
 
-/// A room of a subscription.
-struct Followed<E: Env> {
+/// A subscription's position and state in one of its rooms.
+struct FollowedRoom<E: Env> {
     shard: GroupId,
     subject: Arc<str>,
-    /// The next wanted sequence.
+    /// The sequence of the next entry to deliver.
     next: u64,
-    /// The sequence after the highest that is known to exist.
-    wanted: u64,
-    /// Set while a room that starts at its oldest entry has delivered nothing: the floor may move the start.
-    may_move: bool,
-    /// The sequence after the head at the time of subscribing, or after `entries_max` entries, until it is reached.
-    target: Option<u64>,
-    mode: Mode,
-    /// Listening to an ephemeral room, while the user is a member.
+    /// The sequence after the newest entry that is known to exist in the room.
+    known_end: u64,
+    /// True while the subscription starts at the oldest kept entry or at a time, and has delivered nothing of this
+    /// room. The start may then skip entries that retention deletes.
+    may_skip_deleted: bool,
+    /// The sequence at which the room has caught up: its end when the subscription began, or `entries_max` entries
+    /// after the start. `None` once it is reached.
+    catch_up_end: Option<u64>,
+    mode: DeliveryMode,
+    /// The registration for the messages of an ephemeral room; `None` for a stored room, and after the user has left.
     listening: Option<Listening<E>>,
 }
 
@@ -106,38 +111,40 @@ impl<E: Env> Service<E> {
         let entries_max = entries_max(&request)?;
         let selector = request.selector.as_ref().map(Selector::from_wire).transpose();
         let selector = selector.map_err(|error| Failure::invalid(format!("subscribe: {error}")))?;
-        let mut resume = position::resumed(&request)?;
+        let mut resume = position::resume_positions(&request)?;
         let restore = self.move_to_cuts(user, &request, &mut resume).await?;
-        let (mailbox, woken) = Mailbox::new();
+        let (mailbox, wake_receiver) = Mailbox::new();
         let registration = self.inner.registry.register(user, &filter, Arc::clone(&mailbox))?;
         let mut subscription = Subscription {
             service: self.clone(),
             caller: caller.clone(),
             user: user.clone(),
             filter,
-            single: None,
+            single_room: None,
             start: start(request.start.as_ref()),
             until_end: request.until_end,
             entries_max,
             selector,
             mailbox,
-            woken,
+            wake_receiver,
             registration,
             rooms: BTreeMap::new(),
-            behind: VecDeque::new(),
-            targets: 0,
+            rooms_behind: VecDeque::new(),
+            rooms_catching_up: 0,
             caught_up: false,
             opened_ms: BTreeMap::new(),
-            taken: VecDeque::new(),
-            out: VecDeque::new(),
-            filled_bytes: 0,
-            history_turn: false,
-            audited: now::<E>(),
+            pending_items: VecDeque::new(),
+            pending_responses: VecDeque::new(),
+            last_batch_bytes: 0,
+            is_history_turn: false,
+            rechecked_at: now::<E>(),
             heartbeat: stream::heartbeat(request.heartbeat_ms),
             ended: false,
         };
         if restore.is_some() {
-            subscription.out.push_back(stream::element(subscribe_response::Item::Heartbeat(Heartbeat { restore })));
+            subscription
+                .pending_responses
+                .push_back(stream::response_of(subscribe_response::Item::Heartbeat(Heartbeat { restore })));
         }
         subscription.open(&resume).await?;
         Ok(subscription)
@@ -154,12 +161,13 @@ fn entries_max(request: &SubscribeRequest) -> Outcome<Option<u64>> {
     }
 }
 
-/// The sequence after the history that a room delivers from `next` on; `None` if there is none.
+/// Returns the sequence at which a room that starts at `next` has caught up: `end`, but at most `entries_max` entries
+/// later. Returns `None` if there is nothing to catch up on.
 fn target(next: u64, end: u64, entries_max: Option<u64>) -> Option<u64> {
     (next < end).then(|| entries_max.map_or(end, |limit| end.min(next + limit)))
 }
 
-/// The start of rooms without a position of their own.
+/// Returns where the subscription starts in rooms that it does not resume. The default is to deliver only new entries.
 fn start(start: Option<&StartFrom>) -> From {
     start.and_then(|start| start.from).unwrap_or(From::Latest(unibus_proto::v1::Latest {}))
 }
@@ -168,9 +176,9 @@ impl<E: Env> Subscription<E> {
     async fn open(&mut self, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
         let shards = self.service.shards().clone();
         match self.filter.as_subject() {
-            Some(subject) => self.open_single(Wanted::Subject(subject), resume).await?,
+            Some(subject) => self.open_single(RoomLookup::Subject(subject), resume).await?,
             None => {
-                if self.needs_newest() {
+                if self.needs_read_barrier() {
                     shards.barriers(shards.ids()).await?;
                 }
                 self.remember_log_times();
@@ -183,24 +191,26 @@ impl<E: Env> Subscription<E> {
         Ok(())
     }
 
-    async fn open_single(&mut self, wanted: Wanted, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
+    async fn open_single(&mut self, wanted: RoomLookup, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
         // The subject may stand for another room by now, in which the position means nothing.
-        let removed = resume.keys().find(|room| self.service.removed(&self.user, &Wanted::Id(**room)).is_some());
+        let removed =
+            resume.keys().find(|room| self.service.removed_room_permit(&self.user, &RoomLookup::Id(**room)).is_some());
         if let Some(room) = removed {
-            return Err(self.service.gone(&self.user, &Wanted::Id(*room)));
+            return Err(self.service.no_access_failure(&self.user, &RoomLookup::Id(*room)));
         }
         let mut permit = self.service.permit(&self.caller, &wanted, Action::Read).await?;
         // A client that gives a position may go on while there is no leader to ask for the newest entry.
-        if self.until_end || self.needs_newest() && !resume.contains_key(&permit.room) {
-            permit = self.service.permit_now(&self.caller, &wanted, Action::Read).await?;
+        if self.until_end || self.needs_read_barrier() && !resume.contains_key(&permit.room) {
+            permit = self.service.linearizable_permit(&self.caller, &wanted, Action::Read).await?;
         }
-        self.single = Some(permit.room);
+        self.single_room = Some(permit.room);
         self.remember_log_times();
         self.open_room(permit, resume).await
     }
 
-    /// Returns true if the answer depends on what is committed right now.
-    fn needs_newest(&self) -> bool {
+    /// Returns true if opening the subscription needs a read barrier, because its start or end depends on the newest
+    /// committed entry.
+    fn needs_read_barrier(&self) -> bool {
         self.until_end || !matches!(self.start, From::Earliest(_))
     }
 
@@ -211,20 +221,20 @@ impl<E: Env> Subscription<E> {
     }
 
     async fn open_all(&mut self, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
-        for permit in self.matching()? {
+        for permit in self.matching_rooms()? {
             self.open_room(permit, resume).await?;
         }
         Ok(())
     }
 
     /// The rooms that match the filter and that the user may read, according to the local replicas.
-    fn matching(&self) -> Outcome<Vec<Permit>> {
+    fn matching_rooms(&self) -> Outcome<Vec<Permit>> {
         let mut found = Vec::new();
-        for (subject, room) in self.service.subjects_below(&self.filter) {
+        for (subject, room) in self.service.subjects_with_prefix(&self.filter) {
             if self.filter.matches(&subject) {
-                found.extend(self.service.permit_here(&self.user, &Wanted::Id(room), Action::Read));
+                found.extend(self.service.local_permit(&self.user, &RoomLookup::Id(room), Action::Read));
             }
-            if found.len() > ROOMS_MAX {
+            if found.len() > ROOMS_PER_SUBSCRIPTION_MAX {
                 return Err(self.too_many_rooms());
             }
         }
@@ -232,26 +242,29 @@ impl<E: Env> Subscription<E> {
     }
 
     fn too_many_rooms(&self) -> Failure {
-        let message =
-            format!("subscribe {}: more than {ROOMS_MAX} rooms match; use several narrower filters", self.filter);
+        let message = format!(
+            "subscribe {}: more than {ROOMS_PER_SUBSCRIPTION_MAX} rooms match; use several narrower filters",
+            self.filter
+        );
         Failure::new(ErrorCode::QuotaExceeded, message)
     }
 
     /// Follows a room that existed when the subscription began.
     async fn open_room(&mut self, permit: Permit, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
         let resumed = resume.get(&permit.room);
-        self.check_live(&permit, resumed.is_some())?;
+        self.check_ephemeral_start(&permit, resumed.is_some())?;
         let next = match resumed {
             Some(&next) => self.check_resumed(&permit, next).await?,
             None => self.service.start_position(&permit, self.start).await?,
         };
-        let target = target(next, permit.row.next_sequence, self.entries_max);
-        let may_move = resumed.is_none() && self.takes_what_is_kept();
-        self.follow(permit, next, may_move, target).await
+        let catch_up_end = target(next, permit.row.next_sequence, self.entries_max);
+        let may_skip_deleted = resumed.is_none() && self.starts_at_oldest_kept();
+        self.follow(permit, next, may_skip_deleted, catch_up_end).await
     }
 
-    /// Returns true if rooms start at the oldest kept entry, rather than at a given position.
-    fn takes_what_is_kept(&self) -> bool {
+    /// Returns true if rooms start at the earliest entry or at a time, so that entries which retention has deleted may
+    /// be skipped.
+    fn starts_at_oldest_kept(&self) -> bool {
         matches!(self.start, From::Earliest(_) | From::TimeMs(_))
     }
 
@@ -259,7 +272,8 @@ impl<E: Env> Subscription<E> {
     /// behind.
     async fn check_resumed(&self, permit: &Permit, next: u64) -> Outcome<u64> {
         if next > permit.row.next_sequence {
-            let now = self.service.permit_now(&self.caller, &Wanted::Id(permit.room), Action::Read).await?;
+            let now =
+                self.service.linearizable_permit(&self.caller, &RoomLookup::Id(permit.room), Action::Read).await?;
             super::messages::check_position(&now.row, next)?;
         } else {
             super::messages::check_position(&permit.row, next)?;
@@ -267,25 +281,40 @@ impl<E: Env> Subscription<E> {
         Ok(next)
     }
 
-    async fn follow(&mut self, permit: Permit, next: u64, may_move: bool, target: Option<u64>) -> Outcome<()> {
-        if self.rooms.len() >= ROOMS_MAX {
+    async fn follow(
+        &mut self,
+        permit: Permit,
+        next: u64,
+        may_skip_deleted: bool,
+        catch_up_end: Option<u64>,
+    ) -> Outcome<()> {
+        if self.rooms.len() >= ROOMS_PER_SUBSCRIPTION_MAX {
             return Err(self.too_many_rooms());
         }
         let listening = self.listen(&permit).await?;
         let Permit { room, shard, row, .. } = permit;
         self.registration.follow(room);
-        self.targets += usize::from(target.is_some());
+        self.rooms_catching_up += usize::from(catch_up_end.is_some());
         let subject = row.subject.into();
-        let wanted = row.next_sequence;
-        let followed = Followed { shard, subject, next, wanted, may_move, target, mode: Mode::Behind, listening };
+        let known_end = row.next_sequence;
+        let followed = FollowedRoom {
+            shard,
+            subject,
+            next,
+            known_end,
+            may_skip_deleted,
+            catch_up_end,
+            mode: DeliveryMode::Behind,
+            listening,
+        };
         self.rooms.insert(room, followed);
-        self.behind.push_back(room);
+        self.rooms_behind.push_back(room);
         Ok(())
     }
 
     /// Follows a room that was created, or that the user got access to, after the subscription began.
-    async fn pick_up(&mut self, room: RoomId) -> Outcome<()> {
-        if self.single.is_some_and(|single| single != room) || self.rooms.contains_key(&room) {
+    async fn follow_new_room(&mut self, room: RoomId) -> Outcome<()> {
+        if self.single_room.is_some_and(|single_room| single_room != room) || self.rooms.contains_key(&room) {
             return Ok(());
         }
         let Some(permit) = self.service.find_in_shards(&self.user, room) else { return Ok(()) };
@@ -293,13 +322,13 @@ impl<E: Env> Subscription<E> {
             return Ok(());
         }
         let is_new = permit.row.created_ms > self.opened_ms.get(&permit.shard).copied().unwrap_or(0);
-        let may_move = is_new || self.takes_what_is_kept();
+        let may_skip_deleted = is_new || self.starts_at_oldest_kept();
         let next = match self.start {
             _ if is_new => permit.row.floor,
             // Entries stored after the subscription began, from the user's addition on.
-            From::Latest(_) => permit.since().max(permit.row.floor),
-            start => self.service.start_position(&permit, start).await.unwrap_or(permit.since()),
+            From::Latest(_) => permit.member_since_sequence().max(permit.row.floor),
+            start => self.service.start_position(&permit, start).await.unwrap_or(permit.member_since_sequence()),
         };
-        self.follow(permit, next, may_move, None).await
+        self.follow(permit, next, may_skip_deleted, None).await
     }
 }

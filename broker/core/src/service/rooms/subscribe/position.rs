@@ -1,4 +1,4 @@
-//! The start position of a room in a subscription.
+//! Determines the sequence at which a subscription starts in each room.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,18 @@ use unibus_proto::id::{GroupId, Handle, RoomId};
 use unibus_proto::v1::{Restore, RoomPosition, SubscribeRequest, start_from::From};
 use unibus_raft_store::env::Env;
 
-use super::ROOMS_MAX;
-use crate::service::permit::{Action, Permit, Wanted};
+use super::ROOMS_PER_SUBSCRIPTION_MAX;
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::rooms::messages::check_position;
 use crate::service::{Failure, Outcome, Service};
 
-/// The positions given in a request.
-pub(super) fn resumed(request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
+/// Returns the sequence at which a request resumes each room. Fails if the request names too many rooms.
+pub(super) fn resume_positions(request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
     let found = request.resume.len();
-    if found > ROOMS_MAX {
+    if found > ROOMS_PER_SUBSCRIPTION_MAX {
         return Err(Failure::invalid(format!(
-            "resume: found {found} positions, but a subscription can resume at most {ROOMS_MAX} rooms, with one \
-                 position each; use several subscriptions with narrower filters"
+            "resume: found {found} positions, but a subscription can resume at most {ROOMS_PER_SUBSCRIPTION_MAX} \
+             rooms, with one position each; use several subscriptions with narrower filters"
         )));
     }
     let position = |position: &RoomPosition| Ok((RoomId::from_bytes(&position.room_id)?, position.next_sequence));
@@ -26,7 +26,8 @@ pub(super) fn resumed(request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u6
 }
 
 impl<E: Env> Service<E> {
-    /// The first sequence of each room that a subscriber has read in a history which the cluster does not know.
+    /// Returns, for each room, the lowest sequence that the subscriber has read in a history of the cluster that this
+    /// cluster does not know.
     fn read_in_lost_histories(&self, request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
         let meta = self.shards().group(GroupId::META)?;
         let mut lowest = BTreeMap::new();
@@ -39,8 +40,9 @@ impl<E: Env> Service<E> {
         Ok(lowest)
     }
 
-    /// Moves positions that were read in an earlier history back to the cuts of their rooms. Returns the news for the
-    /// subscriber, or `None` if it knows the current history.
+    /// Moves the positions in `resume` that were read before a restore back to the first sequence that the restore may
+    /// have changed. Returns the notice of the restore for the subscriber; `None` if the subscriber knows the current
+    /// history.
     pub(super) async fn move_to_cuts(
         &self,
         user: &Handle,
@@ -61,7 +63,7 @@ impl<E: Env> Service<E> {
         }
         let lost_from = self.read_in_lost_histories(request)?;
         for (room, next) in std::mem::take(resume) {
-            let Some(permit) = self.permit_here(user, &Wanted::Id(room), Action::Read) else {
+            let Some(permit) = self.local_permit(user, &RoomLookup::Id(room), Action::Read) else {
                 restore.missing_room_ids.push(room.to_bytes());
                 continue;
             };
@@ -73,18 +75,19 @@ impl<E: Env> Service<E> {
         Ok(Some(restore))
     }
 
-    /// The first sequence to deliver from a room without a position of its own.
+    /// Resolves `start` to the first sequence to deliver from a room.
     pub(in crate::service) async fn start_position(&self, permit: &Permit, start: From) -> Outcome<u64> {
         match start {
             From::Latest(_) => Ok(permit.row.next_sequence),
             From::Earliest(_) => Ok(permit.row.floor),
             From::Sequence(sequence) => check_position(&permit.row, sequence).map(|()| sequence),
-            From::TimeMs(time_ms) => self.first_at(permit, time_ms).await,
+            From::TimeMs(time_ms) => self.first_sequence_at(permit, time_ms).await,
         }
     }
 
-    /// The first entry stored at or after a log time: log time never decreases along a timeline.
-    pub(in crate::service) async fn first_at(&self, permit: &Permit, time_ms: u64) -> Outcome<u64> {
+    /// Returns the sequence of the first entry that was stored at or after the log time `time_ms`. It uses a binary
+    /// search, since log time never decreases along a timeline.
+    pub(in crate::service) async fn first_sequence_at(&self, permit: &Permit, time_ms: u64) -> Outcome<u64> {
         let mut low = permit.row.floor;
         let mut high = permit.row.next_sequence;
         while low < high {
