@@ -1,4 +1,4 @@
-//! `agent`.
+//! Arguments and help pages of `agent`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use unibus_proto::id::Handle;
 
 use crate::base::parse;
 
-/// Commands of `agent`.
+/// Subcommands of `unibusctl agent`.
 #[derive(Debug, Subcommand)]
 pub enum AgentCommand {
     /// Sets up an account for an agent, such as a language model: creates its identity file, user, rooms, access
@@ -30,8 +30,8 @@ pub enum AgentCommand {
         /// Directory for the agent's identity file and trust file
         #[arg(long, value_name = "DIR", default_value = ".")]
         out: PathBuf,
-        /// Turn off end-to-end encryption, so that the nodes can read the agent's tasks. Programs on plain gRPC can
-        /// send tasks only to such an agent
+        /// Turn off end-to-end encryption, so that the nodes can read the agent's tasks. Programs that use plain gRPC
+        /// instead of an SDK can send tasks only to agents created with this option
         #[arg(long)]
         plaintext: bool,
     },

@@ -1,8 +1,8 @@
-//! `audit`.
+//! Arguments and help pages of `audit`.
 
 use clap::Subcommand;
 
-/// Commands of `audit`.
+/// Subcommands of `unibusctl audit`.
 #[derive(Debug, Subcommand)]
 pub enum AuditCommand {
     /// Shows the newest entries of the audit log: user, action, target, result and node

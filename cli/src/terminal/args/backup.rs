@@ -1,4 +1,4 @@
-//! `backup`.
+//! Arguments and help pages of `backup`.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use unibus_proto::subject::Subject;
 
 use crate::base::parse;
 
-/// Commands of `backup`.
+/// Subcommands of `unibusctl backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     #[allow(missing_docs)]
@@ -76,7 +76,8 @@ pub struct BackupCreateArgs {
     pub keep: KeepArgs,
 }
 
-/// Rules for the backups of a folder: afterwards, those that no rule keeps are removed. Without a rule all stay.
+/// Retention rules for a backup folder. After a new backup, the backups that no rule keeps are deleted. If no rule is
+/// given, all backups are kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct KeepArgs {
     /// Keep the newest N backups in the folder. Older backups are deleted, unless another option such as --keep-daily
@@ -99,18 +100,17 @@ pub struct KeepArgs {
 
 /// Copies one room from a backup into a new room of the running cluster
 ///
-/// Use this command to recover a room or messages that were deleted by mistake. The backup is verified first. The new room gets
-/// the messages in their original order, with their headers and files, under new sequence numbers. The copies are
-/// published under your name. The headers `unibus-restored-user`, `unibus-restored-time` and `unibus-restored-from`
+/// Use this command to recover a room or messages that were deleted by mistake. The backup is verified first. The new
+/// room gets the messages in their original order, with their headers and files, under new sequence numbers. The copies
+/// are published under your name. The headers `unibus-restored-user`, `unibus-restored-time` and `unibus-restored-from`
 /// record the original author, time and position.
 ///
-/// The new room also gets the keys, the schedules, and the consumers of all users with their positions, unfinished jobs
-/// and dead letters. Members are added last. A warning counts whatever is left out, such as retention settings and
-/// messages that have a time to live.
+/// The new room also gets the keys (`kv`), the schedules, and the consumers of all users with their positions,
+/// unfinished jobs and dead letters. Members are added last, and only with --with-members. Some things are not copied,
+/// such as retention settings and messages that have a time to live; a warning says how many.
 ///
-/// The original room may have been removed. If it is
-/// encrypted, run the command as one of its members. If the command is interrupted, run it again within a day to
-/// continue without creating duplicates.
+/// The original room does not have to exist any more. If it was encrypted, run the command as one of its members. If
+/// the command is interrupted, run it again within a day to continue without creating duplicates.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -134,10 +134,11 @@ pub struct BackupExtractArgs {
     /// who joined late or was removed after the backup
     #[arg(long)]
     pub with_members: bool,
-    /// Leave out the messages, keys and schedules that this device cannot decrypt, instead of copying nothing
+    /// Skip the messages, keys and schedules that this device cannot decrypt. Without this option, the command copies
+    /// nothing if there are any
     #[arg(long)]
     pub skip_unreadable: bool,
-    /// Copy no keys, schedules and consumers, as for a copy that is only read
+    /// Do not copy keys, schedules and consumers. Use this if you only want to read the old messages
     #[arg(long)]
     pub messages_only: bool,
 }

@@ -1,4 +1,4 @@
-//! `bench`.
+//! Arguments and help pages of `bench`.
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use unibus_proto::subject::Subject;
 
 use crate::base::parse;
 
-/// Commands of `bench`.
+/// Subcommands of `unibusctl bench`.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
     #[allow(missing_docs)]
@@ -52,7 +52,7 @@ pub struct BenchCommon {
     pub earlier: BenchEarlier,
 }
 
-/// The earlier run that a benchmark is compared with.
+/// Options that compare a benchmark's results with those of an earlier run.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct BenchEarlier {
     /// Compare the results with an earlier run whose --json output was saved in this file, and exit with code 1 if a
@@ -66,9 +66,9 @@ pub struct BenchEarlier {
     pub tolerance: u32,
 }
 
-/// The duration of a benchmark.
+/// Options that set how long a benchmark warms up and measures.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct BenchTime {
+pub struct BenchDurationArgs {
     /// Duration of the measurement
     #[arg(long = "for", value_name = "DURATION", default_value = "10s", value_parser = parse::positive_duration)]
     pub duration: Duration,
@@ -78,21 +78,21 @@ pub struct BenchTime {
     pub warmup: Duration,
 }
 
-/// Options of benchmarks that run for a time.
+/// Options of the benchmarks that run for a fixed duration.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct BenchRun {
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub time: BenchTime,
+    pub time: BenchDurationArgs,
 
     #[command(flatten)]
     #[allow(missing_docs)]
     pub common: BenchCommon,
 }
 
-/// The size of messages, and the number of rooms.
+/// Options of the publishing benchmarks: the message size and the number of rooms.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct BenchLoad {
+pub struct BenchLoadArgs {
     /// Size of each message body in bytes
     #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size)]
     pub size: usize,
@@ -138,7 +138,7 @@ pub struct BenchPublishArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub load: BenchLoad,
+    pub load: BenchLoadArgs,
 }
 
 /// Measures the time until a message is stored, at a steady rate
@@ -164,7 +164,7 @@ pub struct BenchLatencyArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub load: BenchLoad,
+    pub load: BenchLoadArgs,
 }
 
 /// Measures the latency from a publisher to a subscriber on another node
@@ -185,7 +185,7 @@ pub struct BenchE2eArgs {
     pub rate: NonZeroU32,
 
     /// Size of each message body in bytes
-    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = stamped_size)]
+    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size_with_timestamp)]
     pub size: usize,
 
     /// Number of publishers; they take turns sending the messages
@@ -256,7 +256,7 @@ pub struct BenchFanoutArgs {
     #[arg(long, value_name = "BYTES", default_value = "128", value_parser = body_size)]
     pub size: usize,
 
-    /// Concurrent publishers
+    /// Number of publishers that run concurrently
     #[arg(long, value_name = "PUBLISHERS", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub publishers: u32,
 
@@ -281,7 +281,7 @@ pub struct BenchFanoutArgs {
     pub run: BenchRun,
 }
 
-/// Bytes at the start of a body with the time at which the message was due.
+/// Size in bytes of the timestamp at the start of a benchmark message's body, which holds its scheduled send time.
 pub const STAMP_BYTES: usize = 8;
 
 pub(super) fn body_size(text: &str) -> Result<usize, String> {
@@ -291,7 +291,7 @@ pub(super) fn body_size(text: &str) -> Result<usize, String> {
     }
 }
 
-fn stamped_size(text: &str) -> Result<usize, String> {
+fn body_size_with_timestamp(text: &str) -> Result<usize, String> {
     match body_size(text)? {
         size if size < STAMP_BYTES => {
             Err(format!("found {size} bytes, expected at least {STAMP_BYTES} to hold a timestamp"))

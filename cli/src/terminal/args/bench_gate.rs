@@ -1,4 +1,4 @@
-//! `bench gate`.
+//! Arguments and help pages of `bench gate`.
 
 use std::path::PathBuf;
 

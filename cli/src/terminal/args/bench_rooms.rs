@@ -1,4 +1,4 @@
-//! `bench rooms`.
+//! Arguments and help pages of `bench rooms`.
 
 use super::BenchEarlier;
 

@@ -1,4 +1,4 @@
-//! `bench seal`.
+//! Arguments and help pages of `bench seal`.
 
 use super::BenchEarlier;
 

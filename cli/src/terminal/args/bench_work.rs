@@ -1,8 +1,8 @@
-//! `bench work` and `bench request`.
+//! Arguments and help pages of `bench work` and `bench request`.
 
 use unibus_proto::limits::UNACKED_MAX;
 
-use super::bench::{BenchEarlier, BenchTime, body_size};
+use super::bench::{BenchDurationArgs, BenchEarlier, body_size};
 
 /// Measures the rate at which a worker takes and acknowledges jobs
 ///
@@ -25,14 +25,14 @@ pub struct BenchWorkArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub common: BenchOwnRoom,
+    pub common: BenchNewRoomArgs,
 }
 
 /// Measures the time from a request to its reply
 ///
-/// Repliers in this program return each request unchanged, in a new ephemeral room. Callers and repliers have
-/// connections of their own. Several of them are spread over the nodes, unless --node names one. Beyond 48 callers for
-/// each node, callers share connections.
+/// The benchmark creates an ephemeral room, and runs both the callers and the repliers. A replier sends each request
+/// back unchanged. Each caller and each replier has its own connection. If there are several, they are spread over the
+/// nodes, unless --node names one node. With more than 48 callers per node, callers share connections.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -43,7 +43,7 @@ pub struct BenchWorkArgs {
     after_help = "Next: unibusctl bench work"
 )]
 pub struct BenchRequestArgs {
-    /// Number of requests that wait for their replies at the same time
+    /// Number of concurrent requests: how many wait for a reply at the same time
     #[arg(long, value_name = "REQUESTS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub in_flight: u32,
 
@@ -51,7 +51,7 @@ pub struct BenchRequestArgs {
     #[arg(long, value_name = "CALLERS", default_value_t = 1, conflicts_with = "in_flight", value_parser = clap::value_parser!(u32).range(1..=240))]
     pub callers: u32,
 
-    /// Number of repliers, each of which has capacity for all requests
+    /// Number of repliers; each one can handle all concurrent requests by itself
     #[arg(long, value_name = "REPLIERS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=8))]
     pub repliers: u32,
 
@@ -61,16 +61,16 @@ pub struct BenchRequestArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub time: BenchTime,
+    pub time: BenchDurationArgs,
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub common: BenchOwnRoom,
+    pub common: BenchNewRoomArgs,
 }
 
-/// Options of the benchmarks that always create their room.
+/// Options of `bench work` and `bench request`, which always create a new room and so have no `--room`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct BenchOwnRoom {
+pub struct BenchNewRoomArgs {
     /// Size of each message body in bytes
     #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size)]
     pub size: usize,

@@ -1,4 +1,4 @@
-//! `blob`.
+//! Arguments and help pages of `blob`.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use unibus_proto::subject::Subject;
 
 use crate::base::parse::{self, MessagePlace};
 
-/// Commands of `blob`.
+/// Subcommands of `unibusctl blob`.
 #[derive(Debug, Subcommand)]
 pub enum BlobCommand {
     /// Stores a file of any size in a room, and prints its id
@@ -22,17 +22,18 @@ pub enum BlobCommand {
         after_help = "Next: unibusctl blob get SUBJECT/SEQUENCE"
     )]
     Put {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// The file; `-` reads standard input
+        /// The file to upload; `-` reads standard input
         file: PathBuf,
         /// Name under which the file is stored; by default its file name
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
         /// A message id of your choice: the room stores only the first file with this id
         ///
-        /// A repeated command uploads nothing, and prints the place of the first file. In a plaintext room, a different
-        /// file with the same id fails with the error ID_REUSED. In an encrypted room it is dropped with a warning.
+        /// If you repeat the command with the same --id, it uploads nothing and prints the SUBJECT/SEQUENCE of the
+        /// first file. In a plaintext room, a different file with the same --id fails with the error ID_REUSED. In an
+        /// encrypted room, the different file is dropped with a warning.
         #[arg(long, value_name = "ID", value_parser = parse::message_id)]
         id: Option<String>,
     },
@@ -46,7 +47,7 @@ pub enum BlobCommand {
         after_help = "Next: unibusctl sub SUBJECT --from earliest"
     )]
     Get {
-        /// Id of the file, as `blob put` and `sub` print it
+        /// Id of the file, in the form SUBJECT/SEQUENCE, as printed by `blob put` and `sub`
         #[arg(value_name = "ID", value_parser = parse::message_place)]
         id: MessagePlace,
         /// Path to write the file to. By default the file is saved in the current directory, under the name it was

@@ -1,4 +1,4 @@
-//! `help --json`: every command for programs that choose one, with its effect, the needed right, and its output.
+//! `help --json`: a machine-readable list of all commands, with each one's effect, required right and output schema.
 
 use clap::Command as ClapCommand;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use super::command;
 enum Effect {
     Read,
     Write,
-    /// Removes something that no option restores.
+    /// The command deletes something, and no option can undo that.
     Destroy,
 }
 use Effect::{Destroy, Read, Write};
@@ -25,8 +25,8 @@ impl Effect {
     }
 }
 
-/// Commands with their effect, the needed right, and the schema of their `--json` output without `unibus.cli.v1.`;
-/// empty: text.
+/// One row per command: its name, its effect, the right that it requires, and the schema of its `--json` output without
+/// the prefix `unibus.cli.v1.`. The schema is empty if the command prints only text.
 const COMMANDS: &[(&str, Effect, &str, &str)] = &[
     ("pub", Write, "publish in the room", "publish"),
     ("sub", Read, "subscribe to the room", "message"),
@@ -175,10 +175,11 @@ const COMMANDS: &[(&str, Effect, &str, &str)] = &[
     ("man", Write, "none: files here", ""),
 ];
 
-/// Prefix of load tests, which all create rooms of their own.
-const BENCH: &str = "bench ";
+/// Prefix of the benchmark commands. They have no rows in [`COMMANDS`], because they all create their own rooms and
+/// need the same right.
+const BENCH_PREFIX: &str = "bench ";
 
-/// Returns whether the arguments of the process request the catalogue.
+/// Returns whether the program's arguments are exactly `help --json` or `--json help`.
 pub fn is_asked(mut arguments: impl Iterator<Item = std::ffi::OsString>) -> bool {
     let words = [arguments.next(), arguments.next()].map(|word| word.and_then(|word| word.into_string().ok()));
     let [Some(first), Some(second)] = words else { return false };
@@ -186,12 +187,12 @@ pub fn is_asked(mut arguments: impl Iterator<Item = std::ffi::OsString>) -> bool
     is_help && arguments.next().is_none()
 }
 
-/// Every command.
+/// Builds the output of `help --json`, which describes every command and its arguments.
 pub fn catalogue() -> Value {
     let mut found = Vec::new();
-    visit(&command(), "", &mut |page, path| {
+    for_each_command(&command(), "", &mut |page, path| {
         let about = |name: &str| COMMANDS.iter().find(|(path, ..)| *path == name);
-        let (effect, right, schema) = match (about(path), path.strip_prefix(BENCH)) {
+        let (effect, right, schema) = match (about(path), path.strip_prefix(BENCH_PREFIX)) {
             (Some((_, effect, right, schema)), _) => (*effect, *right, (*schema).to_owned()),
             (None, Some(test)) => (Write, "member of the cluster", format!("bench_{test}")),
             (None, None) => return,
@@ -216,15 +217,15 @@ pub fn catalogue() -> Value {
     json!({ "commands": found, "errors": "unibus.cli.v1.error" })
 }
 
-/// Passes each command that can be run to `seen`.
-fn visit(command: &ClapCommand, path: &str, seen: &mut impl FnMut(&ClapCommand, &str)) {
+/// Calls `seen` for each runnable command in the tree of `command`, with its full name, such as `room member add`.
+fn for_each_command(command: &ClapCommand, path: &str, seen: &mut impl FnMut(&ClapCommand, &str)) {
     let children = command.get_subcommands().filter(|child| child.get_name() != "help");
     if !path.is_empty() && !command.is_subcommand_required_set() {
         seen(command, path);
     }
     for child in children {
         let path = format!("{path} {}", child.get_name());
-        visit(child, path.trim_start(), seen);
+        for_each_command(child, path.trim_start(), seen);
     }
 }
 
@@ -237,10 +238,10 @@ mod tests {
     #[test]
     fn the_catalogue_has_every_command_and_no_other() {
         let mut there = BTreeSet::new();
-        visit(&command(), "", &mut |_, path| {
+        for_each_command(&command(), "", &mut |_, path| {
             there.insert(path.to_owned());
         });
-        there.retain(|path| !path.starts_with(BENCH));
+        there.retain(|path| !path.starts_with(BENCH_PREFIX));
         let listed: BTreeSet<_> = COMMANDS.iter().map(|(path, ..)| (*path).to_owned()).collect();
         let missing: Vec<_> = there.symmetric_difference(&listed).collect();
         assert!(missing.is_empty(), "not in both: {missing:?}");

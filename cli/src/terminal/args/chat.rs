@@ -1,4 +1,4 @@
-//! `chat`.
+//! Arguments and help pages of `chat`.
 
 use unibus_proto::subject::Subject;
 
@@ -15,12 +15,12 @@ use unibus_proto::subject::Subject;
     after_help = "Next: unibusctl room member add SUBJECT USER"
 )]
 pub struct ChatArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
-    /// Begin with the room's newest N messages
+    /// Start by showing the room's N most recent messages
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub last: u32,
-    /// Show only the messages of this thread, and write in it
+    /// Show only the messages of this thread, and send your messages to the same thread
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub thread: Option<String>,
 }

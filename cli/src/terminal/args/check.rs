@@ -1,4 +1,4 @@
-//! `check`.
+//! Arguments and help pages of `check`.
 
 use std::time::Duration;
 
@@ -68,14 +68,15 @@ pub struct CheckArgs {
     pub probe: Option<Probe>,
 }
 
-/// Commands of `check`.
+/// Subcommands of `unibusctl check`.
 #[derive(Debug, Subcommand)]
 pub enum Probe {
-    /// Checks when a room got its last message
+    /// Checks how long ago a room received its last message
     ///
     /// The exit code is 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), as for a Nagios plugin. Give --silent-for
     /// either one duration, which is the critical threshold, or a warning and a critical threshold, such as `25h,50h`.
-    /// The result is also critical if retention has deleted all messages, so use `check consumer` for a work queue.
+    /// The result is also critical if retention has deleted all of the room's messages. A work queue is often empty, so
+    /// monitor it with `check consumer` instead.
     #[command(
         before_help = "Examples:
   unibusctl check room ops.backup --silent-for 26h
@@ -83,7 +84,7 @@ pub enum Probe {
         after_help = "Next: unibusctl sub SUBJECT --last 1"
     )]
     Room {
-        /// The room
+        /// Name of the room
         subject: Subject,
         /// Report a warning or a critical result if the room has received no message for longer than this, such as
         /// `25h,50h`. A single value is the critical threshold
@@ -104,9 +105,9 @@ pub enum Probe {
         after_help = "Next: unibusctl consumer list SUBJECT"
     )]
     Consumer {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
         /// Check the consumer that belongs to this user. Different users can have consumers with the same name. Without
         /// this option, your own consumer is checked; if you have none with that name and exactly one other user does,
@@ -158,11 +159,12 @@ pub enum Probe {
         #[arg(long, value_name = "[WARNING,]CRITICAL", default_value = "21,7", value_parser = parse::bounds_of(parse::number))]
         days: Bounds<u64>,
     },
-    /// Checks that each node refuses strangers, and lists the plaintext rooms (cluster admins only)
+    /// Checks that each node refuses unauthorized callers, and lists the plaintext rooms (cluster admins only)
     ///
-    /// The command calls the client port of each node of this cluster without signing in, as an unknown user, and with
-    /// your name but another key. The result is critical if a node serves any of them. It is a warning if a node does not
-    /// answer, or if a plaintext room exists that the cluster's policy would not let anybody create.
+    /// The command calls the client port of each node of this cluster in three ways: without signing in, as an unknown
+    /// user, and with your user name but the wrong key. The result is critical if a node accepts any of these calls.
+    /// The result is a warning if a node does not answer, or if a plaintext room exists that the cluster's current
+    /// policy would forbid.
     #[command(
         before_help = "Examples:
   unibusctl check posture
@@ -173,7 +175,8 @@ pub enum Probe {
 }
 
 impl CheckArgs {
-    /// An option that belongs to the client path and was given with a probe, which would ignore it.
+    /// Returns the first option of the publish-and-receive test, such as `--count`, that was given together with a
+    /// subcommand. The subcommand would silently ignore it.
     pub fn misplaced(&self) -> Option<&'static str> {
         let given = [
             (self.count != 10, "--count"),

@@ -1,4 +1,4 @@
-//! `status` and `cert`.
+//! Arguments and help pages of `status` and `cert`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,8 +11,9 @@ use crate::base::time::{self, Moment};
 /// Any problems are listed at the top of the output. Without --wait, the exit code is 0 as long as a node answers, even
 /// if the cluster has problems. To test whether the cluster works, use `unibusctl check`.
 ///
-/// The list "Needs attention" follows, with a remedy for each item: expiring certificates, an overdue backup, suspended
-/// schedules, jobs without a worker, and more. It affects neither the exit code nor --wait.
+/// The output also has the list "Needs attention", which gives a remedy for each item: expiring certificates, an
+/// overdue backup, suspended schedules, jobs without a worker, and more. This list affects neither the exit code nor
+/// --wait.
 ///
 /// The columns `applied` and `lag` count log entries, summed over all Raft groups. The column `leads` is the number of
 /// groups that the node leads. When the output is piped, each node is one line of tab-separated fields, and the summary
@@ -44,7 +45,7 @@ pub struct StatusArgs {
     pub groups: bool,
 }
 
-/// Commands of `cert`.
+/// Subcommands of `unibusctl cert`.
 #[derive(Debug, clap::Subcommand)]
 pub enum CertCommand {
     /// Shows the nodes' certificates and when they expire
@@ -62,15 +63,15 @@ pub enum CertCommand {
     SignRestore(CertSignRestoreArgs),
 }
 
-/// Confirms the cluster's last recovery or restore to the devices of encrypted rooms
+/// Signs a notice that the cluster was restored or recovered, so that devices accept its encrypted rooms again
 ///
-/// Devices refuse member lists and device lists that are older than those they have seen, unless the cluster's
-/// certificate authority has signed that the changes of that time were lost. `unibus-node restore` signs this notice
-/// itself. Run this command after `unibus-node recover`, or if the old cluster was still in use after `unibus-node
-/// restore` had run.
+/// A restore or recovery can undo recent changes to member lists and device lists. A device refuses a list that is
+/// older than one it has seen, unless the cluster's certificate authority has signed a notice that those changes were
+/// lost. `unibus-node restore` signs this notice itself. Run this command after `unibus-node recover`, or if the old
+/// cluster was still in use after `unibus-node restore` had run.
 ///
-/// Run it on the machine that has the folder written by `unibus-node plan`. The notice covers the changes from --since
-/// until now, and replaces an earlier notice of the same restore.
+/// Run the command on the machine that has the folder written by `unibus-node plan`. The notice covers the changes from
+/// --since until now, and replaces any earlier notice for the same restore.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -79,8 +80,9 @@ pub enum CertCommand {
     after_help = "Next: unibusctl audit tail"
 )]
 pub struct CertSignRestoreArgs {
-    /// Time from which on changes may have been lost, in the formats of `sub --since`: when the remaining node lost
-    /// contact with the others, or when the backup began
+    /// Start of the period whose changes may have been lost, in the formats of `sub --since`. After a recovery, give
+    /// the time at which the surviving node lost contact with the others. After a restore, give the time at which the
+    /// backup began
     #[arg(long, value_name = "DURATION|TIME", value_parser = time::moment)]
     pub since: Moment,
     /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities
@@ -105,7 +107,8 @@ pub struct CertRotateArgs {
     /// Nodes whose certificates to renew; by default all
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
-    /// Certify the keys that the nodes have, for nodes that cannot write their key files
+    /// Issue the new certificates for the nodes' current keys instead of new keys. Use this if a node cannot write its
+    /// key files
     #[arg(long)]
     pub keep_keys: bool,
     /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities

@@ -1,4 +1,4 @@
-//! `console`.
+//! Arguments and help pages of `console`.
 
 /// Serves a web console on this machine: see the cluster, read rooms and repair work in a browser
 ///
@@ -16,10 +16,10 @@
     after_help = "Next: open the printed link in a browser"
 )]
 pub struct ConsoleArgs {
-    /// The port on 127.0.0.1; by default a free one
+    /// Port to listen on at 127.0.0.1; by default any free port
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub port: u16,
-    /// Refuse every action that changes something. The pages still show the commands
+    /// Refuse every action that changes something. The pages still show the unibusctl command for each action
     #[arg(long)]
     pub read_only: bool,
     /// Hide the bodies and headers of messages, the values of keys, and files, for example while you share your screen

@@ -1,4 +1,4 @@
-//! `consumer` and `consume`.
+//! Arguments and help pages of `consumer` and `consume`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use unibus_proto::v1::Rate;
 use crate::base::parse::{self, StartAt};
 use crate::operations::place::{self, Place};
 
-/// A command of `consumer`, and the user whose consumer it names.
+/// Arguments of `consumer`: the subcommand, and the owner of the consumer that it applies to.
 #[derive(Debug, clap::Args)]
 pub struct ConsumerArgs {
     /// Use the consumer of this user instead of your own
@@ -26,14 +26,14 @@ pub struct ConsumerArgs {
     pub command: ConsumerCommand,
 }
 
-/// Commands of `consumer`.
+/// Subcommands of `unibusctl consumer`.
 #[derive(Debug, Subcommand)]
 pub enum ConsumerCommand {
     /// Creates a consumer of a room, or changes the given settings of an existing one
     ///
     /// A consumer is a durable work queue on a room's messages, and belongs to the user who creates it. If you give a
-    /// wildcard filter instead of one room, each matching room gets the consumer. So do rooms that are created later,
-    /// from their first message on, whether or not a worker runs.
+    /// wildcard filter instead of one room, the consumer is created in each matching room. Matching rooms that are
+    /// created later also get the consumer, starting at their first message, even while no worker is running.
     ///
     /// If the consumer already exists, the settings that you omit keep their values. `--from SEQ` makes an existing
     /// consumer continue at that sequence number. Earlier messages that were delivered but not acknowledged still have
@@ -69,7 +69,7 @@ pub enum ConsumerCommand {
         #[arg(long, conflicts_with = "owner")]
         all: bool,
     },
-    /// Delivers dead letters again, or ends the pause before a retry
+    /// Delivers dead letters again or, with --waiting, retries failed messages without waiting for their delay
     ///
     /// A message becomes a dead letter when it reaches the consumer's delivery limit (`consumer put --deliveries-max`)
     /// without being acknowledged. The consumer then stops delivering the message, but the message stays in the room.
@@ -81,37 +81,38 @@ pub enum ConsumerCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
-        /// Sequences or positions of the dead letters; if you give none, the command applies to all dead letters
+        /// Sequence numbers or positions of the dead letters; if you give none, the command applies to all dead letters
         #[arg(value_name = "SEQ")]
         sequences: Vec<MessageRef>,
         /// Deliver the messages that are waiting for a retry now, instead of the dead letters
         #[arg(long)]
         waiting: bool,
     },
-    /// Gives up all messages before a sequence number, and leaves later ones as they are
+    /// Skips all messages before a sequence number, and leaves later messages unchanged
     ///
-    /// Use it for messages that always fail, or whose key is lost. It also drops the dead letters before that sequence.
-    /// Unlike `consumer reset`, it delivers nothing again. In a work queue (`--retain work`), the room then deletes these
-    /// messages if you may purge it and no other consumer needs them.
+    /// Use this command for messages that always fail, or whose decryption key is lost. It also drops the dead letters
+    /// before that sequence number. Unlike `consumer reset`, it never delivers a message again. A work queue (`--retain
+    /// work`) then deletes the skipped messages, provided that you may purge the room and no other consumer needs them.
     #[command(
         before_help = "Examples:\n  unibusctl consumer skip jobs.in workers --before 4711",
         after_help = "Next: unibusctl consumer list SUBJECT"
     )]
     Skip {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
-        /// The first sequence or position that is not skipped
+        /// Sequence number or position of the first message that is not skipped
         #[arg(long, value_name = "SEQ")]
         before: MessageRef,
     },
     /// Restarts a consumer from another position
     ///
-    /// Delivery restarts at the new position, and unacknowledged messages before it are skipped. The command prints the
-    /// previous position, and a command that returns to the first message that was not acknowledged.
+    /// Delivery restarts at the new position, and unacknowledged messages before that position are skipped. The command
+    /// prints the previous position. It also prints a command with which you can go back to the first unacknowledged
+    /// message.
     #[command(
         before_help = "Examples:
   unibusctl consumer reset jobs.in workers --to earliest
@@ -124,7 +125,7 @@ pub enum ConsumerCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
         /// New start of deliveries: a sequence number, a position, a time such as `14:00` or `15m` (15 minutes ago),
         /// `earliest` (the oldest stored message) or `latest` (new messages only)
@@ -140,7 +141,7 @@ pub enum ConsumerCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
     },
     /// Resumes a paused consumer
@@ -152,7 +153,7 @@ pub enum ConsumerCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
     },
     /// Manages dead letters: messages that a worker rejected, or that failed too often
@@ -166,8 +167,9 @@ pub enum ConsumerCommand {
     Dead(DeadCommand),
     /// Removes a consumer and its saved read position
     ///
-    /// A work queue keeps the consumer's unfinished jobs for an hour, so that you can create it again. After that it deletes
-    /// those that its other consumers have finished. Other rooms delete nothing.
+    /// A work queue (`--retain work`) keeps the consumer's unfinished jobs for an hour, so that you can create the
+    /// consumer again. After that hour, the room deletes the jobs that all its remaining consumers have finished. In
+    /// any other room, removing a consumer deletes no messages.
     ///
     /// If you have no such consumer, the command says so and still exits with code 0, so it is safe to repeat.
     #[command(
@@ -178,12 +180,12 @@ pub enum ConsumerCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
     },
 }
 
-/// Commands of `consumer dead`.
+/// Subcommands of `unibusctl consumer dead`.
 #[derive(Debug, Subcommand)]
 pub enum DeadCommand {
     /// Lists the dead letters, and why each one failed
@@ -195,7 +197,7 @@ pub enum DeadCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
     },
     /// Prints a dead letter, and why it failed
@@ -204,11 +206,11 @@ pub enum DeadCommand {
         after_help = "Next: unibusctl consumer dead retry SUBJECT NAME SEQ"
     )]
     Show {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
-        /// Sequence or position of the message
+        /// Sequence number or position of the dead letter
         #[arg(value_name = "SEQ")]
         sequence: MessageRef,
     },
@@ -224,9 +226,9 @@ pub enum DeadCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
-        /// Sequences or positions of the dead letters; if you give none, the command applies to all dead letters
+        /// Sequence numbers or positions of the dead letters; if you give none, the command applies to all dead letters
         #[arg(value_name = "SEQ")]
         sequences: Vec<MessageRef>,
     },
@@ -246,16 +248,16 @@ pub enum DeadCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
-        /// Sequences or positions of the dead letters; if you give none, the command applies to all dead letters
+        /// Sequence numbers or positions of the dead letters; if you give none, the command applies to all dead letters
         #[arg(value_name = "SEQ")]
         sequences: Vec<MessageRef>,
         /// The destination room
         #[arg(long, value_name = "ROOM")]
         to: Subject,
     },
-    /// Acknowledges dead letters without retrying them; a work queue deletes them, other rooms do not
+    /// Acknowledges dead letters without retrying them. A work queue then deletes the messages; other rooms keep them
     #[command(
         before_help = "Examples:
   unibusctl consumer dead drop jobs.in workers 4711
@@ -267,9 +269,9 @@ pub enum DeadCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
-        /// The consumer
+        /// Name of the consumer
         name: ConsumerName,
-        /// Sequences or positions of the messages
+        /// Sequence numbers or positions of the dead letters to drop
         #[arg(value_name = "SEQ", required_unless_present = "all")]
         sequences: Vec<MessageRef>,
         /// Drop all dead letters
@@ -278,7 +280,7 @@ pub enum DeadCommand {
     },
 }
 
-/// A consumer and its settings.
+/// Arguments of `consumer put`: the consumer's rooms, name and settings.
 #[derive(Debug, clap::Args)]
 pub struct ConsumerPutArgs {
     /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
@@ -287,11 +289,12 @@ pub struct ConsumerPutArgs {
     /// The consumer's name: 1 to 64 characters from a-z 0-9 . _ -
     pub name: ConsumerName,
 
-    /// Start of a new consumer: `earliest`, `latest`, a sequence number or a position [default: latest]
+    /// Starting point of a new consumer: `earliest`, `latest`, a sequence number or a position [default: latest]
     ///
     /// If the consumer already exists, a sequence number makes it continue at that message, whereas `earliest` and
-    /// `latest` leave its position unchanged. A new consumer of a work queue (`--retain work`) starts at the oldest
-    /// job by default, and with a filter always, because the room would delete the jobs that it passed over.
+    /// `latest` leave its position unchanged. In a work queue (`--retain work`), a new consumer starts at the oldest
+    /// job by default, because the room would delete any jobs that the consumer skipped. If you give a wildcard filter,
+    /// the new consumer of a work queue always starts at the oldest job.
     #[arg(long, value_name = "earliest|latest|SEQ", value_parser = parse::start_at)]
     pub from: Option<StartAt>,
 
@@ -315,8 +318,8 @@ pub struct ConsumerPutArgs {
 
     /// Maximum rate of deliveries for all workers together, such as 10/s, 600/m, 5/10s or 1000/h [default: none]
     ///
-    /// Deliveries are spread evenly over the period, and retries count too. With a filter, the rate holds for each room
-    /// separately. `none` lifts the limit.
+    /// Deliveries are spread evenly over the period, and retries count as deliveries. With a wildcard filter, the limit
+    /// applies to each room separately. `none` removes the limit.
     #[arg(long, value_name = "COUNT/PERIOD|none", value_parser = parse::delivery_rate)]
     pub rate: Option<Rate>,
 
@@ -329,9 +332,11 @@ pub struct ConsumerPutArgs {
     #[arg(long, value_name = "HEADER")]
     pub key: Option<String>,
 
-    /// Users who may run workers for this consumer too, separated by commas; replaces the earlier list
+    /// Share the consumer with these users, separated by commas, so that they can run workers for it too. The list
+    /// replaces any earlier list
     ///
-    /// They run `unibusctl consume SUBJECT NAME --owner YOU`, and get messages only from rooms that they may read.
+    /// These users run `unibusctl consume SUBJECT NAME --owner YOU`, and get messages only from rooms that they may
+    /// read.
     #[arg(long, value_name = "USERS", value_delimiter = ',')]
     pub share: Option<Vec<Handle>>,
 
@@ -352,16 +357,17 @@ pub struct ConsumerPutArgs {
 /// message is a file uploaded with `blob put`, the command gets the file's content on standard input and the file's
 /// name in UNIBUS_FILE.
 ///
-/// To choose the delay of the retry, a failing command writes a number of seconds to the file that UNIBUS_RETRY_FILE
-/// names: `echo 30 > "$UNIBUS_RETRY_FILE"; exit 1`.
+/// A failing command can choose the delay before the retry, by writing a number of seconds to the file named by
+/// UNIBUS_RETRY_FILE: `echo 30 > "$UNIBUS_RETRY_FILE"; exit 1`.
 ///
-/// Each header of the message is in a variable of its own: the header `trace-id` is in UNIBUS_HEADER_TRACE_ID. The
-/// variable UNIBUS_HEADERS has all headers as JSON, with their exact names.
+/// The command gets each header of the message in a separate environment variable: for example, the header `trace-id`
+/// is in UNIBUS_HEADER_TRACE_ID. The variable UNIBUS_HEADERS has all headers as JSON, with their exact names.
 ///
 /// You can run any number of workers, on any machines. Each message goes to one worker, and is delivered to another if
 /// that worker dies. On SIGTERM, the worker waits for the running commands, acknowledges their messages, and exits.
-/// Ctrl-C does the same, but also reaches the commands; if it kills one, that delivery does not count. After a second
-/// signal, and even after `kill -9`, the commands and the processes that they have started are killed.
+/// Ctrl-C does the same, but the commands receive that signal too; if Ctrl-C kills a command, its delivery does not
+/// count towards the consumer's limit. If the worker gets a second signal, or is killed with `kill -9`, the commands
+/// and their child processes are killed.
 ///
 /// If you give a wildcard filter such as `jobs.>`, the worker takes messages from all matching rooms in turn, and
 /// starts each room's messages in order. If a matching room is created later, the worker notices within seconds and
@@ -384,7 +390,8 @@ pub struct ConsumeArgs {
     /// The consumer's name, as given to `consumer put`
     pub name: ConsumerName,
 
-    /// Work for the consumer of this user, who has shared it with you
+    /// Process the messages of this user's consumer instead of your own. The user must have shared the consumer with
+    /// you
     #[arg(long, value_name = "USER")]
     pub owner: Option<Handle>,
 
@@ -392,26 +399,26 @@ pub struct ConsumeArgs {
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 
-    /// Maximum number of commands that run at a time
+    /// Maximum number of commands that run at the same time
     ///
-    /// If it is more than 1, each command's standard output is printed in one piece when the command ends, and its
-    /// standard error line by line. Messages with the same key (`consumer put --key`) still run one after another. The
-    /// consumer's --unacked-max limits the commands of all workers together.
+    /// With more than 1, each command's standard output is printed in one piece when the command ends, and its standard
+    /// error is printed line by line. Messages with the same ordering key (`consumer put --key`) still run one after
+    /// another. The consumer's --unacked-max limits the total number of running commands across all workers.
     #[arg(long, value_name = "COMMANDS", default_value_t = 1, requires = "command")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1_024))]
     pub parallel: u16,
 
     /// Time limit for each command, such as 10m; by default there is none
     ///
-    /// A command that runs longer is stopped as --grace says, together with the processes that it has started. Its
-    /// message is delivered again later, as after any other failure.
+    /// A command that runs longer is stopped, together with its child processes; --grace sets how. The message is
+    /// delivered again later, as after any other failure.
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration, requires = "command")]
     pub job_timeout: Option<Duration>,
 
-    /// Time between SIGTERM and SIGKILL; with 0s, only SIGKILL is sent
+    /// Time between SIGTERM and SIGKILL when the worker stops a process; with 0s, only SIGKILL is sent
     ///
-    /// It applies to a command that exceeds --job-timeout, and to the processes that commands have left behind when the
-    /// worker ends.
+    /// This applies to a command that exceeds --job-timeout, and to any child processes of commands that are still
+    /// running when the worker exits.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse::duration, requires = "command")]
     pub grace: Duration,
 
@@ -419,8 +426,8 @@ pub struct ConsumeArgs {
     ///
     /// If unfinished messages remain when --until-empty ends the worker, it prints how many there are and exits with
     /// code 3. A message is unfinished if it is waiting for a retry, is being processed by another worker, is a dead
-    /// letter, or is held back because the consumer is paused. The worker waits for messages that only the consumer's
-    /// --rate holds back.
+    /// letter, or is held back because the consumer is paused. If messages are delayed only by the consumer's --rate,
+    /// the worker waits for them instead of exiting.
     #[arg(long)]
     pub until_empty: bool,
 

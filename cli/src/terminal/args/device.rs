@@ -1,4 +1,4 @@
-//! `identity` and `device`.
+//! Arguments and help pages of `identity` and `device`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use unibus_proto::v1::DeviceKind;
 
 use crate::base::parse;
 
-/// Commands of `identity`.
+/// Subcommands of `unibusctl identity`.
 #[derive(Debug, Subcommand)]
 pub enum IdentityCommand {
     #[allow(missing_docs)]
@@ -67,7 +67,7 @@ pub struct IdentityNewArgs {
     pub about: AboutArgs,
 }
 
-/// The kind, owner and lifetime of a device.
+/// Options that describe a new device: its kind, its owner and its expiry.
 #[derive(Debug, clap::Args)]
 pub struct AboutArgs {
     /// Whether a person, a service or an agent uses the device
@@ -82,7 +82,7 @@ pub struct AboutArgs {
     pub expires: Option<Duration>,
 }
 
-/// The kind of user of an identity.
+/// Whether an identity is used by a person, a service or an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum IdentityKind {
     /// A person
@@ -103,7 +103,7 @@ impl From<IdentityKind> for DeviceKind {
     }
 }
 
-/// Commands of `device`.
+/// Subcommands of `unibusctl device`.
 #[derive(Debug, Subcommand)]
 pub enum DeviceCommand {
     /// Lists the devices of a user, including retired and revoked ones
@@ -121,9 +121,10 @@ pub enum DeviceCommand {
     /// original identity file, the new file does not contain the key that is needed to add or revoke devices. If the
     /// new file is lost, you only need to revoke that one device.
     ///
-    /// The new device can read the earlier messages of your rooms with keyrings. For those of forward-secret rooms, it
-    /// needs your key backup. The command also writes a trust file (NAME.trust beside NAME.identity), which pins your
-    /// encrypted rooms and their members; keep the two files together.
+    /// The new device can read the earlier messages of your rooms that use keyrings, which is the default. To read the
+    /// earlier messages of forward-secret rooms, it needs your key backup (`key backup restore`). The command also
+    /// writes a trust file (NAME.trust beside NAME.identity), which pins your encrypted rooms and their members; keep
+    /// the two files together.
     #[command(
         before_help = "Examples:
   unibusctl device add --out laptop.identity
@@ -142,9 +143,9 @@ pub enum DeviceCommand {
     /// Marks a user's key as verified, using a device id that the user gave you
     ///
     /// Ask the user directly for their device id, which `unibusctl whoami` prints on their machine. After you verify
-    /// the id, your device adds the user to rooms only with the verified key. It encrypts for another key only if a
-    /// signed change has replaced the key and a room's admin has added the new one, and then prints a warning. Without
-    /// verification, your device trusts the first key that it sees for the user.
+    /// the id, your device adds the user to rooms only with the verified key. Your device encrypts messages for a
+    /// different key of that user only if the key was replaced by a signed change and a room admin has added the new
+    /// key; it then prints a warning. Without verification, your device trusts the first key that it sees for the user.
     #[command(
         before_help = "Examples:
   unibusctl device verify 5ba1c07f3e9d42a68b10c4d2e7f95a31
@@ -170,7 +171,7 @@ pub enum DeviceCommand {
     Revoke(DeviceArgs),
 }
 
-/// The device that a command is about.
+/// The argument of the commands that act on one device.
 #[derive(Debug, clap::Args)]
 pub struct DeviceArgs {
     /// The device's id, or a unique prefix of it

@@ -1,4 +1,4 @@
-//! `gate`.
+//! Arguments and help pages of `gate`.
 
 use std::path::PathBuf;
 
@@ -39,15 +39,15 @@ pub struct GateArgs {
     pub command: Option<GateCommand>,
 }
 
-/// Commands of `gate`.
+/// Subcommands of `unibusctl gate`.
 #[derive(Debug, Subcommand)]
 pub enum GateCommand {
     /// Creates an access token, prints it, and adds its hash to the gate's configuration file
     ///
     /// The token is printed once and not stored. To revoke it, delete its `[[token]]` table from the file.
     ///
-    /// The rights to publish and to subscribe cover messages only. Keys, locks and schedules have options of their own,
-    /// and putting a schedule also takes the right to publish.
+    /// --publish and --subscribe cover messages only. Access to keys, locks and schedules needs the separate options
+    /// below. To create a schedule, a token needs both --schedules and --publish for the room.
     #[command(
         before_help = "Examples:
   unibusctl gate token ci --publish 'ops.>'

@@ -1,4 +1,4 @@
-//! `grant` and `auth`.
+//! Arguments and help pages of `grant` and `auth`.
 
 use clap::Subcommand;
 use unibus_proto::id::Handle;
@@ -7,13 +7,14 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 
 use crate::operations::people::grant::RightArg;
 
-/// Commands of `grant`.
+/// Subcommands of `unibusctl grant`.
 #[derive(Debug, Subcommand)]
 pub enum GrantCommand {
     /// Grants rights on all unencrypted rooms whose names match a filter, including rooms created later
     ///
-    /// Granting a right again changes nothing. Only its members can read an encrypted room, whatever the grants say. A
-    /// `publish` grant lets a user write to one only if the room has the option `--guests`.
+    /// Granting a right again changes nothing. A grant never lets anybody read an encrypted room; only the room's
+    /// members can. A `publish` grant lets a user write to an encrypted room only if that room allows guests
+    /// (`--guests`).
     #[command(
         before_help = "Examples:
   unibusctl grant add alice publish,subscribe 'agent.*.in'
@@ -57,7 +58,7 @@ pub struct GrantArgs {
     pub filter: SubjectFilter,
 }
 
-/// Commands of `auth`.
+/// Subcommands of `unibusctl auth`.
 #[derive(Debug, Subcommand)]
 pub enum AuthCommand {
     /// Tells whether a user has a right on a room, and which rule decides that
@@ -74,10 +75,10 @@ pub enum AuthCommand {
         /// Check the rights of this user instead of your own
         #[arg(long = "as", value_name = "USER")]
         user: Option<Handle>,
-        /// The right
+        /// The right to check
         #[arg(value_enum)]
         right: RightArg,
-        /// The room
+        /// Name of the room
         subject: Subject,
     },
 }

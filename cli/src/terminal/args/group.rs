@@ -1,11 +1,11 @@
-//! `group`, `verify` and `config`.
+//! Arguments and help pages of `group`, `verify` and `config`.
 
 use clap::Subcommand;
 use unibus_proto::id::GroupId;
 
 use crate::base::parse;
 
-/// Commands of `group`.
+/// Subcommands of `unibusctl group`.
 #[derive(Debug, Subcommand)]
 pub enum GroupCommand {
     /// Lists the Raft groups with their leader, preferred leader and replication progress
@@ -51,7 +51,7 @@ pub enum GroupCommand {
 )]
 pub struct VerifyArgs {}
 
-/// Commands of `config`.
+/// Subcommands of `unibusctl config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
     /// Shows the configuration of a node: every setting, its value, and where the value came from

@@ -1,4 +1,4 @@
-//! `user invite`, `user invitation` and `join`.
+//! Arguments and help pages of `user invite`, `user invitation` and `join`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use crate::base::parse;
 use crate::operations::people::invitation::EXPIRES_DEFAULT;
 use crate::operations::people::{Membership, membership};
 
-/// Prints a token with which a new user joins the cluster and its rooms
+/// Invites a new user: prints a token with which they join the cluster and the given rooms
 ///
-/// The token works once, and you need not be online when it is used. Until then, whoever has it can become this user, so
-/// send it privately. Inviting the same handle again cancels the earlier token.
+/// The token works once, and you do not have to be online when it is used. Until it is used, anybody who has the token
+/// can become this user, so send it privately. Inviting the same user name again cancels the earlier token.
 ///
-/// You need the cluster's admin role, and must be an admin of each room.
+/// You need the cluster's admin role, and must be an admin of each room given with --room.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -26,19 +26,20 @@ use crate::operations::people::{Membership, membership};
 pub struct InviteArgs {
     /// The new user's name: 1 to 64 characters from a-z 0-9 . _ -, starting with a letter or digit
     pub handle: Handle,
-    /// Make the user a member of this room. ROLE is reader, member (the default) or admin. Repeat the option for more rooms
+    /// Make the user a member of this room. ROLE is reader, member (the default) or admin. Repeat the option for more
+    /// rooms
     #[arg(long = "room", value_name = "SUBJECT[:ROLE]", value_parser = membership)]
     pub rooms: Vec<Membership>,
     /// Time for which the token is valid; at most 30d
     #[arg(long, value_name = "DURATION", default_value = EXPIRES_DEFAULT, value_parser = parse::positive_duration)]
     pub expires: Duration,
-    /// Invite to an encrypted room even if its members may use clients of version 0.1. Those clients refuse the room once
-    /// somebody has joined it by invitation
+    /// Allow an invitation to an encrypted room whose members may still use clients of version 0.1. Those old clients
+    /// permanently refuse the room once somebody has joined it by invitation
     #[arg(long)]
     pub new_clients_only: bool,
 }
 
-/// Commands of `user invitation`.
+/// Subcommands of `unibusctl user invitation`.
 #[derive(Debug, Subcommand)]
 pub enum InvitationCommand {
     /// Lists the invitations: open, expired and used
@@ -53,15 +54,16 @@ pub enum InvitationCommand {
         after_help = "Next: unibusctl user invitation list"
     )]
     Withdraw {
-        /// The invited user
+        /// Name of the invited user
         handle: Handle,
     },
 }
 
 /// Becomes a user with an invitation, and creates your identity, profile and trust file
 ///
-/// The command reads the token that `unibusctl user invite` has printed. Your keys are made on this machine and never
-/// leave it. If the command is interrupted, run it again on the same machine with the same token.
+/// The command reads the invitation token that an admin has created with `unibusctl user invite`. Your keys are
+/// generated on this machine and never leave it. If the command is interrupted, run it again on the same machine with
+/// the same token.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -71,11 +73,11 @@ pub enum InvitationCommand {
     after_help = "Next: unibusctl room list"
 )]
 pub struct JoinArgs {
-    /// A file with the token; by default standard input. The token itself is never an argument, because other users of
-    /// this machine can see arguments
+    /// File that contains the invitation token; by default the token is read from standard input. You cannot pass the
+    /// token itself as an argument, because other users of this machine can see arguments
     #[arg(value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// Name of the new profile; by default your handle
+    /// Name of the new profile; by default your user name
     #[arg(long, value_name = "NAME", value_parser = parse::profile_name)]
     pub name: Option<String>,
 }

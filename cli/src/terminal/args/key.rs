@@ -1,13 +1,14 @@
-//! `key`.
+//! Arguments and help pages of `key`.
 
 use clap::Subcommand;
 
 use super::DeviceArgs;
 
-/// Commands of `key`.
+/// Subcommands of `unibusctl key`.
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
-    /// Manages the backup of your room keys, which lets a new device read old messages if all others are lost
+    /// Manages the backup of your decryption keys, which lets a new device read old messages if you lose all your
+    /// devices
     #[command(
         subcommand,
         before_help = "Examples:
@@ -16,11 +17,11 @@ pub enum KeyCommand {
         after_help = "Next: unibusctl key backup status"
     )]
     Backup(KeyBackupCommand),
-    /// Lets another of your devices read the earlier messages of your rooms with keyrings
+    /// Gives another of your devices the keys to read earlier messages, in rooms that use keyrings
     ///
-    /// `device add` already shares your keyrings with the new device. Use this command if `device add` was interrupted.
-    /// You can run it on any of your devices that reads the messages. The keys of forward-secret rooms are not shared;
-    /// they are in your key backup.
+    /// `device add` already shares your keyrings with the new device, so you need this command only if `device add` was
+    /// interrupted. Run it on any of your devices that can read the messages. The keys of forward-secret rooms are not
+    /// shared; restore those from your key backup.
     #[command(
         before_help = "Examples:\n  unibusctl key share 5ba1",
         after_help = "Next: unibusctl sub SUBJECT --from earliest   # on the other device"
@@ -28,7 +29,7 @@ pub enum KeyCommand {
     Share(DeviceArgs),
 }
 
-/// Commands of `key backup`.
+/// Subcommands of `unibusctl key backup`.
 #[derive(Debug, Subcommand)]
 pub enum KeyBackupCommand {
     /// Creates a key backup and prints its recovery key, which is shown only once

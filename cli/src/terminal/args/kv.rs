@@ -1,4 +1,4 @@
-//! `kv`.
+//! Arguments and help pages of `kv`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use super::Reading;
 use crate::base::parse;
 use crate::operations::state::parse_fence;
 
-/// Commands of `kv`.
+/// Subcommands of `unibusctl kv`.
 #[derive(Debug, Subcommand)]
 pub enum KvCommand {
     /// Prints the value of a key
     ///
-    /// The value reflects every write that had succeeded when the command began. A pipe or a file gets its exact bytes.
-    /// An absent key is the error KEY_NOT_FOUND. A value that this device cannot read is another error, such as
-    /// KEY_PENDING.
+    /// The value reflects every write that had succeeded when the command began. If the output is a pipe or a file, the
+    /// value's exact bytes are written. If the key does not exist, the command fails with the error KEY_NOT_FOUND. If
+    /// this device cannot decrypt the value, the command fails with a different error, such as KEY_PENDING.
     #[command(
         before_help = "Examples:
   unibusctl kv get shop.config DB_HOST
@@ -30,8 +30,8 @@ pub enum KvCommand {
     Get(KvGetArgs),
     /// Sets the value of a key, and prints its new revision
     ///
-    /// In an encrypted room the nodes cannot read the value, but they can read the key. If a condition does not hold,
-    /// nothing changes, and the error CONDITION_FAILED has the current revision.
+    /// In an encrypted room the nodes cannot read the value, but they can read the key's name. If a condition such as
+    /// --if-revision is not met, nothing is written, and the error CONDITION_FAILED reports the key's current revision.
     #[command(
         before_help = "Examples:
   unibusctl kv put shop.config DB_HOST db1.internal
@@ -42,23 +42,23 @@ pub enum KvCommand {
         after_help = "Next: unibusctl kv get SUBJECT KEY"
     )]
     Put(KvPutArgs),
-    /// Deletes a key, and prints the revision of the deletion, or 0 if the key was absent
+    /// Deletes a key, and prints the revision of the deletion, or 0 if the key did not exist
     #[command(
         visible_aliases = ["remove", "rm"],
         before_help = "Examples:\n  unibusctl kv delete edge.bans 203.0.113.7",
         after_help = "Next: unibusctl kv list SUBJECT"
     )]
     Delete {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// The key
+        /// Name of the key
         #[arg(value_parser = parse::state_name(StateKind::Key))]
         key: String,
-        /// The conditions.
+        /// Conditions that must be met for the key to be deleted.
         #[command(flatten)]
         conditions: Conditions,
     },
-    /// Lists the keys of a room, as they were at one moment
+    /// Lists the keys of a room, from a consistent snapshot
     #[command(
         before_help = "Examples:
   unibusctl kv list shop.config
@@ -66,7 +66,7 @@ pub enum KvCommand {
         after_help = "Next: unibusctl kv get SUBJECT KEY"
     )]
     List {
-        /// The room
+        /// Name of the room
         subject: Subject,
         /// List only the keys that begin with this text
         prefix: Option<String>,
@@ -74,12 +74,12 @@ pub enum KvCommand {
         #[arg(long)]
         values: bool,
     },
-    /// Prints the keys of a room with their values, and then each change
+    /// Prints the keys of a room with their values, and then prints each change as it happens
     ///
     /// Each line has an event, a revision, a key and a value, separated by tabs. The output begins with the event
-    /// `snapshot`, a `put` for each key, and `ready`. The events `put`, `delete` and `expire` follow. A value that this
-    /// device cannot read has the event `unreadable`. Another snapshot replaces all that was printed before. It is sent
-    /// if the watch has fallen too far behind, or if the cluster was restored.
+    /// `snapshot`, one `put` for each existing key, and `ready`. After that, each change is a `put`, `delete` or
+    /// `expire` event. A value that this device cannot decrypt has the event `unreadable`. If the watch falls too far
+    /// behind, or if the cluster is restored, a new snapshot is printed, which replaces everything printed before.
     ///
     /// Values are printed on one line, with control characters escaped. Use --json for their exact bytes.
     #[command(
@@ -89,19 +89,20 @@ pub enum KvCommand {
         after_help = "Next: unibusctl kv put SUBJECT KEY VALUE"
     )]
     Watch {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// The part to print.
+        /// Options that select the keys and changes to print.
         #[command(flatten)]
         range: WatchRange,
     },
     /// Sets keys from a .env file or a JSON object
     ///
-    /// A .env file may have quotes, values of several lines, `export` and comments. Nothing is expanded or executed. A line
-    /// that python-dotenv and Node's dotenv read differently is an error. After an error in the file, no key is written.
+    /// A .env file may contain quotes, multi-line values, `export` and comments. Variables are not expanded, and
+    /// nothing is executed. A line is an error if python-dotenv and Node's dotenv would read it differently. If the
+    /// file has an error, no key is written.
     ///
-    /// The command prints `+` for each new key and `~` for each changed one. All other keys stay as they are. Each key is
-    /// a write of its own, so run the command again if it is interrupted.
+    /// The command prints `+` for each new key and `~` for each changed one. All other keys stay unchanged. The keys
+    /// are written one by one, not atomically, so run the command again if it is interrupted.
     #[command(
         before_help = "Examples:
   unibusctl kv import shop.config .env --dry-run
@@ -112,8 +113,8 @@ pub enum KvCommand {
     Import(KvImportArgs),
     /// Prints the keys of a room with their values, as a .env file or a JSON object
     ///
-    /// The output is not encrypted, and has no times to live. If a value cannot be read or does not fit the format, nothing
-    /// is printed.
+    /// The output is not encrypted, and does not include the keys' times to live. If any value cannot be decrypted or
+    /// cannot be represented in the chosen format, nothing is printed.
     #[command(
         before_help = "Examples:
   unibusctl kv export shop.config --prefix web/ > .env
@@ -123,13 +124,13 @@ pub enum KvCommand {
     Export(KvExportArgs),
     /// Runs a command with the keys of a room as environment variables
     ///
-    /// The command is not started if a value cannot be read or has a NUL byte, or if a key is not the name of a
-    /// variable: letters, digits and `_`, with no digit first. If that happens later, the running command is left as it
-    /// is. Everybody who may write to the room can set variables such as PATH, and so controls the command, unless
-    /// you name the variables with --only.
+    /// COMMAND is not started if a value cannot be decrypted or contains a NUL byte, or if a key is not a valid
+    /// variable name (letters, digits and `_`, not starting with a digit). If such a key or value appears later, the
+    /// running COMMAND is left alone. Anybody who may write to the room can set variables such as PATH, and can thereby
+    /// control COMMAND. To prevent that, list the allowed variables with --only.
     ///
-    /// Signals are passed on, and the exit code is the command's. When `kv run` ends, even through `kill -9`, the
-    /// command and the processes that it has started are killed.
+    /// Signals are forwarded to COMMAND, and `kv run` exits with the exit code of COMMAND. When `kv run` ends, even
+    /// through `kill -9`, COMMAND and its child processes are killed.
     #[command(
         before_help = "Examples:
   unibusctl kv run shop.config --only DB_HOST,DB_PASSWORD -- ./migrate
@@ -137,33 +138,33 @@ pub enum KvCommand {
         after_help = "Next: unibusctl kv put SUBJECT KEY VALUE"
     )]
     Run(KvRunArgs),
-    /// Encrypts the values of a room and your schedules again, for the current members only
+    /// Re-encrypts a room's values and your schedules in it, so that only the current members can read them
     ///
-    /// Run it after removing a member or revoking a device. Values and times stay, and revisions change. A former
-    /// member may remember a value, so change the secrets as well. The schedules of other users and suspended ones are
-    /// only named.
+    /// Run this command after removing a member or revoking a device. The values and their due times stay the same, but
+    /// they get new revisions. A former member may remember a value, so change any secrets as well. Suspended schedules
+    /// and the schedules of other users are listed, but not re-encrypted.
     #[command(
         before_help = "Examples:\n  unibusctl kv reseal shop.config",
         after_help = "Next: unibusctl kv list SUBJECT"
     )]
     Reseal {
-        /// The room
+        /// Name of the room
         subject: Subject,
     },
     /// Makes this device accept values that are older than those it has seen
     ///
-    /// A device refuses such values with the error ROLLBACK, because a lying node could serve them. Run this command
-    /// only if you know that the cluster was restored from a backup. It also reaches the running programs that use the
-    /// same key store, except those written in Go.
+    /// A device normally refuses such values with the error ROLLBACK, because they could come from a malicious node.
+    /// Run this command only if you know that the cluster was restored from a backup. The command also takes effect in
+    /// running programs that use the same key store, except those written in Go.
     #[command(
         before_help = "Examples:\n  unibusctl kv accept shop.config",
         after_help = "Next: unibusctl kv list SUBJECT --values"
     )]
     Accept {
-        /// The room
+        /// Name of the room
         subject: Subject,
     },
-    /// Gives the encryption keys of a room's values to the members' devices that lack them
+    /// Sends the decryption keys for a room's values to those devices of the room's members that lack them
     ///
     /// Run it on a device that can read the values, if another device reports KEY_PENDING.
     #[command(
@@ -171,7 +172,7 @@ pub enum KvCommand {
         after_help = "Next: unibusctl kv get SUBJECT KEY, on the other device"
     )]
     Share {
-        /// The room
+        /// Name of the room
         subject: Subject,
     },
 }
@@ -179,12 +180,13 @@ pub enum KvCommand {
 /// Arguments of `kv get`.
 #[derive(Debug, clap::Args)]
 pub struct KvGetArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
-    /// The key
+    /// Name of the key
     #[arg(value_parser = parse::state_name(StateKind::Key))]
     pub key: String,
-    /// Print this text, with the revision 0, if the key is absent. Every other failure stays an error
+    /// If the key does not exist, print this text instead of failing; its revision is 0. All other failures are still
+    /// errors
     #[arg(long, value_name = "TEXT", allow_negative_numbers = true)]
     pub default: Option<String>,
     /// Print the revision and a tab before the value, for a later `kv put --if-revision`
@@ -195,9 +197,9 @@ pub struct KvGetArgs {
 /// Arguments of `kv put`.
 #[derive(Debug, clap::Args)]
 pub struct KvPutArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
-    /// The key: 1 to 255 bytes without control characters
+    /// Name of the key: 1 to 255 bytes without control characters
     #[arg(value_parser = parse::state_name(StateKind::Key))]
     pub key: String,
     /// The value, of at most 64 KiB; if it is `-` or omitted, it is read from standard input
@@ -209,13 +211,13 @@ pub struct KvPutArgs {
     /// Read the value from this file
     #[arg(long, value_name = "FILE", conflicts_with = "value")]
     pub file: Option<PathBuf>,
-    /// The options with which it is read.
+    /// Options that trim the value or keep its final newline.
     #[command(flatten)]
     pub reading: Reading,
-    /// Write only if the key is absent
+    /// Write only if the key does not exist yet
     #[arg(long, conflicts_with = "if_revision")]
     pub if_absent: bool,
-    /// The conditions.
+    /// Conditions that must be met for the key to be written.
     #[command(flatten)]
     pub conditions: Conditions,
     /// Time to live, such as 30s or 1h: the key is deleted after this time, unless it is written again
@@ -223,30 +225,32 @@ pub struct KvPutArgs {
     pub ttl: Option<Duration>,
 }
 
-/// The conditions of a write.
+/// Options that make `kv put` or `kv delete` conditional on a revision or a lock.
 #[derive(Debug, clap::Args)]
 pub struct Conditions {
-    /// Change the key only if it has this revision; 0 stands for an absent key
+    /// Change the key only if its current revision is this one; 0 means that the key must not exist
     #[arg(long, value_name = "REVISION", value_parser = parse::number)]
     pub if_revision: Option<u64>,
-    /// Change the key only if this lock of the same room is still held with this token, or else fail with LOCK_LOST
+    /// Change the key only if this lock, in the same room, is still held with this fencing token. Otherwise the command
+    /// fails with LOCK_LOST
     ///
     /// In a command that `unibusctl lock` runs, write --fence "$UNIBUS_LOCK_NAME=$UNIBUS_LOCK_TOKEN".
     #[arg(long, value_name = "LOCK=TOKEN", value_parser = fence)]
     pub fence: Option<Fence>,
 }
 
-/// The part of a watch that is printed.
+/// Options of `kv watch` and `lock watch`: which names to print, where to start and when to stop.
 #[derive(Debug, clap::Args)]
 pub struct WatchRange {
-    /// Print only the names that begin with this text
+    /// Print only the keys or locks whose names begin with this text
     pub prefix: Option<String>,
-    /// Continue after this revision, from a `ready` line or a later line of an earlier watch
+    /// Resume an earlier watch after this revision. Take the revision from the `ready` line or from any later line
     ///
-    /// A snapshot comes first only if the room no longer has all changes since then. It keeps them for up to an hour.
+    /// A room keeps its changes for up to an hour. If it no longer has all changes since the revision, the output
+    /// begins with a new snapshot.
     #[arg(long, value_name = "REVISION", value_parser = parse::number)]
     pub after: Option<u64>,
-    /// End after this many changes. Snapshots do not count, and 0 prints only the first one
+    /// Exit after this many changes; snapshots do not count. With 0, print the first snapshot and exit
     #[arg(long, value_name = "CHANGES", value_parser = parse::number)]
     pub count: Option<u64>,
 }
@@ -254,11 +258,12 @@ pub struct WatchRange {
 /// Arguments of `kv import`.
 #[derive(Debug, clap::Args)]
 pub struct KvImportArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
-    /// The file, of at most 16 MiB; if it is `-` or omitted, standard input is read. It is JSON if it begins with `{`
+    /// File to import, of at most 16 MiB; if it is `-` or omitted, standard input is read. Input that begins with `{`
+    /// is parsed as JSON
     pub file: Option<PathBuf>,
-    /// Put this text before each name
+    /// Add this prefix to the name of each imported key
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<String>,
     /// Print the keys that would change, and write nothing
@@ -269,17 +274,17 @@ pub struct KvImportArgs {
 /// Arguments of `kv export`.
 #[derive(Debug, clap::Args)]
 pub struct KvExportArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
-    /// Print only the keys that begin with this text, and remove it from their names
+    /// Print only the keys that begin with this prefix, and remove the prefix from their names
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<String>,
-    /// The format. Only JSON can hold every key and value
+    /// Output format. Only JSON can represent every key and value
     #[arg(long, value_enum, default_value = "env")]
     pub format: ExportFormat,
 }
 
-/// The format of `kv export`.
+/// The output formats of `kv export`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ExportFormat {
     Env,
@@ -289,9 +294,9 @@ pub enum ExportFormat {
 /// Arguments of `kv run`.
 #[derive(Debug, clap::Args)]
 pub struct KvRunArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
-    /// Use only the keys that begin with this text, and remove it from their names
+    /// Use only the keys that begin with this prefix, and remove the prefix to get the variable names
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<String>,
     /// Set only these variables, separated by commas. All other keys and their changes are ignored
@@ -299,13 +304,16 @@ pub struct KvRunArgs {
     pub only: Vec<String>,
     /// Stop the command and start it again when the values change
     ///
-    /// The command keeps running if its program is missing, or if the new values are too large for an environment.
+    /// The running command is not stopped if its executable is missing, or if the new values are too large to pass as
+    /// environment variables.
     #[arg(long)]
     pub restart: bool,
-    /// Send this signal to the command when the values change. Its environment stays, so it must read them itself
+    /// Send this signal to the command when the values change. The command's environment is not updated, so it must
+    /// read the new values from the room itself
     #[arg(long, value_enum, ignore_case = true, conflicts_with = "restart")]
     pub signal: Option<ReloadSignal>,
-    /// Time between SIGTERM and SIGKILL, for a restart and for processes that the command leaves behind
+    /// Time between SIGTERM and SIGKILL, when the command is restarted and when its leftover child processes are
+    /// stopped
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse::duration)]
     pub grace: Duration,
     /// The command and its arguments

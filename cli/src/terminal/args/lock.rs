@@ -1,4 +1,4 @@
-//! `lock`.
+//! Arguments and help pages of `lock`.
 
 use std::time::Duration;
 
@@ -12,15 +12,15 @@ use crate::operations::state::locks::{LOCKS_ROOM, LockPlace, parse_place};
 
 /// Runs a command while holding a lock, so that it runs on one machine at a time
 ///
-/// The command gets the variables UNIBUS_LOCK_ROOM, UNIBUS_LOCK_NAME and UNIBUS_LOCK_TOKEN. The token is higher than
-/// that of every earlier holder. A machine that is paused can outlive its lock, so protect writes with the token, as
-/// `kv put --fence` does.
+/// COMMAND gets the environment variables UNIBUS_LOCK_ROOM, UNIBUS_LOCK_NAME and UNIBUS_LOCK_TOKEN. The last one is a
+/// fencing token, which is higher than that of every earlier holder. A machine that was paused may keep working after
+/// its lock has expired, so protect writes with the token, as `kv put --fence` does.
 ///
-/// The lock is renewed while the command runs. If that fails, the command and the processes that it has started get
-/// SIGTERM, and then SIGKILL two seconds before the lock can expire. They are also killed if unibusctl is killed or
-/// stays stopped. Signals are passed on to the command.
+/// The lock is renewed while COMMAND runs. If the renewal fails, COMMAND and its child processes get SIGTERM, and then
+/// SIGKILL two seconds before the lock can expire. They are also killed if unibusctl is killed or stays suspended.
+/// Signals are forwarded to COMMAND.
 ///
-/// The exit code is the command's, 5 if the lock was not acquired in time, and 6 if it was lost.
+/// The exit code is that of COMMAND, or 5 if the lock was not acquired in time, or 6 if the lock was lost.
 #[derive(Debug, clap::Args)]
 #[command(
     subcommand_negates_reqs = true,
@@ -34,19 +34,21 @@ use crate::operations::state::locks::{LOCKS_ROOM, LockPlace, parse_place};
     after_help = "Next: unibusctl lock list SUBJECT"
 )]
 pub struct LockArgs {
-    /// The lock; without a room, it is in the room `locks`. A name that is also a subcommand needs its room
+    /// Name of the lock. Without ROOM/, the lock is in the room `locks`. Always give the room if the name is also a
+    /// subcommand, such as `list`
     #[arg(value_name = "[ROOM/]NAME", required = true, value_parser = parse_place)]
     pub lock: Option<LockPlace>,
-    /// Time after which the lock of a holder that has died is free, from 10s to 5m
+    /// Time to live: the lock is freed this long after its holder stops renewing it, from 10s to 5m
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = lock_ttl)]
     pub ttl: Duration,
-    /// Give up after waiting this long for the lock; 0s tries once. By default the wait has no limit
+    /// Give up after waiting this long for the lock; 0s tries once. By default the command waits indefinitely
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub wait: Option<Duration>,
     /// A text that others can read while the lock is held, such as the address of an elected leader
     #[arg(long, value_name = "TEXT")]
     pub value: Option<String>,
-    /// Time between SIGTERM and SIGKILL for the processes that the command leaves behind. The lock is held meanwhile
+    /// Time between SIGTERM and SIGKILL for child processes that are still running when the command exits. The lock is
+    /// held until they have ended
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse::duration)]
     pub grace: Duration,
     /// The command and its arguments
@@ -57,7 +59,7 @@ pub struct LockArgs {
     pub subcommand: Option<LockCommand>,
 }
 
-/// Commands of `lock`.
+/// Subcommands of `unibusctl lock`.
 #[derive(Debug, Subcommand)]
 pub enum LockCommand {
     /// Lists the locks that are held, with their tokens, users and values
@@ -68,41 +70,42 @@ pub enum LockCommand {
         after_help = "Next: unibusctl lock watch SUBJECT"
     )]
     List {
-        /// The room
+        /// Name of the room
         #[arg(default_value = LOCKS_ROOM)]
         subject: Subject,
         /// List only the locks whose names begin with this text
         prefix: Option<String>,
     },
-    /// Prints the locks that are held, and then each one that is acquired, released or expires
+    /// Prints the locks that are held, and then prints a line whenever a lock is acquired, is released or expires
     ///
-    /// The lines are those of `kv watch`, with the events `acquire` and `release` in place of `put` and `delete`. The
-    /// revision of an `acquire` is the holder's token.
+    /// The output has the format of `kv watch`, with the events `acquire` and `release` in place of `put` and `delete`.
+    /// The revision of an `acquire` event is the holder's fencing token.
     #[command(
         before_help = "Examples:\n  unibusctl lock watch shop.state leader",
         after_help = "Next: unibusctl lock list SUBJECT"
     )]
     Watch {
-        /// The room
+        /// Name of the room
         #[arg(default_value = LOCKS_ROOM)]
         subject: Subject,
-        /// The part to print.
+        /// Options that select the locks and changes to print.
         #[command(flatten)]
         range: WatchRange,
     },
     /// Takes a lock away from its holder
     ///
-    /// The lock is free at once, but its holder finds out only at the next renewal, within a third of its time to live.
-    /// Until then, two commands may run. You must be an admin of the room, or the user who holds the lock.
+    /// The lock is free at once, but the old holder notices only at its next renewal, within a third of the lock's time
+    /// to live. Until then, the old and a new holder may both be running. You must be an admin of the room, or the user
+    /// who holds the lock.
     #[command(
         before_help = "Examples:\n  unibusctl lock break shop.state/leader --yes",
         after_help = "Next: unibusctl lock list SUBJECT"
     )]
     Break {
-        /// The lock; without a room, it is in the room `locks`
+        /// Name of the lock. Without ROOM/, the lock is in the room `locks`
         #[arg(value_name = "[ROOM/]NAME", value_parser = parse_place)]
         lock: LockPlace,
-        /// Break the lock only if it has this revision, which is its holder's fencing token in `lock list`
+        /// Break the lock only if it still has this revision: the holder's fencing token, as shown by `lock list`
         #[arg(long, value_name = "REVISION", value_parser = parse::number)]
         if_revision: Option<u64>,
     },

@@ -1,4 +1,4 @@
-//! `mcp`.
+//! Arguments and help pages of `mcp`.
 
 use std::path::PathBuf;
 
@@ -11,8 +11,9 @@ use crate::operations::StateRights;
 /// the user of the current profile. If this process exits before the model has finished a task, that task is delivered
 /// again.
 ///
-/// The model can use keys, locks and schedules only in the rooms that the options for them name, because values are
-/// often secrets, and a schedule outlives this process.
+/// The model can use keys, locks and schedules only in the rooms that you allow with --read-keys, --write-keys, --locks
+/// and --schedules. They are off by default because values are often secrets, and because a schedule keeps firing after
+/// this process has exited.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -26,8 +27,8 @@ pub struct McpArgs {
     /// cannot transfer files
     #[arg(long, value_name = "DIR")]
     pub files: Option<PathBuf>,
-    /// Take tasks only from the agent's inbox. Without this option, the messages of every stored room to which the agent
-    /// was added as a member are tasks too
+    /// Take tasks only from the agent's inbox. Without this option, the agent also treats as tasks the messages of
+    /// every stored room to which it was added as a member
     #[arg(long)]
     pub inbox_only: bool,
     #[allow(missing_docs)]

@@ -1,4 +1,4 @@
-//! The command line. The doc comments here are the manual; `tests` walk the whole tree.
+//! The command line of `unibusctl`. The doc comments of the clap types are its help pages, which `tests.rs` checks.
 
 mod agent;
 mod audit;
@@ -96,7 +96,7 @@ pub use trust::{TrustCommand, TrustExportArgs, TrustInitArgs, TrustRoomArgs, Tru
 use crate::base::exit::EXIT_CODES;
 pub use crate::session::Global;
 
-/// The version and the commit.
+/// The text that `--version` prints: the version number and the Git commit.
 static VERSION: LazyLock<String> = LazyLock::new(|| unibus_proto::version::with_commit(unibus_commit::commit!()));
 
 /// Publishes and reads messages; administers rooms, users and nodes of a unibus cluster.
@@ -113,15 +113,15 @@ static VERSION: LazyLock<String> = LazyLock::new(|| unibus_proto::version::with_
     arg_required_else_help = true
 )]
 pub struct Cli {
-    /// Options of every command.
+    /// Options that every command accepts.
     #[command(flatten)]
     pub global: Global,
-    /// The command.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The commands.
+/// The top-level commands of `unibusctl`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     #[command(name = "pub")]
@@ -323,17 +323,17 @@ pub enum Command {
     Audit(AuditCommand),
     /// Prints the cluster's users, grants, rooms, members, schedules and your consumers as TOML
     ///
-    /// The output is TOML and covers the rooms that you may read. `apply` updates a cluster to match such a file.
+    /// The output covers only the rooms that you may read. `apply` updates a cluster to match such a file.
     #[command(
         before_help = "Examples:\n  unibusctl export > org.toml",
         after_help = "Next: unibusctl apply FILE --dry-run"
     )]
     Export {
-        /// Also write the room settings that are off or unlimited, and the consumers that rooms get from a filter, so
-        /// that `apply` undoes later changes to them
+        /// Also write the room settings that are off or unlimited, and the consumers that rooms inherit from a wildcard
+        /// filter. Applying the file then also undoes later changes to those settings and consumers
         #[arg(long)]
         all_settings: bool,
-        /// Also write the bodies of the schedules in encrypted rooms, in plaintext
+        /// Also write the message bodies of schedules in encrypted rooms. They are written unencrypted
         #[arg(long)]
         with_bodies: bool,
     },
@@ -414,11 +414,12 @@ pub enum Command {
     Man(ManArgs),
 }
 
-/// Layout of every page: examples before options.
-const PAGE: &str = "{about-with-newline}\n{before-help}{usage-heading} {usage}\n\n{all-args}{after-help}";
+/// The clap template of every subcommand's help page, which puts the examples before the options.
+const HELP_TEMPLATE: &str = "{about-with-newline}\n{before-help}{usage-heading} {usage}\n\n{all-args}{after-help}";
 
-/// The first page, with the commands in groups. A test compares it with the tree.
-const FIRST_PAGE: &str = "{about-with-newline}\n{before-help}{usage-heading} {usage}
+/// The clap template of the top-level help page, which lists the commands in groups. A test checks that each line
+/// matches its command's description.
+const TOP_LEVEL_HELP_TEMPLATE: &str = "{about-with-newline}\n{before-help}{usage-heading} {usage}
 
 Messages:
   pub          Publishes messages to a room
@@ -475,20 +476,21 @@ Tools:
 
 {options}{after-help}";
 
-/// The whole tree of commands, in the manual's layout.
+/// Builds the clap definition of `unibusctl`, with the help templates applied to all commands.
 pub fn command() -> ClapCommand {
     fn lay_out(command: ClapCommand) -> ClapCommand {
-        command.help_template(PAGE).disable_version_flag(true).mut_subcommands(lay_out)
+        command.help_template(HELP_TEMPLATE).disable_version_flag(true).mut_subcommands(lay_out)
     }
     Cli::command()
         .mut_subcommands(lay_out)
-        .help_template(FIRST_PAGE)
+        .help_template(TOP_LEVEL_HELP_TEMPLATE)
         .after_help("Next: unibusctl help COMMAND; exit codes and more: unibusctl --help")
         .after_long_help(EXIT_CODES)
         .max_term_width(110)
 }
 
-/// The tree for man pages, which have no section before the options: examples come last.
+/// Builds the clap definition for man pages. A man page has no section before the options, so the examples move to the
+/// end.
 pub fn manual() -> ClapCommand {
     fn lay_out(command: ClapCommand) -> ClapCommand {
         let text = |part: Option<&StyledStr>| part.map(ToString::to_string).unwrap_or_default();
@@ -498,11 +500,11 @@ pub fn manual() -> ClapCommand {
     lay_out(command())
 }
 
-/// Ends the options: all later arguments are data.
+/// The argument that ends the options: all later arguments are values, even if they begin with a dash.
 const END_OF_OPTIONS: &str = "--";
 
 impl Cli {
-    /// Parses the arguments of the process.
+    /// Parses a command line, including the program's name. The errors quote no secrets, and explain common mistakes.
     pub fn parse_from_args<I, T>(args: I) -> Result<Self, clap::Error>
     where
         I: IntoIterator<Item = T>,
@@ -528,11 +530,11 @@ impl Cli {
                            `unibusctl backup extract DIR OLD --as NEW`";
             return Err(command().error(ErrorKind::InvalidSubcommand, message));
         }
-        reading::reconsider(&args, refused)
+        reading::reparse_with_dashed_value(&args, refused)
     }
 
     fn parse(args: &[OsString]) -> Result<Self, clap::Error> {
-        let matches = command().try_get_matches_from(args).map_err(quoting::discreet)?;
+        let matches = command().try_get_matches_from(args).map_err(quoting::redact_error)?;
         let mut cli = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command()))?;
         if cli.global.profile.as_deref() == Some("") {
             let is_flag = |arg: &OsString| arg.to_str().is_some_and(|arg| arg == "--profile" || arg == "--profile=");
@@ -543,7 +545,7 @@ impl Cli {
             }
             cli.global.profile = None;
         }
-        reading::note_literal(&mut cli.command, args);
+        reading::mark_literal_value(&mut cli.command, args);
         Ok(cli)
     }
 }

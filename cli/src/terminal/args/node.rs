@@ -1,4 +1,4 @@
-//! `node`.
+//! Arguments and help pages of `node`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use unibus_proto::input::address;
 
 use crate::base::parse;
 
-/// Commands of `node`.
+/// Subcommands of `unibusctl node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
     /// Lists the nodes, the state that each should be in (such as voter or draining), and the number of Raft groups in
@@ -52,7 +52,7 @@ pub enum NodeCommand {
         after_help = "Next: stop the node; after restarting it, run `unibusctl node undrain NODE`"
     )]
     Drain(NodeArgs),
-    /// Lets a drained node lead again
+    /// Allows a drained node to lead Raft groups again
     ///
     /// The command waits until the node has caught up with the rest of the cluster. During a rolling restart, it is
     /// then safe to drain the next node.
@@ -85,7 +85,7 @@ pub enum NodeCommand {
     },
 }
 
-/// Commands of `node join-token`.
+/// Subcommands of `unibusctl node join-token`.
 #[derive(Debug, Subcommand)]
 pub enum JoinTokenCommand {
     #[allow(missing_docs)]
@@ -125,9 +125,9 @@ pub struct JoinTokenArgs {
 
 /// Changes the address of a node, after its host got another IP address or DNS name
 ///
-/// The node keeps its data, and must already be running at the new address. The command tells the other nodes and the
-/// clients, gives the node a certificate for the new host, and updates the plan. Run it on the machine that has the
-/// folder written by `unibus-node plan`. It is safe to repeat.
+/// The node keeps its data, and must already be running at the new address. The command announces the address to the
+/// other nodes and the clients, gives the node a certificate for the new host, and updates the plan (the folder written
+/// by `unibus-node plan`). Run the command on the machine that has that folder. It is safe to repeat.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -157,11 +157,11 @@ pub struct NodeMoveArgs {
     pub plan: PathBuf,
 }
 
-/// Registers the spare identities under which nodes rejoin after the loss of a disk
+/// Registers spare identities, with which a node rejoins the cluster by itself after losing its disk
 ///
-/// `unibus-node plan --bundle` creates the spares, and a new cluster registers them by itself. Run this command after
-/// you have added spares or a node, or restored a backup. A node can use only the spares in its bundle, so deploy that
-/// first. The command prints the number of unused spares of each node, and is safe to repeat.
+/// `unibus-node plan --bundle` creates the spares, and a new cluster registers them automatically. Run this command
+/// after you have added spares, added a node, or restored a backup. A node can use only the spares in its node bundle,
+/// so deploy the bundle first. The command prints the number of unused spares of each node, and is safe to repeat.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  unibusctl node spares --plan plan/\n  unibusctl node spares --newest 0",
@@ -171,13 +171,13 @@ pub struct NodeSparesArgs {
     /// The folder created by `unibus-node plan`, which lists the spares
     #[arg(long, value_name = "DIR", default_value = "plan")]
     pub plan: PathBuf,
-    /// Register only the newest N spares of each node, and withdraw the others for good, for example after a leak.
-    /// 0 turns healing off, and needs no plan
+    /// Register only the newest N spares of each node, and permanently withdraw the others, for example after a bundle
+    /// has leaked. With 0, nodes can no longer rejoin by themselves, and --plan is not needed
     #[arg(long, value_name = "N")]
     pub newest: Option<usize>,
 }
 
-/// The node that a change is about, and whether to wait for its completion.
+/// Arguments of the commands that change one node: the node, and whether to wait until the change is complete.
 #[derive(Debug, clap::Args)]
 pub struct NodeArgs {
     /// Name or id of the node

@@ -1,4 +1,4 @@
-//! `export` and `apply`.
+//! Arguments and help pages of `export` and `apply`.
 
 use std::path::PathBuf;
 
@@ -11,16 +11,16 @@ use crate::operations::org::Removal;
 /// The command compares the file with the cluster, applies only the differences, and prints each change (+ added, ~
 /// changed, - removed). It is safe to run repeatedly.
 ///
-/// By default, objects that exist in the cluster but are not in the file are kept.
-/// To remove them, name the kinds of object with --remove, such as `--remove users,grants`. An empty table, such as
-/// `members = {}`, lists no objects, so all of them are removed. If the table is missing, none are removed.
+/// By default, objects that exist in the cluster but are not in the file are kept. To remove them, name the kinds of
+/// object with --remove, such as `--remove users,grants`. With --remove, an empty table such as `members = {}` removes
+/// all objects of that kind, whereas a missing table removes none.
 ///
-/// Settings that the file omits keep their values, or get their defaults in a new user, room or consumer. To lift a
-/// limit, write it out, as in `retain_age = "none"`.
+/// A setting that the file omits keeps its current value, or gets its default in a new user, room or consumer. To
+/// remove a limit, set it explicitly, as in `retain_age = "none"`.
 ///
 /// A user whose access was revoked stays revoked, even if the file lists the user as active, unless you name the user
-/// with --reinstate. If the file is invalid, nothing is changed. If the cluster does not allow one change, the command
-/// makes the others, prints the reason and exits with code 3.
+/// with --reinstate. If the file is invalid, nothing is changed. If the cluster refuses one change, the command still
+/// makes the other changes, prints the reason and exits with code 3.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -32,10 +32,10 @@ use crate::operations::org::Removal;
 pub struct ApplyArgs {
     /// A TOML file in the format that `unibusctl export` prints, of at most 64 MiB; `-` reads standard input
     pub file: PathBuf,
-    /// Only print what would be changed and what would be refused, and exit with the code of the real run
+    /// Only print what would be changed and what would be refused. The exit code is the one that a real run would have
     #[arg(long)]
     pub dry_run: bool,
-    /// Change nothing unless the changes are those of the dry run that has printed this id
+    /// Apply the changes only if they are still exactly those of an earlier --dry-run, which printed this id
     #[arg(long, value_name = "ID", conflicts_with = "dry_run")]
     pub plan: Option<String>,
     /// Also remove objects of these kinds if the file does not list them

@@ -1,4 +1,4 @@
-//! `user`.
+//! Arguments and help pages of `user`.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use unibus_proto::subject::SubjectFilter;
 use super::{InvitationCommand, InviteArgs};
 use crate::operations::people::user::RoleArg;
 
-/// Commands of `user`.
+/// Subcommands of `unibusctl user`.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
     #[allow(missing_docs)]
@@ -40,13 +40,13 @@ pub enum UserCommand {
         after_help = "Next: unibusctl user role HANDLE admin"
     )]
     Info {
-        /// The user
+        /// Name of the user
         handle: Handle,
     },
     /// Changes a user's role in the cluster
     #[command(before_help = "Examples:\n  unibusctl user role bob admin", after_help = "Next: unibusctl user list")]
     Role {
-        /// The user
+        /// Name of the user
         handle: Handle,
         /// The new role
         #[arg(value_enum)]
@@ -54,15 +54,16 @@ pub enum UserCommand {
     },
     /// Revokes a user's access to the cluster, and closes their open streams, such as subscriptions
     ///
-    /// The command lists the rooms, schedules and consumers that depend on the user, also in rooms that you cannot read.
+    /// The command also lists the rooms, schedules and consumers that depend on the user, including rooms that you
+    /// cannot read.
     #[command(
         before_help = "Examples:\n  unibusctl user revoke bob --dry-run\n  unibusctl user revoke bob --yes",
         after_help = "Next: unibusctl user hand-over HANDLE --to SUCCESSOR; to undo this, run `unibusctl user reinstate HANDLE`"
     )]
     Revoke {
-        /// The user
+        /// Name of the user
         handle: Handle,
-        /// Only list the user's rooms, schedules and consumers
+        /// Only list the user's rooms, schedules and consumers, without revoking the user
         #[arg(long)]
         dry_run: bool,
     },
@@ -70,28 +71,29 @@ pub enum UserCommand {
     HandOver(HandOverArgs),
     /// Gives a revoked user access again
     ///
-    /// The user's schedules resume. In the encrypted rooms of which you are a member, the user is given the keys that
-    /// they have missed. The command names the other rooms.
+    /// The user's schedules resume. In the encrypted rooms of which you are a member, your device sends the user the
+    /// decryption keys that they missed while revoked. The command lists the user's other encrypted rooms, where a
+    /// member must run `room member share`.
     ///
     /// The user keeps their existing key, so anybody who has the user's identity file can sign in again. If that file
     /// was stolen, use `user rekey` instead, which gives the user a new key.
     #[command(before_help = "Examples:\n  unibusctl user reinstate bob", after_help = "Next: unibusctl user list")]
     Reinstate {
-        /// The user
+        /// Name of the user
         handle: Handle,
     },
     #[allow(missing_docs)]
     Rekey(RekeyArgs),
-    /// Gives a user with a new key their roles and keyrings back, in all rooms of which you are an admin
+    /// Restores a user's room roles and decryption keys after `user rekey`, in all rooms of which you are an admin
     ///
-    /// Run this after `user rekey`. It needs no role in the cluster, and can be repeated. The exit code is 3 if rooms are
-    /// left; the output names their admins.
+    /// You do not need the cluster's admin role, and the command is safe to repeat. If the user still has to be
+    /// readmitted to other rooms, the command lists those rooms with their admins and exits with code 3.
     #[command(
         before_help = "Examples:\n  unibusctl user readmit bob --key bob.pub",
         after_help = "Next: ask the user to run `unibusctl schedule resume`"
     )]
     Readmit {
-        /// The user
+        /// Name of the user
         handle: Handle,
         /// The user's new public key file. Make sure that it comes from that user
         #[arg(long, value_name = "FILE")]
@@ -105,9 +107,9 @@ pub enum UserCommand {
 /// replaces the user's key, and signs the change with your device's key. All of the user's old devices permanently
 /// lose access. If the user was revoked, they regain access with the new key.
 ///
-/// After the key is replaced, the user cannot read an encrypted room until an admin of that room readmits them, and their
-/// schedules are suspended. With --readmit or --identity, the command can be repeated, and the exit code is 3 if rooms are
-/// left.
+/// After the key is replaced, the user cannot read an encrypted room until an admin of that room readmits them (see
+/// `user readmit`), and the user's schedules are suspended. With --readmit or --identity, the command is safe to
+/// repeat, and exits with code 3 if the user still has to be readmitted to some rooms.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -116,30 +118,32 @@ pub enum UserCommand {
     after_help = "Next: unibusctl user readmit HANDLE --key FILE, by the admins of the user's other rooms"
 )]
 pub struct RekeyArgs {
-    /// The user
+    /// Name of the user
     pub handle: Handle,
     /// The user's new public key file: HANDLE.pub, written by `identity new`
     #[arg(long, value_name = "FILE", required_unless_present_any = ["identity", "dry_run"])]
     pub key: Option<PathBuf>,
-    /// The user's new identity file, instead of --key. Implies --readmit, resumes the user's schedules with that identity,
-    /// and saves your root beside the file
+    /// The user's new identity file, instead of --key. This option implies --readmit. It also resumes the user's
+    /// schedules with the new identity, and saves your root of trust beside the identity file
     #[arg(long, value_name = "FILE", conflicts_with = "key")]
     pub identity: Option<PathBuf>,
-    /// Also give the user their roles and keyrings back, in all rooms of which you are an admin
+    /// Also restore the user's room roles and decryption keys, in all rooms of which you are an admin
     #[arg(long)]
     pub readmit: bool,
-    /// Only list the user's rooms, schedules and consumers
+    /// Only list the user's rooms, schedules and consumers, without changing the key
     #[arg(long)]
     pub dry_run: bool,
 }
 
 /// Hands a user's rooms, schedules and consumers to a successor
 ///
-/// This concerns the rooms in which the user is an admin, or has schedules or consumers. Run it as another admin of
-/// those rooms, or as the spare admin. The successor gets the user's role and consumers, and can read all messages from the
-/// user's time in the room. Your device signs the schedules again, so their messages have you as their author.
+/// The command applies to the rooms in which the user is an admin, or has schedules or consumers. Run it as another
+/// admin of those rooms, or as the spare admin (see `trust init`). The successor gets the user's role and consumers,
+/// and can read all messages from the time when the user was a member. Your device signs the schedules again, so their
+/// messages are published under your name.
 ///
-/// The command can be repeated. The exit code is 3 if rooms are left; the output names their admins.
+/// The command is safe to repeat. If some rooms could not be handed over, it lists them with their admins and exits
+/// with code 3.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -148,18 +152,19 @@ pub struct RekeyArgs {
     after_help = "Next: unibusctl status"
 )]
 pub struct HandOverArgs {
-    /// The user who leaves
+    /// Name of the user who is leaving
     pub handle: Handle,
-    /// The successor
+    /// Name of the user who takes over
     #[arg(long, value_name = "USER")]
     pub to: Handle,
-    /// Hand over only the rooms that this filter selects
+    /// Hand over only the rooms that match this filter
     #[arg(long, value_name = "FILTER")]
     pub room: Option<SubjectFilter>,
-    /// If a room has unfinished jobs from outside the user's membership, let the successor read all its messages
+    /// Let the successor read all messages of a room if it has unfinished jobs from a time when the leaving user was
+    /// not a member. Without this option, such a room is not handed over
     #[arg(long)]
     pub all_history: bool,
-    /// Only list the rooms, schedules and consumers
+    /// Only list the rooms, schedules and consumers, without handing them over
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -167,7 +172,8 @@ pub struct HandOverArgs {
 /// Adds a user, who can then sign in
 ///
 /// Adding the same user with the same key again succeeds and changes nothing. If a user with this name already exists
-/// with a different key, or with another role than --role names, the command fails and the existing user is unchanged.
+/// with a different key, or with a role other than the one given by --role, the command fails and the existing user is
+/// unchanged.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:

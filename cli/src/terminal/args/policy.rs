@@ -1,14 +1,14 @@
-//! `policy`.
+//! Arguments and help pages of `policy`.
 
 use clap::{ArgGroup, Subcommand};
 use unibus_proto::subject::SubjectFilter;
 
 use crate::base::parse;
 
-/// Commands of `policy`.
+/// Subcommands of `unibusctl policy`.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
-    /// Shows whether plaintext rooms may be created, and the quotas
+    /// Shows the cluster's quotas, and whether plaintext rooms may be created
     #[command(
         before_help = "Examples:\n  unibusctl policy show\n  unibusctl policy show --json",
         after_help = "Next: unibusctl check posture"
@@ -23,8 +23,9 @@ pub enum PolicyCommand {
     Plaintext(PlaintextCommand),
     /// Limits the size of rooms, or the number of rooms per user (cluster admins only)
     ///
-    /// A full room deletes nothing. Its publishers wait until it has space again, and fail after their timeout. If several
-    /// filters match a room, the most specific one applies: from the left, a word wins over `*`, and `*` over `>`.
+    /// A room that reaches its quota deletes nothing. Instead, its publishers wait until the room has space again, and
+    /// fail if their timeout expires first. If several filters match a room, the most specific one applies. Filters are
+    /// compared part by part from the left: a literal part wins over `*`, and `*` wins over `>`.
     #[command(
         group = ArgGroup::new("quota").required(true),
         before_help = "Examples:
@@ -34,19 +35,21 @@ pub enum PolicyCommand {
         after_help = "Next: unibusctl room list --all"
     )]
     Quota {
-        /// The rooms that --room-bytes applies to, such as `logs.>`, including those that are created later
+        /// Filter for the rooms that --room-bytes applies to, such as `logs.>`. It also covers rooms that are created
+        /// later
         #[arg(conflicts_with = "rooms_per_user")]
         filter: Option<SubjectFilter>,
-        /// Maximum size of each of these rooms, such as 1GiB. `none` removes the quota of this filter
+        /// Maximum size of each room that matches the filter, such as 1GiB. `none` removes the filter's quota
         #[arg(long, value_name = "SIZE", group = "quota", requires = "filter", value_parser = parse::retain_bytes)]
         room_bytes: Option<u64>,
-        /// Maximum number of existing rooms that one user has created, or `none`. Cluster admins are exempt
+        /// Maximum number of rooms that each user may create, not counting removed rooms. `none` removes the limit.
+        /// Cluster admins are exempt
         #[arg(long, value_name = "ROOMS", group = "quota", value_parser = parse::retain_messages)]
         rooms_per_user: Option<u64>,
     },
 }
 
-/// Commands of `policy plaintext`.
+/// Subcommands of `unibusctl policy plaintext`.
 #[derive(Debug, Subcommand)]
 pub enum PlaintextCommand {
     /// Lets users create plaintext rooms, which is the default
@@ -55,9 +58,10 @@ pub enum PlaintextCommand {
         after_help = "Next: unibusctl policy show"
     )]
     Allow,
-    /// Makes the nodes refuse new plaintext rooms, signed ones included
+    /// Makes the nodes refuse new plaintext rooms, including signed ones
     ///
-    /// The policy binds all users, admins too. Existing plaintext rooms keep working, and the command lists them.
+    /// The policy applies to all users, including admins. Existing plaintext rooms keep working, and the command lists
+    /// them.
     #[command(
         before_help = "Examples:
   unibusctl policy plaintext forbid
@@ -65,8 +69,8 @@ pub enum PlaintextCommand {
         after_help = "Next: unibusctl check posture"
     )]
     Forbid {
-        /// Still allow plaintext rooms whose subjects match this filter. Repeat the option for more filters. They replace
-        /// all earlier exceptions
+        /// Still allow plaintext rooms whose names match this filter. Repeat the option for more filters. The given
+        /// filters replace all earlier exceptions
         #[arg(long, value_name = "FILTER")]
         except: Vec<SubjectFilter>,
     },

@@ -1,4 +1,4 @@
-//! `pub`.
+//! Arguments and help pages of `pub`.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use crate::base::parse;
 /// An ephemeral room (one created with `--ephemeral`) does not store messages. Each message is sent once, and only the
 /// current subscribers receive it. The command then reports, for example, `sent to 2 nodes, not stored`.
 ///
-/// With --in or --at, the cluster keeps the message, of at most 64 KiB, and publishes it at that time. The command prints
-/// the name of the schedule, with which `schedule remove` cancels it.
+/// With --in or --at, the cluster holds the message and publishes it later. Such a message may have at most 64 KiB. The
+/// command prints the name of a schedule; to cancel the message, pass that name to `schedule remove`.
 ///
 /// For distributed tracing, set the environment variable `TRACEPARENT` to a W3C trace context. The nodes then add their
 /// spans for this publish to that trace.
@@ -43,7 +43,7 @@ use crate::base::parse;
     after_help = "Next: unibusctl sub SUBJECT --from earliest --until-end"
 )]
 pub struct PubArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
 
     /// The message body; if it is `-` or omitted, it is read from standard input
@@ -52,7 +52,7 @@ pub struct PubArgs {
     #[arg(allow_negative_numbers = true)]
     pub body: Option<String>,
 
-    /// The options with which it is read.
+    /// Options that trim the body or keep its final newline.
     #[command(flatten)]
     pub reading: Reading,
 
@@ -86,7 +86,7 @@ pub struct PubArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub ttl: Option<Duration>,
 
-    /// The time of a message that is published later.
+    /// Options that delay the message until a later time.
     #[command(flatten)]
     pub once: Once,
 
@@ -96,17 +96,21 @@ pub struct PubArgs {
 
     /// An id of your choice, such as an order number: the room stores only the first message with this id
     ///
-    /// A repeated command succeeds and reports the sequence of the first message, on any device of your user. With
-    /// --lines, each line gets the id ID/NUMBER, with its line number. A room remembers an id for a day, or for at least
-    /// two minutes if it gets more than 250,000 ids in a day. In a plaintext room, a different message with the same id
-    /// fails with the error ID_REUSED. In an encrypted room it is dropped with a warning. The nodes can read ids.
+    /// If you repeat the command with the same id, from any of your devices, it succeeds and reports the sequence
+    /// number of the first message. With --lines, each line gets the id ID/NUMBER, where NUMBER is the line number. A
+    /// room remembers an id for a day; if it receives more than 250,000 ids a day, it remembers each for at least two
+    /// minutes. In a plaintext room, a different message with the same id fails with the error ID_REUSED. In an
+    /// encrypted room, the different message is dropped with a warning. Ids are not encrypted, so the nodes can read
+    /// them.
     ///
-    /// With --in or --at, the message is scheduled only once, even if it has been published or cancelled since. Such ids
-    /// are separate from those of messages that are published at once.
+    /// With --in or --at, repeating the command does not schedule the message again, even if it has been published or
+    /// cancelled in the meantime. The ids of delayed messages are separate from those of messages that are published
+    /// immediately.
     #[arg(long, value_name = "ID", conflicts_with_all = ["producer", "resume"], value_parser = parse::message_id)]
     pub id: Option<String>,
 
-    /// Scope of the id: `user` (the default) covers your own devices, `room` all users who also pass it
+    /// Scope in which --id must be unique: `user` (the default) covers your own devices, and `room` covers all users
+    /// who also publish with `--id-scope room`
     #[arg(long, value_name = "SCOPE", requires = "id", value_enum)]
     pub id_scope: Option<IdScope>,
 
@@ -129,7 +133,7 @@ pub struct PubArgs {
     pub resume: Option<ResumePoint>,
 }
 
-/// The publishers who share a message id.
+/// The scope in which a message id is unique: one user's devices, or all users of the room who choose that scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum IdScope {
     User,
@@ -137,7 +141,7 @@ pub enum IdScope {
 }
 
 impl IdScope {
-    /// An id in a scope, which is the user's by default.
+    /// Builds the message id `text` in `scope`. Without a scope, the id belongs to the publishing user.
     pub fn id(scope: Option<Self>, text: &str) -> MessageId {
         if scope == Some(Self::Room) { MessageId::new(text).room_wide() } else { MessageId::new(text) }
     }

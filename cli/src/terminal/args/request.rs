@@ -1,4 +1,4 @@
-//! `request` and `reply`.
+//! Arguments and help pages of `request` and `reply`.
 
 use std::time::Duration;
 
@@ -27,24 +27,24 @@ use crate::base::parse;
     after_help = "Next: unibusctl reply SUBJECT -- COMMAND"
 )]
 pub struct RequestArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
     /// The request body; if it is `-` or omitted, it is read from standard input
     ///
     /// To send a body that looks like an option, or the body `-` itself, put `--` before it.
     #[arg(allow_negative_numbers = true)]
     pub body: Option<String>,
-    /// The options with which it is read.
+    /// Options that trim the body or keep its final newline.
     #[command(flatten)]
     pub reading: Reading,
 }
 
 /// Answers each request sent to a room by running a command and returning its output
 ///
-/// The command runs for one request at a time. It gets the request on standard input, and the environment variables
-/// UNIBUS_SUBJECT, UNIBUS_USER, UNIBUS_HEADER_NAME and UNIBUS_HEADERS, as with `consume`. Its standard output is sent
-/// as the reply. If its exit code is not 0, the requester is told that the request failed. When the replier ends, even
-/// through `kill -9`, the command and the processes that it has started are killed.
+/// The command runs for one request at a time. It gets the request on standard input. As with `consume`, it also gets
+/// the environment variables UNIBUS_SUBJECT, UNIBUS_USER and UNIBUS_HEADERS, and one variable UNIBUS_HEADER_NAME per
+/// header. Its standard output is sent as the reply. If its exit code is not 0, the requester is told that the request
+/// failed. When the replier ends, even through `kill -9`, the command and its child processes are killed.
 ///
 /// You can run any number of repliers, on any machines. Each request is handled once, by one replier.
 #[derive(Debug, clap::Args)]
@@ -56,7 +56,7 @@ pub struct RequestArgs {
     after_help = "Next: unibusctl request SUBJECT BODY"
 )]
 pub struct ReplyArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
     /// Command to run for each request
     #[arg(last = true, required = true, value_name = "COMMAND")]
@@ -65,8 +65,8 @@ pub struct ReplyArgs {
     /// Stream the output to the requester while the command is still running
     #[arg(long)]
     pub stream: bool,
-    /// Time between SIGTERM and SIGKILL for the processes that commands have left behind when the replier ends. With 0s,
-    /// they get only SIGKILL
+    /// Time between SIGTERM and SIGKILL for any child processes of commands that are still running when the replier
+    /// exits. With 0s, only SIGKILL is sent
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse::duration)]
     pub grace: Duration,
     /// Exit after this many requests

@@ -1,4 +1,4 @@
-//! `room`.
+//! Arguments and help pages of `room`.
 
 use clap::{Args, Subcommand, ValueEnum};
 use unibus_client::MessageRef;
@@ -9,7 +9,7 @@ use unibus_proto::v1::RoomRole;
 use crate::base::parse;
 use crate::operations::place::{self, Place};
 
-/// Commands of `room`.
+/// Subcommands of `unibusctl room`.
 #[derive(Debug, Subcommand)]
 pub enum RoomCommand {
     /// Creates a room with you as its admin
@@ -40,8 +40,8 @@ pub enum RoomCommand {
         /// Turn off end-to-end encryption, so that the nodes can read the messages
         #[arg(long)]
         plaintext: bool,
-        /// Have each message of a plaintext room signed by its sender, so that the nodes can read it but cannot forge or
-        /// alter it. Only members can publish. This cannot be changed later
+        /// Require each message of a plaintext room to be signed by its sender, so that the nodes can read messages but
+        /// cannot forge or alter them. Only members can publish. This cannot be changed later
         #[arg(long, requires = "plaintext")]
         sign: bool,
         /// Store no messages; deliver each one at most once, to the current subscribers only. This cannot be changed
@@ -53,24 +53,27 @@ pub enum RoomCommand {
         /// work`
         #[arg(long, conflicts_with_all = ["plaintext", "ephemeral"])]
         share_history: bool,
-        /// Keep no keys on the nodes, so that a stolen identity file alone does not decrypt earlier messages
+        /// Keep no decryption keys on the nodes, so that a stolen identity file is not enough to decrypt earlier
+        /// messages
         ///
-        /// Each device receives a key once, in a letter, and must keep it in its key store. A device must have run
-        /// `unibusctl whoami` before a message is published, and one identity file cannot be used on several machines.
+        /// Each device receives each key only once, and must save it in its key store on disk. To receive a message's
+        /// key, a device must have run `unibusctl whoami` before the message is published. One identity file cannot be
+        /// used on several machines.
         #[arg(long, conflicts_with = "plaintext")]
         forward_secret: bool,
         /// Let users who have a publish grant write to the encrypted room as guests. Guests can see who its members are,
         /// but cannot read its messages
         #[arg(long, conflicts_with_all = ["plaintext", "forward_secret"])]
         guests: bool,
-        /// Do not add the spare admin (see `trust init`), who could read the room. If all admins of an encrypted room
-        /// lose their keys, nobody can change its members
+        /// Do not add the spare admin (see `trust init`), who would be able to read the room. The risk is that if all
+        /// admins of an encrypted room lose their keys, nobody can change its members
         #[arg(long)]
         private: bool,
         #[command(flatten)]
         retain: RetainArgs,
     },
-    /// Changes a room's retention, history sharing and kind of keys (room admins only)
+    /// Changes a room's retention, history sharing, guest access and choice of keyrings or forward secrecy (room admins
+    /// only)
     #[command(
         before_help = "Examples:
   unibusctl room update ops.dpkg --retain-age 7d
@@ -80,19 +83,19 @@ pub enum RoomCommand {
         after_help = "Next: unibusctl room info SUBJECT"
     )]
     Update {
-        /// The room
+        /// Name of the room
         subject: Subject,
         /// If `true`, messages published from now on can also be read by members who join the room later. If `false`,
-        /// those members read no earlier messages, including the ones that were published while it was `true`. Current
-        /// members keep their access
+        /// members who join later cannot read any earlier messages, not even those published while the setting was
+        /// `true`. Current members keep their access
         #[arg(long, value_name = "BOOL")]
         share_history: Option<bool>,
         /// Use keyrings for the messages published from now on, so that an identity file is enough to read them. This
-        /// gives up forward secrecy. Earlier messages still need the key stores of their readers
+        /// gives up forward secrecy. To read earlier messages, a device still needs the keys in its key store
         #[arg(long)]
         keyrings: bool,
-        /// Keep no keys on the nodes for the messages published from now on. Every reader then needs a key store on
-        /// disk. The keyrings of earlier messages stay on the nodes
+        /// Use forward secrecy for the messages published from now on: the nodes keep no decryption keys, and every
+        /// reader needs a key store on disk. The keyrings of earlier messages stay on the nodes
         #[arg(long, conflicts_with = "keyrings")]
         forward_secret: bool,
         /// If `true`, users who have a publish grant may write to the encrypted room as guests, without reading it
@@ -106,8 +109,8 @@ pub enum RoomCommand {
     /// Test rooms created by `unibusctl check` and `unibusctl bench` are hidden, unless you give --all or a filter that
     /// asks for them, such as `bench.>`.
     ///
-    /// A note names the rooms whose only working admin you are. Your role is shown as `replaced key` if only your earlier
-    /// key is an admin.
+    /// A note lists the rooms in which you are the only admin who still has access. Your role is shown as `replaced
+    /// key` if you were an admin before `user rekey`, and have not been readmitted with your new key.
     #[command(
         before_help = "Examples:\n  unibusctl room list\n  unibusctl room list 'ops.>' --json",
         after_help = "Next: unibusctl room info SUBJECT"
@@ -118,8 +121,8 @@ pub enum RoomCommand {
         /// Maximum number of rooms to list
         #[arg(long, default_value_t = 100, value_name = "ROOMS")]
         limit: u32,
-        /// Also list the test rooms created by `unibusctl check` and `unibusctl bench`. A cluster admin gets the rooms of
-        /// all users, each with its admins
+        /// Also list the test rooms created by `unibusctl check` and `unibusctl bench`. For a cluster admin, this
+        /// option also lists the rooms of all other users, each with its admins
         #[arg(long)]
         all: bool,
     },
@@ -130,15 +133,15 @@ pub enum RoomCommand {
         after_help = "Next: unibusctl sub SUBJECT --from earliest --until-end"
     )]
     Info {
-        /// The room
+        /// Name of the room
         subject: Subject,
     },
     /// Lets this device use an encrypted room again after the cluster was restored from a backup
     ///
     /// Restoring the cluster from a backup undoes any changes to a room's members that were made after the backup. A
-    /// device that saw those changes accepts this by itself if a signed notice confirms the restore (see `cert
-    /// sign-restore`). Otherwise it refuses to use the room, because it cannot tell the restore from an attack in which a
-    /// malicious node brings back a removed member.
+    /// device that saw those changes accepts the older member list automatically if a signed notice confirms the
+    /// restore (see `cert sign-restore`). Otherwise the device refuses to use the room, because it cannot tell the
+    /// restore from an attack in which a malicious node brings back a removed member.
     ///
     /// Before you run this command, ask an admin to confirm that the cluster really was restored from a backup, and
     /// wait until the room's admins have again removed any members that the restore brought back. The command lists the
@@ -148,35 +151,37 @@ pub enum RoomCommand {
         after_help = "Next: unibusctl room member list SUBJECT"
     )]
     AcceptRestore {
-        /// The room
+        /// Name of the room
         subject: Subject,
     },
-    /// Lets this device send plaintext to a subject that it knew as encrypted
+    /// Lets this device publish to a plaintext room that has the name of an earlier encrypted room
     ///
-    /// After an encrypted room is removed, any user may create a plaintext room with its subject. A device that knew the
-    /// encrypted room writes to the new one only if it can see that you or an admin of the earlier room created it.
+    /// After an encrypted room is removed, any user may create a plaintext room with the same name. A device that knew
+    /// the encrypted room refuses to publish to the new room, unless it can verify that you or an admin of the earlier
+    /// room created it.
     ///
-    /// Before you run this command, ask that admin whether the new room is genuine. It applies to all programs that use
-    /// this device's key store, without a restart. It does not override a trust file.
+    /// Before you run this command, ask an admin of the earlier room whether the new room is genuine. The command takes
+    /// effect in all programs that use this device's key store, without a restart. It does not override a trust file.
     #[command(
         before_help = "Examples:\n  unibusctl room accept-plaintext ops.log",
         after_help = "Next: unibusctl room member list SUBJECT"
     )]
     AcceptPlaintext {
-        /// The room
+        /// Name of the room
         subject: Subject,
     },
-    /// Lets this device use the room that has followed one without an admin
+    /// Lets this device use a new room that has the name of a room removed with `room remove --force`
     ///
-    /// No admin of the earlier room has signed a `room remove --force`, so a device that knew that room cannot tell the new
-    /// one from a malicious node's redirection. Ask an admin of the cluster to confirm the removal first. The command lists
-    /// the new room's members and asks you to confirm. It does not override a trust file.
+    /// A forced removal is not signed by any admin of the room. A device that knew the earlier room therefore refuses
+    /// the new one, because a malicious node could be substituting it. Before you run this command, ask a cluster admin
+    /// to confirm the removal. The command lists the new room's members and asks you to confirm. It does not override a
+    /// trust file.
     #[command(
         before_help = "Examples:\n  unibusctl room accept-new team.secrets",
         after_help = "Next: unibusctl room member list SUBJECT"
     )]
     AcceptNew {
-        /// The room
+        /// Name of the room
         subject: Subject,
     },
     /// Removes a room with all its messages, keys, locks and schedules (room admins only)
@@ -185,8 +190,8 @@ pub enum RoomCommand {
     /// Your device signs the removal, and the nodes keep that signature for 30 days so that members can verify the
     /// removal.
     ///
-    /// The messages of a removed room become unreadable at once. Their bytes leave the nodes' files within an hour, or
-    /// right away with --wait. Backups that were taken earlier keep them.
+    /// The messages of a removed room become unreadable at once. Their data is wiped from the nodes' files within an
+    /// hour, or immediately with --wait. Backups that were taken earlier still contain the messages.
     #[command(
         visible_alias = "rm",
         before_help = "Examples:
@@ -195,9 +200,10 @@ pub enum RoomCommand {
         after_help = "Next: unibusctl room list"
     )]
     Remove {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// As an admin of the cluster, remove a room whose own admins are all revoked or have a new key
+        /// Remove a room that has no admin left, because all its admins are revoked or have a new key (cluster admins
+        /// only)
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -205,11 +211,12 @@ pub enum RoomCommand {
     },
     /// Erases one message of a room (room admins only)
     ///
-    /// Use this for a password that was pasted by mistake. Readers and workers skip the message from then on, and the
-    /// other messages keep their sequence numbers. The nodes begin to remove its bytes from their files at once.
+    /// Use this command if, for example, a password was pasted by mistake. Subscribers and workers skip the message
+    /// from then on, and the other messages keep their sequence numbers. The nodes immediately begin to wipe the
+    /// message's data from their files.
     ///
-    /// Programs that have already received the message keep it, and so do backups that were taken earlier. Change the
-    /// password in any case.
+    /// Programs that have already received the message keep it, and so do backups that were taken earlier. Change a
+    /// leaked password in any case.
     #[command(
         before_help = "Examples:
   unibusctl room erase ops.chat 4711
@@ -217,7 +224,7 @@ pub enum RoomCommand {
         after_help = "Next: unibusctl sub SUBJECT --from earliest --until-end"
     )]
     Erase {
-        /// The room
+        /// Name of the room
         subject: Subject,
         /// The sequence number or position of the message, as `sub` shows it
         #[arg(value_name = "SEQ")]
@@ -227,10 +234,10 @@ pub enum RoomCommand {
     },
     /// Deletes the oldest messages of a room (room admins and cluster admins only)
     ///
-    /// The messages become unreadable at once. Their bytes leave the nodes' files within an hour, or right away with
-    /// --wait. Backups that were taken earlier keep them.
+    /// The messages become unreadable at once. Their data is wiped from the nodes' files within an hour, or immediately
+    /// with --wait. Backups that were taken earlier still contain the messages.
     ///
-    /// A cluster admin can purge any room, also when the disks are full. The audit log records such a purge.
+    /// A cluster admin can purge any room, even when the disks are full. The audit log records such a purge.
     #[command(
         before_help = "Examples:
   unibusctl room purge ops.dpkg --before 4711
@@ -239,10 +246,10 @@ pub enum RoomCommand {
         after_help = "Next: unibusctl room info SUBJECT"
     )]
     Purge {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// Delete the messages before this sequence or position, or before a time such as `14:00` or `7d` (7 days ago).
-        /// `latest` deletes all messages
+        /// Delete the messages before this sequence number or position, or before a time such as `14:00` or `7d` (7
+        /// days ago). `latest` deletes all messages
         #[arg(long, value_name = "SEQ|TIME|latest", value_parser = place::any)]
         before: Place,
         #[command(flatten)]
@@ -260,16 +267,17 @@ pub enum RoomCommand {
     Member(MemberCommand),
 }
 
-/// The option of the commands that delete messages.
+/// The option `--wait` of `room remove`, `room erase` and `room purge`, which wipes deleted messages from the nodes'
+/// files at once.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct WipeArgs {
-    /// Remove the deleted bytes from the nodes' files now, and return when they are gone. If a node is down, the
-    /// command names it and exits with code 3
+    /// Wipe the deleted data from the nodes' files now, and wait until it is gone. If a node is down, the command names
+    /// that node and exits with code 3
     #[arg(long)]
     pub wait: bool,
 }
 
-/// Limits on the entries that a room keeps. Limits that are not given stay as they are.
+/// Retention options of `room create` and `room update`. A limit that is not given stays unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
 pub struct RetainArgs {
     /// With `work`, the room is a work queue: a message is deleted once every consumer has acknowledged it. With `all`,
@@ -292,7 +300,7 @@ pub struct RetainArgs {
     pub retain_messages: Option<u64>,
 }
 
-/// Commands of `room member`.
+/// Subcommands of `unibusctl room member`.
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
     /// Adds a user to a room
@@ -301,9 +309,9 @@ pub enum MemberCommand {
         after_help = "Next: unibusctl room member list SUBJECT"
     )]
     Add {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// The user
+        /// Name of the user
         user: Handle,
         /// The user's role in the room
         #[arg(long, value_enum, default_value_t = RoomRoleArg::Member)]
@@ -311,40 +319,41 @@ pub enum MemberCommand {
     },
     /// Sends a room member the keys to decrypt earlier messages
     ///
-    /// In a room with keyrings, the member's devices get the keys of the member's own time in the room, which repairs a
-    /// device that lacks some. If the room has `--share-history` turned on, they also get the keys of the messages that
-    /// were published before the member joined. `room member add` already sends those, but only to the devices that the
-    /// member has at that time.
+    /// In a room that uses keyrings, the member's devices get the keys for all messages from the time of the user's
+    /// membership. This repairs a device that lacks some of those keys. If the room has `--share-history` turned on,
+    /// the devices also get the keys of the messages that were published before the member joined. `room member add`
+    /// already sends those keys, but only to the devices that the member has at that time.
     #[command(
         before_help = "Examples:\n  unibusctl room member share team.notes bob",
         after_help = "Next: unibusctl room member list SUBJECT"
     )]
     Share {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// The member
+        /// Name of the member
         user: Handle,
         /// Also share the messages that the member could read with their key before `user rekey`. This works without
         /// `--share-history`. Verify the member's new key first, with `device verify`
         #[arg(long)]
         earlier_key: bool,
-        /// Share all messages that you can read, also those from outside the member's time in the room. This works without
-        /// `--share-history`, and needs the room's admin role
+        /// Share all messages that you can read, including those from times when the user was not a member. This works
+        /// without `--share-history`, and needs the room's admin role
         #[arg(long, conflicts_with = "earlier_key")]
         all_history: bool,
     },
     /// Removes a user from a room, so that they can no longer read it or publish to it
     ///
-    /// In an encrypted room, the command names the keys (`kv`) whose values the user may know.
+    /// In an encrypted room, the command also lists the `kv` keys whose values the user may know, so that you can
+    /// change any secrets.
     #[command(
         visible_alias = "rm",
         before_help = "Examples:\n  unibusctl room member remove ops.dpkg bob --yes",
         after_help = "Next: unibusctl room member list SUBJECT"
     )]
     Remove {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// The user
+        /// Name of the user
         user: Handle,
     },
     /// Changes a member's role
@@ -353,9 +362,9 @@ pub enum MemberCommand {
         after_help = "Next: unibusctl room member list SUBJECT"
     )]
     Role {
-        /// The room
+        /// Name of the room
         subject: Subject,
-        /// The user
+        /// Name of the user
         user: Handle,
         /// The new role
         #[arg(value_enum)]
@@ -367,12 +376,12 @@ pub enum MemberCommand {
         after_help = "Next: unibusctl room member add SUBJECT USER --role reader"
     )]
     List {
-        /// The room
+        /// Name of the room
         subject: Subject,
     },
 }
 
-/// A role in a room.
+/// A member's role in a room, as given on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum RoomRoleArg {
     /// May read

@@ -1,4 +1,4 @@
-//! `schedule`.
+//! Arguments and help pages of `schedule`.
 
 use std::time::Duration;
 
@@ -11,19 +11,20 @@ use crate::base::parse;
 use crate::base::time::Moment;
 use crate::operations::state::times::parse_moment;
 
-/// Commands of `schedule`.
+/// Subcommands of `unibusctl schedule`.
 #[derive(Debug, Subcommand)]
 pub enum ScheduleCommand {
-    /// Has the cluster publish a message repeatedly, or once at a later time
+    /// Creates a schedule: a message that the cluster publishes repeatedly, or once at a later time
     ///
-    /// Each occurrence is stored once, even if nodes fail. Occurrences that the cluster has missed become one message,
-    /// which counts them in the header `unibus-missed`. The messages are published under your name, and the schedule is
-    /// suspended if you lose the right to publish or this device is revoked. It goes on if the device expires or is
-    /// retired.
+    /// Each occurrence is stored exactly once, even if nodes fail. If the cluster misses several occurrences, it
+    /// publishes one message for all of them, and counts the missed ones in the header `unibus-missed`. The messages
+    /// are published under your name. The schedule is suspended if you lose the right to publish, or if this device is
+    /// revoked. It keeps running if the device only expires or is retired.
     ///
-    /// The command replaces a schedule of the same name, and resumes it if it was suspended. Putting a repeating
-    /// schedule again with the same times neither repeats nor skips an occurrence, unless the rules of its time zone have
-    /// changed. The command prints the next three times, and warns if Debian's cron would fire at other ones.
+    /// If a schedule with the same name exists, the command replaces it, and resumes it if it was suspended. Replacing
+    /// a repeating schedule without changing its times neither repeats nor skips an occurrence, unless the rules of its
+    /// time zone have changed. The command prints the next three times at which the schedule fires, and warns if
+    /// Debian's cron would choose different times for the same expression.
     #[command(
         before_help = "Examples:
   unibusctl schedule put jobs.clean hourly --every 1h
@@ -33,13 +34,13 @@ pub enum ScheduleCommand {
         after_help = "Next: unibusctl schedule list SUBJECT"
     )]
     Put(SchedulePutArgs),
-    /// Lists the schedules of a room, with their next times and the reasons of suspensions
+    /// Lists the schedules of a room, with the time at which each fires next or the reason why it is suspended
     #[command(
         before_help = "Examples:\n  unibusctl schedule list jobs.backup",
         after_help = "Next: unibusctl sub SUBJECT"
     )]
     List {
-        /// The room
+        /// Name of the room
         subject: Subject,
         /// List only the schedules whose names begin with this text
         prefix: Option<String>,
@@ -49,21 +50,23 @@ pub enum ScheduleCommand {
     },
     /// Resumes suspended schedules and delayed messages
     ///
-    /// Your device signs them again with the same content and times, so their messages have you as their author. An overdue
-    /// single message is published at once, and a repeating schedule goes on with its next occurrence. After a theft, look
-    /// at `schedule list --bodies` first. The exit code is 3 if some of them still cannot fire.
+    /// Your device signs the schedules again with the same content and times, so their messages are published under
+    /// your name. A delayed message that is overdue is published at once, and a repeating schedule continues with its
+    /// next occurrence. If a device was stolen, first check `schedule list --bodies` for schedules that the thief may
+    /// have added. The exit code is 3 if some schedules still cannot fire.
     #[command(
         before_help = "Examples:\n  unibusctl schedule resume\n  unibusctl schedule resume jobs.backup nightly",
         after_help = "Next: unibusctl schedule list SUBJECT"
     )]
     Resume {
-        /// The room [default: all rooms]
+        /// Name of the room [default: all rooms]
         subject: Option<Subject>,
-        /// The schedules, which may be active or belong to other users [default: your own suspended ones]
+        /// Names of the schedules to sign again. They may also be active, or belong to other users [default: all of
+        /// your own suspended schedules]
         #[arg(value_name = "NAME", value_parser = parse::state_name(StateKind::Schedule))]
         names: Vec<String>,
     },
-    /// Removes a schedule, or cancels a message of `pub --in` or `pub --at`
+    /// Removes a schedule, or cancels a message that was delayed with `pub --in` or `pub --at`
     ///
     /// If the schedule does not exist, for example because its only message was already published, the command fails with
     /// SCHEDULE_NOT_FOUND.
@@ -73,7 +76,7 @@ pub enum ScheduleCommand {
         after_help = "Next: unibusctl schedule list SUBJECT"
     )]
     Remove {
-        /// The room
+        /// Name of the room
         subject: Subject,
         /// The name of the schedule
         #[arg(value_parser = parse::state_name(StateKind::Schedule))]
@@ -88,7 +91,7 @@ pub enum ScheduleCommand {
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("times").required(true).args(["every", "cron", "delay", "at"]))]
 pub struct SchedulePutArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
     /// A name of your choice for the schedule
     #[arg(value_parser = parse::state_name(StateKind::Schedule))]
@@ -96,21 +99,24 @@ pub struct SchedulePutArgs {
     /// The body of the messages, of at most 64 KiB; `-` reads it from standard input. By default it is empty
     #[arg(allow_negative_numbers = true)]
     pub body: Option<String>,
-    /// The options with which it is read.
+    /// Options that trim the body or keep its final newline.
     #[command(flatten)]
     pub reading: Reading,
-    /// Publish at each multiple of this period, of at least 1s: with 1h on the hour, and with 1d at midnight UTC
+    /// Publish repeatedly at this interval, of at least 1s. The times are multiples of the interval: 1h fires on the
+    /// hour, and 1d at midnight UTC
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub every: Option<Duration>,
-    /// Publish at the times that a cron expression selects: minute, hour, day, month and weekday
+    /// Publish at the times given by this cron expression, whose fields are minute, hour, day, month and weekday
     ///
-    /// A local time that a clock change skips fires at the end of the gap, and one that it repeats fires once.
+    /// If a clock change, such as the start of daylight saving time, skips a scheduled local time, the schedule fires
+    /// at the end of the skipped period. If a clock change repeats a scheduled local time, the schedule fires only
+    /// once.
     #[arg(long, value_name = "EXPRESSION")]
     pub cron: Option<String>,
     /// Time zone of the cron expression, such as Europe/Berlin; by default UTC
     #[arg(long, value_name = "ZONE", conflicts_with_all = ["every", "delay", "at"])]
     pub zone: Option<String>,
-    /// The time of a single message.
+    /// Options that publish the message only once, at a later time.
     #[command(flatten)]
     pub once: Once,
     /// Add this header to every message; may be repeated. Headers are never encrypted
@@ -118,7 +124,7 @@ pub struct SchedulePutArgs {
     pub header: Vec<(String, String)>,
 }
 
-/// The time of a message that is published later.
+/// The options `--in` and `--at`, which publish a message once at a later time.
 #[derive(Debug, clap::Args)]
 #[group(multiple = false)]
 pub struct Once {

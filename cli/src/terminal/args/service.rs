@@ -1,4 +1,4 @@
-//! `service`.
+//! Arguments and help pages of `service`.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use unibus_proto::subject::SubjectFilter;
 
 use crate::operations::people::{Membership, membership};
 
-/// Commands of `service`.
+/// Subcommands of `unibusctl service`.
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
     #[allow(missing_docs)]
@@ -21,14 +21,15 @@ pub enum ServiceCommand {
 
 /// Creates a user for a service, adds it to rooms, and writes its credential bundle
 ///
-/// The bundle is one line of text with the service's secret identity, the cluster's certificate authority and node
-/// addresses, your root, and the trust file of its rooms. A program that has the line in UNIBUS_CREDENTIALS needs no
-/// profile and no disk. UNIBUS_CREDENTIALS_FILE may name a file with the line instead, and UNIBUS_CREDENTIALS_COMMAND a
+/// The credential bundle is one line of text. It contains the service's secret identity, the cluster's certificate
+/// authority and node addresses, your root of trust (see `trust init`), and a trust file for the service's rooms. A
+/// program that has this line in the environment variable UNIBUS_CREDENTIALS needs no profile and no disk.
+/// Alternatively, set UNIBUS_CREDENTIALS_FILE to a file that contains the line, or UNIBUS_CREDENTIALS_COMMAND to a
 /// command that prints it. All replicas of the service can use the same bundle.
 ///
-/// You need the cluster's admin role, and must be an admin of each room. If the file is already the bundle of this
-/// service, the command keeps it and only adds the rooms that are missing, so you can run it again after an
-/// interruption.
+/// You need the cluster's admin role, and must be an admin of each room given with --room. If the output file already
+/// holds this service's bundle, the command keeps the bundle and only adds the service to the missing rooms. You can
+/// therefore run the command again after an interruption.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -47,26 +48,27 @@ pub struct ServiceNewArgs {
     /// file is never overwritten
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// Keep the service's user key in this file (mode 0600) instead of the bundle. Never deploy the file; `service rotate`
-    /// needs it to replace the bundle without downtime
+    /// Write the service's user key to this separate file, called the keeper (mode 0600), and leave the key out of the
+    /// bundle. Never deploy the keeper. `service rotate` needs it to replace the bundle without downtime
     #[arg(long, value_name = "FILE")]
     pub keeper: Option<PathBuf>,
-    /// Grant the right to create rooms under this filter, so that services with a root accept those rooms. Repeat the
-    /// option for more filters
+    /// Allow the service to create rooms that match this filter. Other services that have a root of trust then accept
+    /// those rooms. Repeat the option for more filters
     #[arg(long, value_name = "FILTER")]
     pub creates: Vec<SubjectFilter>,
 }
 
-/// Gives a service or an agent a new secret
+/// Replaces the secret credentials of a service or an agent
 ///
-/// It stays the same user, with its rooms, consumers, waiting jobs, message ids and schedules. With a keeper, the old and
-/// the new bundle both work until you run the command with --finish. Until then, repeating the command writes the same
-/// secret again.
+/// The service remains the same user, and keeps its rooms, consumers, waiting jobs, message ids and schedules. If you
+/// have the service's keeper file (see `service new --keeper`), the old and the new bundle both work until you run the
+/// command again with --finish. Until then, repeating the command writes the same new secret.
 ///
-/// If the keeper's file does not exist, the command creates it and replaces the user's key. That ends the old bundle and
-/// any earlier keeper at once, and needs the cluster's admin role and an admin of each room.
+/// If the keeper file does not exist, the command creates it and replaces the user's key. The old bundle and any
+/// earlier keeper then stop working immediately. For this you need the cluster's admin role, and an admin of each of
+/// the service's rooms must readmit the service.
 ///
-/// The exit code is 3 if something is left to do. The command lists each such step, and the user who can take it.
+/// If further steps are needed, the command lists each step and the user who can take it, and exits with code 3.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -78,25 +80,28 @@ pub struct ServiceNewArgs {
 pub struct ServiceRotateArgs {
     /// The user name of the service or agent
     pub name: Handle,
-    /// The keeper's file; by default NAME.keeper
+    /// The keeper file, which holds the service's user key; by default NAME.keeper
     #[arg(long, value_name = "FILE")]
     pub keeper: Option<PathBuf>,
     /// Output file for the bundle (mode 0600), or `-` for standard output; by default NAME.credentials, or the identity
-    /// file of the profile NAME. Only an earlier secret of this user is overwritten
+    /// file of the profile NAME. An existing file is overwritten only if it holds an earlier secret of the same user
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// Revoke the earlier bundles at once, and show the user's schedules and changes of rooms, which may be a thief's
+    /// Revoke all earlier bundles immediately, because one has leaked. Also list the user's schedules and changes to
+    /// rooms, which a thief may have made
     #[arg(long)]
     pub leaked: bool,
-    /// Retire the earlier bundle, once the new one is deployed everywhere. Give the same --out as before
+    /// Finish the rotation by disabling the old bundle, once the new one is deployed everywhere. Give the same --out as
+    /// in the first run
     #[arg(long, conflicts_with = "leaked")]
     pub finish: bool,
 }
 
-/// Updates the addresses, certificate authorities, root and pins in bundles, and keeps their secrets
+/// Updates credential bundles with the current node addresses, certificate authorities, root of trust and pinned rooms
 ///
-/// The values come from your own profile and from the cluster. Each file is replaced atomically. A file that cannot be
-/// updated stays as it is, and the exit code is 3 if others were updated.
+/// The secrets in the bundles do not change. The new values come from your own profile and from the cluster. Each file
+/// is replaced atomically. A file that cannot be updated is left unchanged; if other files were updated, the exit code
+/// is then 3.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -104,10 +109,11 @@ pub struct ServiceRotateArgs {
     after_help = "Next: UNIBUS_CREDENTIALS_FILE=FILE unibusctl whoami"
 )]
 pub struct ServiceRefreshArgs {
-    /// The files of bundles or keepers
+    /// The credential bundles or keeper files to update
     #[arg(value_name = "FILE", required = true)]
     pub files: Vec<PathBuf>,
-    /// Replace the pins by those of your own device, for example after a restore from a backup. The rules stay
+    /// Discard the rooms and member keys that the bundles have pinned, and use your own device's pins instead, for
+    /// example after a restore from a backup. Rules from `trust export --encrypted` and `--creator` are kept
     #[arg(long)]
     pub forget_pins: bool,
 }

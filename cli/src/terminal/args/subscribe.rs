@@ -1,4 +1,4 @@
-//! `sub` and `explain`.
+//! Arguments and help pages of `sub` and `explain`.
 
 use unibus_client::{MessageRef, Position};
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -41,10 +41,10 @@ pub struct SubArgs {
     #[arg(long, value_name = "earliest|latest|SEQ", value_parser = parse::start_at)]
     pub from: Option<StartAt>,
 
-    /// Continue after the message with this position, which `--json` prints
+    /// Resume after the message with this position, as printed by `sub --json`
     ///
-    /// If a restore has lost that message, the command warns and continues with the first new one. It fails if the room
-    /// was created again.
+    /// If that message was lost in a restore from a backup, the command prints a warning and continues with the first
+    /// message published after the restore. If the room was removed and created again, the command fails.
     #[arg(long, value_name = "POSITION")]
     pub after: Option<Position>,
 
@@ -68,7 +68,7 @@ pub struct SubArgs {
     #[arg(long, requires = "start")]
     pub until_end: bool,
 
-    /// Write only the bodies
+    /// Write only the message bodies, without metadata
     ///
     /// With --raw, messages that cannot be decrypted are skipped. The command reports them on standard error and exits
     /// with code 3.
@@ -96,7 +96,7 @@ pub struct SubArgs {
     after_help = "Next: unibusctl room member list SUBJECT"
 )]
 pub struct ExplainArgs {
-    /// The room
+    /// Name of the room
     pub subject: Subject,
     /// The message's sequence number or position, as printed by `sub`
     pub sequence: MessageRef,
@@ -105,7 +105,7 @@ pub struct ExplainArgs {
     #[arg(long, value_name = "NAME")]
     pub consumer: Option<unibus_proto::id::ConsumerName>,
 
-    /// The user whose consumer it is, if it is not yours
+    /// With --consumer: the user who owns the consumer, if it is not yours
     #[arg(long, value_name = "USER", requires = "consumer")]
     pub owner: Option<unibus_proto::id::Handle>,
 }

@@ -81,7 +81,7 @@ fn first_page_lists_every_command_with_its_own_words() {
     for child in command().get_subcommands().filter(|child| child.get_name() != "help") {
         let about = child.get_about().map(ToString::to_string).unwrap_or_default();
         let line = format!("  {:<12} {about}\n", child.get_name());
-        assert!(FIRST_PAGE.contains(&line), "the first page lacks: {line}");
+        assert!(TOP_LEVEL_HELP_TEMPLATE.contains(&line), "the first page lacks: {line}");
     }
 }
 

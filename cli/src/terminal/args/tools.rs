@@ -1,4 +1,4 @@
-//! `profile`, `completions` and `man`.
+//! Arguments and help pages of `profile`, `completions` and `man`.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use clap_complete::Shell;
 
 use crate::base::parse;
 
-/// Commands of `profile`.
+/// Subcommands of `unibusctl profile`.
 #[derive(Debug, Subcommand)]
 pub enum ProfileCommand {
     #[allow(missing_docs)]
@@ -18,7 +18,7 @@ pub enum ProfileCommand {
     /// Selects the profile for later commands
     #[command(before_help = "Examples:\n  unibusctl profile use bob", after_help = "Next: unibusctl whoami")]
     Use {
-        /// The profile
+        /// Name of the profile
         #[arg(value_parser = parse::profile_name)]
         name: String,
     },
@@ -32,14 +32,14 @@ pub enum ProfileCommand {
         #[arg(value_parser = parse::profile_name)]
         name: Option<String>,
     },
-    /// Removes a profile; the identity file stays
+    /// Removes a profile, but does not delete its identity file
     #[command(
         visible_alias = "remove",
         before_help = "Examples:\n  unibusctl profile rm bob",
         after_help = "Next: unibusctl profile list"
     )]
     Rm {
-        /// The profile
+        /// Name of the profile
         #[arg(value_parser = parse::profile_name)]
         name: String,
     },
@@ -84,7 +84,7 @@ pub struct ProfileAddArgs {
     after_help = "Next: open a new shell"
 )]
 pub struct CompletionsArgs {
-    /// The shell
+    /// The shell to generate completions for
     #[arg(value_enum)]
     pub shell: Shell,
 }

@@ -1,4 +1,4 @@
-//! `top` and `support-bundle`.
+//! Arguments and help pages of `top` and `support-bundle`.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `trust`.
+//! Arguments and help pages of `trust`.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use unibus_proto::files::Root;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
-/// Commands of `trust`.
+/// Subcommands of `unibusctl trust`.
 #[derive(Debug, Subcommand)]
 pub enum TrustCommand {
     #[allow(missing_docs)]
@@ -22,16 +22,19 @@ pub enum TrustCommand {
 
 /// Creates the cluster's root of trust, and certifies the users who lack a certificate (admins only)
 ///
-/// The root is the key of a new admin, `recovery`, whose credential bundle you keep offline. Clients that have the root
-/// check users' keys against it, and services also check the creator of each room.
+/// The root of trust is the key of a new admin user named `recovery`. The command writes that user's credential bundle,
+/// which you must keep offline. Clients that know the root use it to verify other users' keys, and services also use it
+/// to verify who created each room.
 ///
-/// `recovery` also becomes a spare admin of new rooms, unless they are private or forward-secret. Whoever has its bundle
-/// can read those rooms, also from backups. --no-spare-admin declines this.
+/// `recovery` also becomes the spare admin: a second admin of every new room that is neither private nor
+/// forward-secret. Anybody who has its bundle can read those rooms, including their backups. To turn this off, pass
+/// --no-spare-admin.
 ///
-/// The command asks before it creates the root, certifies existing users, certifies your rooms whose creators' keys have
-/// ended, and adds the spare admin to your existing rooms. --yes agrees, and so believes the keys and rights that the
-/// nodes report, but certifies only rooms that you have trusted before. Any certified admin can repeat the command,
-/// without the bundle. The exit code is 3 if something is left to do.
+/// The command asks for confirmation before each of four steps: creating the root; certifying the existing users;
+/// certifying those of your rooms whose creator was revoked or has a new key; and adding the spare admin to your
+/// existing rooms. --yes confirms all four, and therefore trusts the keys and rights that the nodes report; however, it
+/// certifies only rooms that you have trusted before. Any certified admin can repeat the command later, without the
+/// root's bundle. The exit code is 3 if further steps are needed.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -42,15 +45,16 @@ pub enum TrustCommand {
     after_help = "Next: unibusctl user invite HANDLE"
 )]
 pub struct TrustInitArgs {
-    /// Create a root that is not added to rooms. This choice lasts until the root is replaced
+    /// Do not make the root a spare admin of rooms. To change this choice later, you must replace the root
     #[arg(long)]
     pub no_spare_admin: bool,
-    /// Replace a lost or leaked root: create another, revoke the earlier one, and remove it from your rooms. All people
-    /// and services then need the new root
+    /// Replace a lost or leaked root: create a new root, revoke the old one, and remove the old one from your rooms.
+    /// You must then give the new root to all people and services
     #[arg(long)]
     pub replace: bool,
-    /// File for the root's bundle; by default recovery.credentials, or new-recovery.credentials with --replace. A bundle
-    /// that an interrupted run has written there is used again. The directory must exist
+    /// Output file for the root's credential bundle; by default recovery.credentials, or new-recovery.credentials with
+    /// --replace. If an interrupted run has already written a bundle there, that bundle is reused. The directory must
+    /// exist
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
     /// Certify only this user, and leave existing rooms as they are. Repeat the option for more users
@@ -58,11 +62,12 @@ pub struct TrustInitArgs {
     pub users: Vec<Handle>,
 }
 
-/// Saves the cluster's root beside your identity file, or prints the root that you have
+/// Saves the cluster's root of trust beside your identity file or, without a fingerprint, prints the saved root
 ///
-/// Get the fingerprint from an admin, never from a node. Invitations, bundles and added devices bring the root with
-/// them. If the root is a spare admin, the command offers to add it to the rooms that you administer, which lets it read
-/// them, with their earlier messages; --yes agrees.
+/// Get the fingerprint from an admin, never from a node. You do not need this command if the root came with your
+/// invitation, credential bundle or added device. If the root is a spare admin, the command offers to add it to the
+/// rooms that you administer; --yes accepts the offer. The spare admin can then read those rooms, including their
+/// earlier messages.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -73,35 +78,37 @@ pub struct TrustInitArgs {
 pub struct TrustRootArgs {
     /// The root's fingerprint, 64 hexadecimal digits
     pub fingerprint: Option<Root>,
-    /// Replace the root that you have, and remove it from the rooms that you administer
+    /// Replace your saved root with this one, and remove the old root from the rooms that you administer
     #[arg(long, requires = "fingerprint")]
     pub replace: bool,
 }
 
-/// Certifies rooms, so that services and agents use them whoever has created them (admins only)
+/// Certifies rooms, so that services and agents accept them no matter who created them (admins only)
 ///
-/// Use it if a room's creator was revoked or has a new key. The command shows each room's creator, the creator's key and,
-/// if you may see them, the members, and asks. A certificate covers only that room, lasts until the root is replaced, and
-/// needs no deployment.
+/// Use this command if a room's creator was revoked or has a new key. The command shows each room's creator, the
+/// creator's key and, if you may see them, the room's members. It then asks for confirmation. Each certificate covers
+/// only one room, and is valid until the root of trust is replaced. Services accept the room without being redeployed.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  unibusctl trust room billing.cards billing.refunds",
     after_help = "Next: unibusctl status"
 )]
 pub struct TrustRoomArgs {
-    /// The rooms
+    /// Names of the rooms to certify
     #[arg(required = true, value_name = "SUBJECT")]
     pub subjects: Vec<Subject>,
 }
 
 /// Prints a trust file that pins your encrypted rooms and the keys of their members
 ///
-/// A device remembers its encrypted rooms in its key store, and refuses a node that later shows another room, another
-/// member key or a plaintext room under the same name. A program that starts with an empty disk remembers nothing, so
-/// it relies on the root (see `trust init`), or on a trust file. Only a trust file tells it of removed members.
+/// A device remembers (pins) its encrypted rooms in its key store. It refuses a node that later presents a different
+/// room, a different member key or a plaintext room under the same name. A program that starts with an empty disk
+/// remembers nothing, so it relies on the root of trust (see `trust init`) or on a trust file. Only a trust file can
+/// tell such a program that a member was removed.
 ///
-/// The file is used if it lies beside the identity file (NAME.trust beside NAME.identity), or if UNIBUS_TRUST_FILE
-/// names it. It holds no secrets, but it lists room names and members. Protect it against changes.
+/// A client uses the trust file if it is beside the identity file (NAME.trust beside NAME.identity), or if
+/// UNIBUS_TRUST_FILE names it. The file holds no secrets, but it lists room names and members. Protect it against
+/// changes.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -114,12 +121,13 @@ pub struct TrustExportArgs {
     /// option for more filters
     #[arg(long, value_name = "FILTER")]
     pub encrypted: Vec<SubjectFilter>,
-    /// Accept rooms of --encrypted that the file does not pin only if this user created them. Repeat the option for more
-    /// users; by default any user may create them
+    /// Accept a room that matches --encrypted and is not pinned in the file only if this user created it. Repeat the
+    /// option for more users; by default any user may create such rooms
     #[arg(long, value_name = "USER", requires = "encrypted")]
     pub creator: Vec<Handle>,
-    /// Ignore the pins of the trust file or bundle in use, and believe the nodes instead. Its rules are kept. Use this
-    /// only after an admin has confirmed the change that contradicts the pins, such as a restore
+    /// Ignore the rooms and member keys that your current trust file or bundle has pinned, and trust what the nodes
+    /// report instead. Rules from --encrypted and --creator are kept. Use this only after an admin has confirmed the
+    /// change that contradicts the pins, such as a restore
     #[arg(long)]
     pub forget_pins: bool,
     /// Write to this file instead of standard output. An existing file is replaced only if it is a trust file
