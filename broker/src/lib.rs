@@ -1,10 +1,11 @@
-//! The program `unibus-node`: the node's core on real sockets, disks and clocks. Imports point down:
+//! The program `unibus-node`, which runs the node's core on real sockets, disks and clocks. Each module imports only
+//! those below it in this list:
 //!
 //! - [`commands`]: the command line;
 //! - [`node`]: a node on the production environment;
-//! - [`api`]: the ports of a node beside the peer port: gRPC, the local socket, metrics;
+//! - [`api`]: all ports except the peer port: gRPC, the local socket, metrics;
 //! - [`cluster`]: QUIC between the nodes;
-//! - [`setup`]: from a list of hosts to a folder for each node, and to everything that a node starts with;
+//! - [`setup`]: writes a folder for each node from a list of hosts, and loads a node's configuration from its folder;
 //! - [`env`](mod@env): the production environment.
 //!
 //! [`service`], [`delivery`] and [`shard`] come from `unibus-broker-core`, which the simulator runs too.

@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-/// The allocator of glibc becomes slower as a node's state grows (docs/reference/performance.md).
+/// The node uses mimalloc, because glibc's allocator becomes slower as a node's state grows
+/// (docs/reference/performance.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

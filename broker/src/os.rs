@@ -45,7 +45,8 @@ mod linux {
         Ok(rustix::fs::fadvise(file, offset, NonZeroU64::new(len), Advice::DontNeed)?)
     }
 
-    /// Keeps the process's memory from core dump handlers, and from debuggers that do not run as root.
+    /// Makes the process undumpable, which hides its memory from core dump handlers and from debuggers that do not run
+    /// as root.
     pub(crate) fn make_undumpable() -> io::Result<()> {
         Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
     }
@@ -73,7 +74,7 @@ mod linux {
         }
     }
 
-    /// Bytes of the largest IP packet that reaches 127.0.0.1.
+    /// Returns the MTU of the loopback interface in bytes.
     pub(crate) fn loopback_mtu() -> Option<u32> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
         socket.connect(socket.local_addr().ok()?).ok()?;
@@ -81,7 +82,7 @@ mod linux {
     }
 }
 
-/// Slower or less informed than on Linux, but as durable.
+/// Fallbacks for systems other than Linux. They are slower or report less, but writes are just as durable.
 #[cfg(not(target_os = "linux"))]
 mod portable {
     use std::fs::File;
@@ -89,7 +90,7 @@ mod portable {
 
     use rustix::time::ClockId;
 
-    /// On macOS, this clock runs while the machine is suspended.
+    /// A clock that never goes back. On macOS, it also runs while the machine is suspended.
     pub(crate) const BOOT_CLOCK: ClockId = ClockId::Monotonic;
     pub(crate) const SUN_PATH_BYTES: usize = 104;
 

@@ -1,8 +1,8 @@
-//! The admin port: `/livez`, `/readyz`, `/metrics` over HTTP; on loopback, or as `remote.rs` has it. The local
-//! socket serves the same pages, for `unibus-node probe`.
+//! The admin port, which serves `/livez`, `/readyz` and `/metrics` over HTTP. It listens on loopback, or on other
+//! addresses with TLS and authentication (`remote.rs`). The local socket serves the same pages for `unibus-node probe`.
 //!
-//! Liveness depends on nothing: it answers from the first second, while the node still waits for others. Readiness
-//! gives the reasons when it fails. `/healthz` is another name for `/readyz`.
+//! `/livez` succeeds as soon as the port is open, even while the node still waits for other nodes. `/readyz` lists the
+//! reasons if the node is not ready. `/healthz` is another name for `/readyz`.
 #![allow(clippy::disallowed_methods)] // Production only: sockets.
 
 use std::future::Future;
@@ -23,27 +23,27 @@ use unibus_proto::v1::ListAttentionResponse;
 
 use super::metrics::{self, Sample};
 use super::remote;
-pub(crate) use super::remote::Guard;
+pub(crate) use super::remote::AdminPortSecurity;
 use crate::env::listen;
 use crate::setup::config::AdminAccess;
 use crate::setup::tls::ClientTls;
 
-/// The source of the admin port's answers about a node.
+/// Supplies the readiness and the metrics that the admin port reports for a node.
 pub trait Probe: Send + Sync + 'static {
-    /// The reasons why the node is not ready; empty when it is.
+    /// Returns the reasons why the node is not ready, or an empty list if it is ready.
     fn not_ready(&self) -> Vec<String>;
-    /// The sample that `/metrics` shows.
+    /// Collects the node's current measurements for `/metrics`.
     fn sample(&self) -> BoxFuture<'_, Sample>;
-    /// The list "Needs attention", whose totals `/metrics` shows.
+    /// Returns the list "Needs attention" of `unibusctl status`, whose totals `/metrics` exports.
     fn attention(&self) -> BoxFuture<'_, ListAttentionResponse> {
         Box::pin(async { ListAttentionResponse::default() })
     }
 }
 
-/// The reason why a node without a probe is not ready.
-pub(crate) const STARTING: &str = "starting: reading the data directory";
+/// The reason that `/readyz` gives while the node is starting and has no [`Probe`] yet.
+pub(crate) const STARTING_REASON: &str = "starting: reading the data directory";
 
-/// The probe of a node, set once it can answer; until then the node is starting.
+/// A shared slot for a node's [`Probe`]. Until the slot is filled, the admin port reports that the node is starting.
 #[derive(Clone, Default)]
 pub struct Probed {
     probe: Arc<OnceLock<Box<dyn Probe>>>,
@@ -51,18 +51,18 @@ pub struct Probed {
 }
 
 impl Probed {
-    /// Sets the probe, after the node has started and checked itself.
+    /// Fills the slot. Call it after the node has started and checked its readiness once. Later calls have no effect.
     pub fn set(&self, probe: impl Probe) {
         drop(self.probe.set(Box::new(probe)));
     }
 
     /// Sets the reason why the node has not started yet.
-    pub(crate) fn wait_for(&self, reason: String) {
+    pub(crate) fn set_waiting_reason(&self, reason: String) {
         *self.waiting_for.write() = Some(reason);
     }
 
     pub(crate) fn not_ready(&self) -> Vec<String> {
-        let starting = || vec![self.waiting_for.read().clone().unwrap_or_else(|| STARTING.into())];
+        let starting = || vec![self.waiting_for.read().clone().unwrap_or_else(|| STARTING_REASON.into())];
         self.probe.get().map_or_else(starting, |probe| probe.not_ready())
     }
 }
@@ -72,7 +72,8 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(listen::tcp(address)?)
 }
 
-/// Serves the port until `stop` resolves: to everybody who reaches it, or over TLS to those who have access.
+/// Serves the admin port until `stop` resolves. With `access`, the port uses TLS and requires those credentials.
+/// Without it, the port serves plain HTTP to any caller.
 pub async fn serve(
     listener: TcpListener,
     probed: Probed,
@@ -82,17 +83,17 @@ pub async fn serve(
     serve_guarded(listener, probed, access.map(|(access, tls)| (watch::channel(access).1, tls)), stop).await
 }
 
-/// Like [`serve`], with credentials that may change.
+/// Like [`serve`], but the required credentials can be replaced while the port is open.
 pub(crate) async fn serve_guarded(
     listener: TcpListener,
     probed: Probed,
-    guard: Option<Guard>,
+    guard: Option<AdminPortSecurity>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     remote::serve(listener, pages(probed), guard, stop).await
 }
 
-/// The pages, without any check of the caller.
+/// Returns the routes of the health and metrics endpoints. They do not authenticate the caller.
 pub(crate) fn pages(probed: Probed) -> Router {
     Router::new()
         .route("/livez", get(|| async { "ok\n" }))

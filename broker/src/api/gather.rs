@@ -1,4 +1,4 @@
-//! Joins small writes to a client, without a timer.
+//! Coalesces small writes to a client connection, without using a timer.
 //!
 //! HTTP/2 flushes as soon as one stream has a frame. When many subscriptions of a connection get a message at the same
 //! moment, that would be one TLS record, one system call and one packet for each of them.
@@ -9,43 +9,44 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Most bytes that are held back: one TLS record.
-const HELD_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of bytes that are buffered, which is the size of one TLS record.
+const BUFFER_BYTES_MAX: usize = 16 << 10;
 
-/// A stream whose flush first lets the tasks run that are ready, for as long as they add bytes.
-pub(super) struct Gathering<S> {
+/// A stream that coalesces small writes. A flush yields to the other ready tasks, and writes the buffer only once they
+/// have stopped adding bytes.
+pub(super) struct CoalescingStream<S> {
     stream: S,
-    held: Vec<u8>,
+    buffered: Vec<u8>,
     /// True if bytes were added since the last attempt to flush.
     has_grown: bool,
 }
 
-impl<S: AsyncWrite + Unpin> Gathering<S> {
+impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
     pub fn new(stream: S) -> Self {
-        Self { stream, held: Vec::new(), has_grown: false }
+        Self { stream, buffered: Vec::new(), has_grown: false }
     }
 
-    fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_write_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.has_grown = false;
-        while !self.held.is_empty() {
-            let written = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.held))?;
+        while !self.buffered.is_empty() {
+            let written = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.buffered))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             // A new vector, so that an idle connection keeps no buffer.
-            self.held = self.held[written..].to_vec();
+            self.buffered = self.buffered[written..].to_vec();
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Gathering<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for CoalescingStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Gathering<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
@@ -56,14 +57,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathering<S> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length: usize = parts.iter().map(|part| part.len()).sum();
-        if self.held.len() + length > HELD_BYTES_MAX {
-            ready!(self.poll_release(cx))?;
+        if self.buffered.len() + length > BUFFER_BYTES_MAX {
+            ready!(self.poll_write_buffered(cx))?;
         }
         // No second write of this size would fit, so it is not worth a copy.
-        if length > HELD_BYTES_MAX / 2 && self.held.is_empty() {
+        if length > BUFFER_BYTES_MAX / 2 && self.buffered.is_empty() {
             return Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
         }
-        parts.iter().for_each(|part| self.held.extend_from_slice(part));
+        parts.iter().for_each(|part| self.buffered.extend_from_slice(part));
         self.has_grown = true;
         Poll::Ready(Ok(length))
     }
@@ -77,12 +78,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathering<S> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        ready!(self.poll_release(cx))?;
+        ready!(self.poll_write_buffered(cx))?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_release(cx))?;
+        ready!(self.poll_write_buffered(cx))?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
@@ -96,7 +97,7 @@ mod tests {
 
     #[tokio::test]
     async fn writes_are_held_until_a_turn_adds_nothing() {
-        let mut gathering = Gathering::new(Vec::new());
+        let mut gathering = CoalescingStream::new(Vec::new());
         for frame in [b"one", b"two"] {
             gathering.write_all(frame).await.expect("written");
             assert!(gathering.flush().now_or_never().is_none());
@@ -104,23 +105,23 @@ mod tests {
         }
         gathering.flush().now_or_never().expect("no further wait").expect("flushed");
         assert_eq!(gathering.stream, b"onetwo");
-        assert_eq!(gathering.held.capacity(), 0);
+        assert_eq!(gathering.buffered.capacity(), 0);
     }
 
     #[tokio::test]
     async fn a_reader_that_stands_still_stops_the_writer() {
         let (near, _far) = duplex(100);
-        let mut gathering = Gathering::new(near);
+        let mut gathering = CoalescingStream::new(near);
         let accepted = (0..100).take_while(|_| gathering.write_all(&[0; 1024]).now_or_never().is_some()).count();
-        assert_eq!(accepted * 1024, HELD_BYTES_MAX);
+        assert_eq!(accepted * 1024, BUFFER_BYTES_MAX);
     }
 
     #[tokio::test]
     async fn a_slow_reader_gets_writes_of_all_sizes_whole_and_in_order() {
-        let sizes = [1, 9_000, 3, 8_192, 8_193, HELD_BYTES_MAX, 5, 70_000, 1_000, 7];
+        let sizes = [1, 9_000, 3, 8_192, 8_193, BUFFER_BYTES_MAX, 5, 70_000, 1_000, 7];
         let writes: Vec<Vec<u8>> = sizes.iter().map(|&size| (size..2 * size).map(|n| n as u8).collect()).collect();
         let (near, mut far) = duplex(777);
-        let mut gathering = Gathering::new(near);
+        let mut gathering = CoalescingStream::new(near);
         let write = async {
             for (number, bytes) in writes.iter().enumerate() {
                 gathering.write_all(bytes).await?;

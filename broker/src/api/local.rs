@@ -1,5 +1,5 @@
-//! The local socket: the whole API, for users who can already do everything on this host: the node's user and root.
-//! It adds the first admin, as there is nobody yet to ask, and serves emergencies and health probes later.
+//! The local Unix socket. It serves the whole API without a sign-in, but only to the node's system user and to root,
+//! who already control this host. It is used to add the first admin, in emergencies, and for health probes.
 #![allow(clippy::disallowed_methods)] // Production only: sockets and tokio's tasks.
 
 use std::fs;
@@ -24,14 +24,16 @@ use crate::env::ProductionEnv;
 use crate::env::listen::SOCKET_NAME;
 use crate::service::Service;
 
-/// The page with the node's name, for `probe`.
-pub(crate) const NAME_PAGE: &str = "/name";
-/// The page that answers once the node has applied the newest feature level that all nodes know, for `dev`.
-pub(crate) const LEVEL_PAGE: &str = "/feature-level";
+/// Path of the HTTP endpoint that returns the node's name. `unibus-node probe` uses it to check that it has reached the
+/// right node.
+pub(crate) const NODE_NAME_PATH: &str = "/name";
+/// Path of the HTTP endpoint that responds once the node has applied the newest feature level that all nodes support.
+/// `unibus-node dev` waits for it.
+pub(crate) const FEATURE_LEVEL_PATH: &str = "/feature-level";
 
-/// Most accepted connections that wait to be served.
-const ACCEPTED_MAX: usize = 16;
-/// Pause after a failed accept, such as one for want of file descriptors.
+/// Maximum number of accepted connections that wait to be served.
+const ACCEPT_QUEUE_MAX: usize = 16;
+/// Pause after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// An open local socket; its file is deleted on drop.
@@ -48,7 +50,8 @@ impl Drop for LocalSocket {
 }
 
 impl LocalSocket {
-    /// Opens the socket in a data directory that this process has locked: an existing socket file is a leftover.
+    /// Opens the socket in `data_dir`. The process must hold that directory's lock, so an existing socket file is stale
+    /// and is replaced.
     pub fn bind(data_dir: &Path) -> io::Result<Self> {
         let path = data_dir.join(SOCKET_NAME);
         match fs::remove_file(&path) {
@@ -60,16 +63,16 @@ impl LocalSocket {
         Ok(Self { listener, path })
     }
 
-    /// Serves until `stop` resolves.
+    /// Serves `router` on the socket until `stop` resolves. Callers other than the node's user and root are refused.
     pub async fn serve(
         self,
         router: Router,
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), tonic::transport::Error> {
-        let (sender, incoming) = mpsc::channel(ACCEPTED_MAX);
+        let (sender, incoming) = mpsc::channel(ACCEPT_QUEUE_MAX);
         let accept = tokio::spawn(async move {
             loop {
-                match self.listener.accept().await.map(|(stream, _)| (check_peer(&stream), stream)) {
+                match self.listener.accept().await.map(|(stream, _)| (check_caller_uid(&stream), stream)) {
                     Ok((Ok(()), stream)) => drop(sender.send(Ok::<_, io::Error>(LocalStream(stream))).await),
                     Ok((Err(why), _)) => tracing::warn!(%why, "local caller refused"),
                     // Out of file descriptors: keep the socket open, as it is needed in emergencies.
@@ -86,15 +89,17 @@ impl LocalSocket {
     }
 }
 
-/// The pages that the local socket serves in addition to those of the admin port.
+/// Returns the HTTP routes that only the local socket serves: [`NODE_NAME_PATH`] and [`FEATURE_LEVEL_PATH`].
 pub(crate) fn pages(name: String, service: Service<ProductionEnv>) -> axum::Router {
     let settle_level = move || async move {
         service.settle_level().await.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.to_string()))
     };
-    axum::Router::new().route(NAME_PAGE, get(move || async move { name })).route(LEVEL_PAGE, get(settle_level))
+    axum::Router::new()
+        .route(NODE_NAME_PATH, get(move || async move { name }))
+        .route(FEATURE_LEVEL_PATH, get(settle_level))
 }
 
-fn check_peer(stream: &UnixStream) -> Result<(), String> {
+fn check_caller_uid(stream: &UnixStream) -> Result<(), String> {
     let uid = stream.peer_cred().map_err(|error| format!("peer credentials: {error}"))?.uid();
     let own = rustix::process::geteuid().as_raw();
     if uid == own || uid == 0 { Ok(()) } else { Err(format!("the caller has uid {uid}, expected {own} or root")) }

@@ -1,4 +1,5 @@
-//! Renders `/metrics`: a sample of the node, taken anew for each scrape. The series are few and their labels fixed.
+//! Renders `/metrics` from a [`Sample`] of the node, which is collected anew for each scrape. There are few series, and
+//! their labels are fixed.
 
 use std::fmt;
 use std::sync::atomic::{AtomicI64, AtomicU64};
@@ -21,41 +22,41 @@ use crate::service::figures::{ConsumerFigures, Figures, RoomFigures};
 pub struct Sample {
     /// The status that the node reports to its clients.
     pub status: NodeStatus,
-    /// Writes of the log since the node started, each with one fsync.
+    /// Number of writes to the write-ahead log since the node started. Each write has one fsync.
     pub wal_rounds_total: u64,
-    /// Bytes written to the log since the node started.
+    /// Bytes written to the write-ahead log since the node started.
     pub wal_bytes_total: u64,
-    /// Clients connected over TLS.
+    /// Number of client connections that are open on the TLS port.
     pub connections: u64,
     /// Counters of client activity.
     pub counted: Counted,
-    /// Certificates and the seconds until each expires; negative when it has expired.
+    /// The name of each certificate and the seconds until it expires, which are negative if it has expired.
     pub certificates: Vec<(String, i64)>,
-    /// Durations of the log's writes, each with its fsync.
+    /// Histogram of the durations of writes to the write-ahead log, including their fsyncs.
     pub fsyncs: Durations,
-    /// Days until the disk is full, as it fills up now; `None` while there is no estimate.
+    /// Estimated days until the disk is full, from the last 24 hours; `None` while there is no estimate.
     pub disk_days_left: Option<f64>,
-    /// The other nodes, as this one hears them.
+    /// The status of each other node, as last seen by this node.
     pub peers: Vec<NodeStatus>,
-    /// Feature level that all nodes of the cluster know.
+    /// The highest feature level that all nodes of the cluster support.
     pub cluster_feature_level: u32,
-    /// Problems that `unibusctl status` lists.
+    /// Number of problems that `unibusctl status` lists.
     pub problems: u64,
-    /// Backlogs of consumers, and watched rooms.
+    /// The backlogs of consumers, and the time since the last message of each room in `metrics.rooms`.
     pub figures: Figures,
-    /// The keys, locks and schedules of each shard.
+    /// The number and size of the keys, locks and schedules in each shard.
     pub state: Vec<(GroupId, ShardState)>,
-    /// Calls that wait for changes of those.
+    /// Number of open calls that watch keys, locks or schedules for changes.
     pub watchers: u64,
 }
 
-/// Silence after which a member counts as getting nothing from a group's leader: heartbeats come several times a
-/// second.
-const SILENT_MS: u64 = 5_000;
+/// A follower counts as silent once its leader has not heard from it for this many milliseconds. Heartbeats are sent
+/// several times a second.
+const FOLLOWER_SILENCE_MS: u64 = 5_000;
 
 type Labels = [(&'static str, String); 1];
-type Floats = Gauge<f64, AtomicU64>;
-type Integers = Gauge<i64, AtomicI64>;
+type FloatGauge = Gauge<f64, AtomicU64>;
+type IntegerGauge = Gauge<i64, AtomicI64>;
 
 /// Renders a sample as OpenMetrics text.
 pub fn render(sample: &Sample) -> Result<String, fmt::Error> {
@@ -66,55 +67,66 @@ pub fn render(sample: &Sample) -> Result<String, fmt::Error> {
 pub fn render_with(sample: &Sample, list: &ListAttentionResponse) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("unibus");
     let status = &sample.status;
-    let build = Family::<Labels, Integers>::default();
+    let build = Family::<Labels, IntegerGauge>::default();
     build.get_or_create(&[("version", status.version.clone())]).set(1);
     registry.register("build_info", "Version of the program", build);
     let ready = "1 when the node is ready: its groups are up to date and its disk takes messages; /readyz says why not";
-    gauge(&mut registry, "ready", ready, i64::from(status.not_ready.is_empty()));
-    gauge(&mut registry, "connections", "Clients connected over TLS", signed(sample.connections));
-    gauge(&mut registry, "subscriptions", "Open subscriptions", signed(status.subscriptions));
-    gauge(&mut registry, "disk_used_bytes", "Bytes of the data directory", signed(status.disk_used_bytes));
-    gauge(&mut registry, "disk_free_bytes", "Bytes that can still be written", signed(status.disk_free_bytes));
+    register_gauge(&mut registry, "ready", ready, i64::from(status.not_ready.is_empty()));
+    register_gauge(&mut registry, "connections", "Clients connected over TLS", clamp_i64(sample.connections));
+    register_gauge(&mut registry, "subscriptions", "Open subscriptions", clamp_i64(status.subscriptions));
+    register_gauge(&mut registry, "disk_used_bytes", "Bytes of the data directory", clamp_i64(status.disk_used_bytes));
+    register_gauge(
+        &mut registry,
+        "disk_free_bytes",
+        "Bytes that can still be written",
+        clamp_i64(status.disk_free_bytes),
+    );
     let full = i64::from(!status.disk_full.is_empty());
-    gauge(&mut registry, "disk_full", "1 when the node takes no new messages because its disk is full", full);
-    seconds(&mut registry, "fsync_seconds", "Duration of the last fsync of the log", status.last_fsync_us, 1e6);
-    seconds(&mut registry, "uptime_seconds", "Time since the process started", status.uptime_ms, 1e3);
-    counter(&mut registry, "wal_rounds", "Writes of the log, each with one fsync", sample.wal_rounds_total);
-    counter(&mut registry, "wal_bytes", "Bytes written to the log", sample.wal_bytes_total);
-    clients(&mut registry, &sample.counted);
-    let certificates = Family::<Labels, Integers>::default();
+    register_gauge(&mut registry, "disk_full", "1 when the node takes no new messages because its disk is full", full);
+    register_seconds(
+        &mut registry,
+        "fsync_seconds",
+        "Duration of the last fsync of the log",
+        status.last_fsync_us,
+        1e6,
+    );
+    register_seconds(&mut registry, "uptime_seconds", "Time since the process started", status.uptime_ms, 1e3);
+    register_counter(&mut registry, "wal_rounds", "Writes of the log, each with one fsync", sample.wal_rounds_total);
+    register_counter(&mut registry, "wal_bytes", "Bytes written to the log", sample.wal_bytes_total);
+    register_clients(&mut registry, &sample.counted);
+    let certificates = Family::<Labels, IntegerGauge>::default();
     for (name, seconds) in &sample.certificates {
         certificates.get_or_create(&[("certificate", name.clone())]).set(*seconds);
     }
     registry.register("certificate_expiry_seconds", "Seconds until a certificate expires", certificates);
     if let Some(days) = sample.disk_days_left {
-        let gauge = Floats::default();
+        let gauge = FloatGauge::default();
         gauge.set(days);
         let help = "Estimated days until the disk is full, from the last 24 hours";
         registry.register("disk_days_left", help, gauge);
     }
     let level = i64::from(status.feature_level);
-    gauge(&mut registry, "feature_level", "Feature level of the program", level);
+    register_gauge(&mut registry, "feature_level", "Feature level of the program", level);
     let level = i64::from(sample.cluster_feature_level);
     let help = "Feature level in use: lower than the program's while some node runs an older one";
-    gauge(&mut registry, "cluster_feature_level", help, level);
-    gauge(&mut registry, "problems", "Problems that unibusctl status lists", signed(sample.problems));
-    attention(&mut registry, list);
-    durations(&mut registry, sample);
-    peers(&mut registry, &sample.peers);
-    consumers(&mut registry, &sample.figures);
-    rooms(&mut registry, &sample.figures);
-    state(&mut registry, sample);
-    groups(&mut registry, status);
+    register_gauge(&mut registry, "cluster_feature_level", help, level);
+    register_gauge(&mut registry, "problems", "Problems that unibusctl status lists", clamp_i64(sample.problems));
+    register_attention(&mut registry, list);
+    register_durations(&mut registry, sample);
+    register_peers(&mut registry, &sample.peers);
+    register_consumers(&mut registry, &sample.figures);
+    register_rooms(&mut registry, &sample.figures);
+    register_state(&mut registry, sample);
+    register_groups(&mut registry, status);
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)
 }
 
-fn attention(registry: &mut Registry, list: &ListAttentionResponse) {
-    let items = Family::<Labels, Integers>::default();
+fn register_attention(registry: &mut Registry, list: &ListAttentionResponse) {
+    let items = Family::<Labels, IntegerGauge>::default();
     for total in &list.totals {
-        items.get_or_create(&[("kind", total.kind.clone())]).set(signed(total.count));
+        items.get_or_create(&[("kind", total.kind.clone())]).set(clamp_i64(total.count));
     }
     registry.register(
         "attention_items",
@@ -122,18 +134,28 @@ fn attention(registry: &mut Registry, list: &ListAttentionResponse) {
         items,
     );
     let help = "Unix time at which the last complete backup began, or 0";
-    gauge(registry, "backup_timestamp_seconds", help, signed(list.backup_ms / 1_000));
+    register_gauge(registry, "backup_timestamp_seconds", help, clamp_i64(list.backup_ms / 1_000));
 }
 
-fn clients(registry: &mut Registry, counted: &Counted) {
-    counter(registry, "published", "Messages stored for clients of this node", counted.published);
-    counter(registry, "deliveries", "Timeline entries handed to clients of this node", counted.delivered);
-    counter(registry, "forwarded", "Log entries sent to the leader on another node", counted.forwarded);
-    counter(registry, "ephemeral_sent", "Ephemeral messages sent by clients of this node", counted.ephemeral_sent);
+fn register_clients(registry: &mut Registry, counted: &Counted) {
+    register_counter(registry, "published", "Messages stored for clients of this node", counted.published);
+    register_counter(registry, "deliveries", "Timeline entries handed to clients of this node", counted.delivered);
+    register_counter(registry, "forwarded", "Log entries sent to the leader on another node", counted.forwarded);
+    register_counter(
+        registry,
+        "ephemeral_sent",
+        "Ephemeral messages sent by clients of this node",
+        counted.ephemeral_sent,
+    );
     let delivered = counted.ephemeral_delivered;
-    counter(registry, "ephemeral_deliveries", "Ephemeral messages handed to clients of this node", delivered);
+    register_counter(registry, "ephemeral_deliveries", "Ephemeral messages handed to clients of this node", delivered);
     let dropped = counted.ephemeral_dropped;
-    counter(registry, "ephemeral_dropped", "Ephemeral messages dropped by a full queue or a broken stream", dropped);
+    register_counter(
+        registry,
+        "ephemeral_dropped",
+        "Ephemeral messages dropped by a full queue or a broken stream",
+        dropped,
+    );
     let sign_ins = Family::<Labels, Counter>::default();
     for (result, count) in [("ok", counted.sign_ins), ("failed", counted.sign_ins_failed)] {
         sign_ins.get_or_create(&[("result", result.into())]).inc_by(count);
@@ -146,14 +168,14 @@ fn clients(registry: &mut Registry, counted: &Counted) {
     registry.register("rejected", "Requests and messages that were refused", rejected);
 }
 
-fn groups(registry: &mut Registry, status: &NodeStatus) {
+fn register_groups(registry: &mut Registry, status: &NodeStatus) {
     let [leader, term, last, committed, applied, snapshot, rooms, silent] =
-        std::array::from_fn(|_| Family::<Labels, Integers>::default());
-    let [stale, ahead] = std::array::from_fn(|_| Family::<Labels, Floats>::default());
+        std::array::from_fn(|_| Family::<Labels, IntegerGauge>::default());
+    let [stale, ahead] = std::array::from_fn(|_| Family::<Labels, FloatGauge>::default());
     for replica in &status.replicas {
         let labels = [("group", GroupId(replica.group).to_string())];
-        let set = |family: &Family<Labels, Integers>, value| {
-            family.get_or_create(&labels).set(signed(value));
+        let set = |family: &Family<Labels, IntegerGauge>, value| {
+            family.get_or_create(&labels).set(clamp_i64(value));
         };
         set(&leader, replica.leader);
         set(&term, replica.term);
@@ -162,9 +184,12 @@ fn groups(registry: &mut Registry, status: &NodeStatus) {
         set(&applied, replica.applied_index);
         set(&snapshot, replica.snapshot_index);
         set(&rooms, replica.rooms);
-        set(&silent, replica.followers.iter().filter(|follower| follower.silent_ms > SILENT_MS).count() as u64);
-        stale.get_or_create(&labels).set(per(replica.stale_ms, 1e3));
-        ahead.get_or_create(&labels).set(per(replica.log_time_ahead_ms, 1e3));
+        set(
+            &silent,
+            replica.followers.iter().filter(|follower| follower.silent_ms > FOLLOWER_SILENCE_MS).count() as u64,
+        );
+        stale.get_or_create(&labels).set(to_seconds(replica.stale_ms, 1e3));
+        ahead.get_or_create(&labels).set(to_seconds(replica.log_time_ahead_ms, 1e3));
     }
     registry.register("group_leader", "Node id of the group's leader, or 0 if this node knows of none", leader);
     registry.register("group_term", "Raft term", term);
@@ -181,7 +206,7 @@ fn groups(registry: &mut Registry, status: &NodeStatus) {
     registry.register("group_log_time_ahead_seconds", help, ahead);
 }
 
-fn durations(registry: &mut Registry, sample: &Sample) {
+fn register_durations(registry: &mut Registry, sample: &Sample) {
     let Counted { commits, deliveries, .. } = &sample.counted;
     let help = "Time until an entry that this node proposed as a leader was committed";
     registry.register("commit_duration_seconds", help, commits.histogram());
@@ -191,36 +216,36 @@ fn durations(registry: &mut Registry, sample: &Sample) {
     registry.register("fsync_duration_seconds", help, sample.fsyncs.histogram());
 }
 
-fn peers(registry: &mut Registry, peers: &[NodeStatus]) {
-    let (reachable, offset) = (Family::<Labels, Integers>::default(), Family::<Labels, Floats>::default());
+fn register_peers(registry: &mut Registry, peers: &[NodeStatus]) {
+    let (reachable, offset) = (Family::<Labels, IntegerGauge>::default(), Family::<Labels, FloatGauge>::default());
     for peer in peers {
         let labels = [("peer", peer.name.clone())];
         reachable.get_or_create(&labels).set(i64::from(peer.reachable));
         if peer.reachable {
             let sign = if peer.clock_offset_ms < 0 { -1.0 } else { 1.0 };
-            offset.get_or_create(&labels).set(sign * per(peer.clock_offset_ms.unsigned_abs(), 1e3));
+            offset.get_or_create(&labels).set(sign * to_seconds(peer.clock_offset_ms.unsigned_abs(), 1e3));
         }
     }
     registry.register("peer_reachable", "1 when the peer is reachable from this node", reachable);
     registry.register("peer_clock_offset_seconds", "Clock of the other node minus that of this one", offset);
 }
 
-fn consumers(registry: &mut Registry, figures: &Figures) {
+fn register_consumers(registry: &mut Registry, figures: &Figures) {
     type Labels = [(&'static str, String); 3];
     let [waiting, unacked, dead, set_aside, missed, missed_at] =
-        std::array::from_fn(|_| Family::<Labels, Integers>::default());
-    let oldest = Family::<Labels, Floats>::default();
+        std::array::from_fn(|_| Family::<Labels, IntegerGauge>::default());
+    let oldest = Family::<Labels, FloatGauge>::default();
     for ConsumerFigures { consumer, oldest_ms } in &figures.consumers {
         let Consumer { subject, user, name, .. } = consumer.clone();
         let labels = [("room", subject), ("user", user), ("consumer", name)];
-        waiting.get_or_create(&labels).set(signed(consumer.undelivered));
+        waiting.get_or_create(&labels).set(clamp_i64(consumer.undelivered));
         unacked.get_or_create(&labels).set(consumer.unacked.into());
         dead.get_or_create(&labels).set(consumer.dead.into());
-        set_aside.get_or_create(&labels).set(signed(consumer.set_aside));
-        missed.get_or_create(&labels).set(signed(consumer.missed));
-        missed_at.get_or_create(&labels).set(signed(consumer.missed_ms / 1_000));
+        set_aside.get_or_create(&labels).set(clamp_i64(consumer.set_aside));
+        missed.get_or_create(&labels).set(clamp_i64(consumer.missed));
+        missed_at.get_or_create(&labels).set(clamp_i64(consumer.missed_ms / 1_000));
         if let Some(oldest_ms) = oldest_ms {
-            oldest.get_or_create(&labels).set(per(*oldest_ms, 1e3));
+            oldest.get_or_create(&labels).set(to_seconds(*oldest_ms, 1e3));
         }
     }
     registry.register("consumer_waiting", "Messages that the consumer has yet to deliver for the first time", waiting);
@@ -233,27 +258,27 @@ fn consumers(registry: &mut Registry, figures: &Figures) {
     registry.register("consumer_oldest_seconds", "Age of the oldest unacknowledged entry", oldest);
 }
 
-fn rooms(registry: &mut Registry, figures: &Figures) {
-    let (silent, selected) = (Family::<Labels, Floats>::default(), Family::<Labels, Integers>::default());
+fn register_rooms(registry: &mut Registry, figures: &Figures) {
+    let (silent, selected) = (Family::<Labels, FloatGauge>::default(), Family::<Labels, IntegerGauge>::default());
     for RoomFigures { subject, silent_ms } in &figures.rooms {
-        silent.get_or_create(&[("room", subject.clone())]).set(per(*silent_ms, 1e3));
+        silent.get_or_create(&[("room", subject.clone())]).set(to_seconds(*silent_ms, 1e3));
     }
     for (filter, rooms) in &figures.filters {
-        selected.get_or_create(&[("filter", filter.to_string())]).set(signed(*rooms));
+        selected.get_or_create(&[("filter", filter.to_string())]).set(clamp_i64(*rooms));
     }
     registry.register("room_silent_seconds", "Time since the last message of a watched room", silent);
     registry.register("watched_rooms", "Rooms that a filter of metrics.rooms selects", selected);
 }
 
-fn state(registry: &mut Registry, sample: &Sample) {
+fn register_state(registry: &mut Registry, sample: &Sample) {
     let [keys, locks, schedules, suspended, bytes, history] =
-        std::array::from_fn(|_| Family::<Labels, Integers>::default());
+        std::array::from_fn(|_| Family::<Labels, IntegerGauge>::default());
     let firings = Family::<Labels, Counter>::default();
     for (shard, state) in &sample.state {
         let labels = [("group", shard.to_string())];
         let size = state.size.unwrap_or_default();
-        let set = |family: &Family<Labels, Integers>, value| {
-            family.get_or_create(&labels).set(signed(value));
+        let set = |family: &Family<Labels, IntegerGauge>, value| {
+            family.get_or_create(&labels).set(clamp_i64(value));
         };
         set(&keys, size.keys);
         set(&locks, size.locks);
@@ -270,38 +295,38 @@ fn state(registry: &mut Registry, sample: &Sample) {
     registry.register("state_bytes", "Size of the shard's keys, locks and schedules", bytes);
     registry.register("state_history_bytes", "Size of the changes that the shard keeps for watchers", history);
     registry.register("state_firings", "Messages that the shard's schedules have published", firings);
-    gauge(
+    register_gauge(
         registry,
         "state_watchers",
         "Calls that wait for changes of keys, locks or schedules",
-        signed(sample.watchers),
+        clamp_i64(sample.watchers),
     );
 }
 
-fn gauge(registry: &mut Registry, name: &str, help: &str, value: i64) {
-    let gauge = Integers::default();
+fn register_gauge(registry: &mut Registry, name: &str, help: &str, value: i64) {
+    let gauge = IntegerGauge::default();
     gauge.set(value);
     registry.register(name, help, gauge);
 }
 
-fn seconds(registry: &mut Registry, name: &str, help: &str, value: u64, per_second: f64) {
-    let gauge = Floats::default();
-    gauge.set(per(value, per_second));
+fn register_seconds(registry: &mut Registry, name: &str, help: &str, value: u64, per_second: f64) {
+    let gauge = FloatGauge::default();
+    gauge.set(to_seconds(value, per_second));
     registry.register(name, help, gauge);
 }
 
 #[allow(clippy::cast_precision_loss)] // Microseconds of centuries are exact enough.
-fn per(value: u64, per_second: f64) -> f64 {
+fn to_seconds(value: u64, per_second: f64) -> f64 {
     value as f64 / per_second
 }
 
-fn counter(registry: &mut Registry, name: &str, help: &str, value: u64) {
+fn register_counter(registry: &mut Registry, name: &str, help: &str, value: u64) {
     let counter = Counter::<u64>::default();
     counter.inc_by(value);
     registry.register(name, help, counter);
 }
 
-fn signed(value: u64) -> i64 {
+fn clamp_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 

@@ -1,4 +1,4 @@
-//! The ports of a node beside the peer port: gRPC over TLS, the local socket, and the admin port with its metrics.
+//! All of a node's ports except the peer port: gRPC over TLS, the local socket, and the admin port with its metrics.
 
 pub mod admin;
 mod gather;

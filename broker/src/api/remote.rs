@@ -1,5 +1,5 @@
-//! The connections of the admin port. For other hosts it speaks TLS with the node's client certificate, and serves callers
-//! that show a token or a certificate of their own.
+//! Accepts connections on the admin port. If the port is open to other hosts, it uses TLS with the certificate of the
+//! node's client port, and callers must present a bearer token or a client certificate.
 #![allow(clippy::disallowed_methods)] // Production only: sockets, tokio's tasks and time.
 
 use std::collections::VecDeque;
@@ -27,23 +27,26 @@ use unibus_proto::signed::sha256;
 use crate::setup::config::AdminAccess;
 use crate::setup::tls::{self, ClientTls};
 
-/// Most connections at a time: one per Prometheus, and some for people.
+/// Maximum number of concurrent connections: enough for one per Prometheus server, and some for operators.
 const CONNECTIONS_MAX: usize = 64;
-/// Time for a connection with its one request.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// The same while all places are taken, so that silent connections do not fail the probes of a healthy node.
-const PATIENCE_WHEN_FULL: Duration = Duration::from_millis(500);
-/// Pause after a failed accept, such as one for want of file descriptors.
+/// Time limit for a connection, which serves a single request.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The shorter time limit of the oldest connection while [`CONNECTIONS_MAX`] are open. It keeps idle connections from
+/// failing the health probes of a healthy node.
+const CONNECTION_TIMEOUT_WHEN_FULL: Duration = Duration::from_millis(500);
+/// Pause after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The credentials that callers must show at the moment, and the certificate of the client port.
-pub(crate) type Guard = (watch::Receiver<AdminAccess>, ClientTls);
+/// The protection of the admin port: the credentials that callers must currently present, and the TLS certificate that
+/// the port shares with the client port.
+pub(crate) type AdminPortSecurity = (watch::Receiver<AdminAccess>, ClientTls);
 
-/// Serves the port until `stop` resolves. New connections get the certificate and the credentials that hold then.
+/// Serves the admin port until `stop` resolves. Each new connection uses the certificate and credentials that are
+/// current when it is accepted.
 pub(super) async fn serve(
     listener: TcpListener,
     router: Router,
-    access: Option<Guard>,
+    access: Option<AdminPortSecurity>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     let router = match &access {
@@ -54,7 +57,7 @@ pub(super) async fn serve(
     let mut stop = pin!(stop);
     loop {
         let accepted = async {
-            make_room(&mut open).await;
+            wait_for_free_slot(&mut open).await;
             listener.accept().await
         };
         let (tcp, _) = tokio::select! {
@@ -73,9 +76,9 @@ pub(super) async fn serve(
             tls::admin_server(&certificate.current(), access.borrow().authorities.as_deref())
         });
         let tls = config.transpose().map_err(io::Error::other)?.map(|config| TlsAcceptor::from(Arc::new(config)));
-        let answered = answer(tls, tcp, router.clone());
+        let answered = serve_one_request(tls, tcp, router.clone());
         let task = tokio::spawn(async move {
-            if !matches!(tokio::time::timeout(PATIENCE, answered).await, Ok(Ok(()))) {
+            if !matches!(tokio::time::timeout(CONNECTION_TIMEOUT, answered).await, Ok(Ok(()))) {
                 tracing::debug!("a connection to the admin port was refused or broke off");
             }
         });
@@ -83,18 +86,18 @@ pub(super) async fn serve(
     }
 }
 
-/// Waits until there is a place for one more connection, and closes the oldest one if need be.
-async fn make_room(open: &mut VecDeque<(Instant, JoinHandle<()>)>) {
+/// Waits until fewer than [`CONNECTIONS_MAX`] connections are open, and closes the oldest connection if necessary.
+async fn wait_for_free_slot(open: &mut VecDeque<(Instant, JoinHandle<()>)>) {
     open.retain(|(_, task)| !task.is_finished());
     if open.len() == CONNECTIONS_MAX
         && let Some((accepted_at, mut oldest)) = open.pop_front()
     {
-        drop(tokio::time::timeout_at(accepted_at + PATIENCE_WHEN_FULL, &mut oldest).await);
+        drop(tokio::time::timeout_at(accepted_at + CONNECTION_TIMEOUT_WHEN_FULL, &mut oldest).await);
         oldest.abort();
     }
 }
 
-async fn answer(tls: Option<TlsAcceptor>, tcp: TcpStream, router: Router) -> io::Result<()> {
+async fn serve_one_request(tls: Option<TlsAcceptor>, tcp: TcpStream, router: Router) -> io::Result<()> {
     let service = TowerToHyperService::new(router);
     let mut http = http1::Builder::new();
     http.keep_alive(false);
@@ -127,8 +130,8 @@ mod tests {
         let mut open: VecDeque<_> =
             (0..CONNECTIONS_MAX).map(|_| (begun, tokio::spawn(std::future::pending()))).collect();
 
-        make_room(&mut open).await;
+        wait_for_free_slot(&mut open).await;
 
-        assert_eq!((open.len(), begun.elapsed()), (CONNECTIONS_MAX - 1, PATIENCE_WHEN_FULL));
+        assert_eq!((open.len(), begun.elapsed()), (CONNECTIONS_MAX - 1, CONNECTION_TIMEOUT_WHEN_FULL));
     }
 }

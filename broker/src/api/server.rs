@@ -1,5 +1,5 @@
-//! The client port: gRPC over TLS 1.3. Any host can connect to it, so it sets every limit that tonic and hyper leave
-//! open.
+//! The client port: gRPC over TLS 1.3. Any host can connect to this port, so the module sets every limit that tonic and
+//! hyper leave unbounded by default.
 #![allow(clippy::disallowed_methods)] // Production only: sockets, tokio's tasks and time.
 
 use std::future::Future;
@@ -21,56 +21,60 @@ use tonic::transport::server::{Connected, Router, Server};
 use unibus_proto::limits::{CONNECTIONS_PER_USER_MAX, STREAMS_PER_CONNECTION_MAX};
 
 use super::connection::{Connection, Connections, NOT_SIGNED_IN_MAX};
-use super::gather::Gathering;
-use super::yielding::Yielding;
+use super::gather::CoalescingStream;
+use super::yielding::YieldingReader;
 use crate::env::{descriptors, listen};
 use crate::setup::tls::ClientTls;
 
 const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
-/// A ping may queue behind a download: a full socket buffer of 4 MiB takes 34 s at 1 Mbit/s.
-const KEEPALIVE_PATIENCE: Duration = Duration::from_secs(40);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// Time limit for the reply to a keepalive ping. The ping may queue behind a download: a full socket buffer of 4 MiB
+/// takes 34 s at 1 Mbit/s.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(3600);
-/// Time for which streams may go on after that age, to end by themselves; SDKs resume on a new connection.
+/// Time that open streams get to finish after their connection has reached [`CONNECTION_AGE_MAX`]. The SDKs resume on a
+/// new connection.
 const CONNECTION_AGE_GRACE: Duration = Duration::from_secs(60);
 const PENDING_RESETS_MAX: usize = 20;
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(5);
-/// Most concurrent handshakes, as each costs a signature. Far more than one source may have open, so that a source
-/// whose connections stay silent holds up nobody else.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent TLS handshakes, each of which costs a signature. The limit is far above the number of
+/// connections that one address may open, so that an address with stalled handshakes does not block others.
 const HANDSHAKES_MAX: usize = 4 * NOT_SIGNED_IN_MAX;
-/// Time limit for the sign-in on a new connection. HTTP/2 itself has none, not even for its preface.
-const SIGN_IN_PATIENCE: Duration = Duration::from_secs(15);
-/// Lets a publish stream carry 110 Mbit/s over a round trip of 300 ms.
+/// Time within which a client must sign in on a new connection. HTTP/2 has no such limit, not even for its preface.
+const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(15);
+/// HTTP/2 flow-control window of one stream. It lets a publish stream carry 110 Mbit/s over a round trip of 300 ms.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Pause after a failed accept, such as one for want of file descriptors.
+/// Pause after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Time limits of a connection.
+/// Time limits of a client connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Lifetimes {
-    /// Time until a user must have signed in on it.
+    /// Time within which a user must sign in on a new connection, or else the connection is closed.
     pub sign_in: Duration,
-    /// Time until it is closed, whatever is still open on it.
+    /// Maximum lifetime of a connection. It is then closed even if it has open streams.
     pub whole: Duration,
 }
 
 impl Default for Lifetimes {
     fn default() -> Self {
-        Self { sign_in: SIGN_IN_PATIENCE, whole: CONNECTION_AGE_MAX + CONNECTION_AGE_GRACE }
+        Self { sign_in: SIGN_IN_TIMEOUT, whole: CONNECTION_AGE_MAX + CONNECTION_AGE_GRACE }
     }
 }
 
-/// Sets all limits of HTTP/2, the same on each listener. Every stream that HTTP/2 announces is served: the gate
-/// refuses requests beyond a lower limit, with the reason, so that a client that keeps to the announced limits never
-/// waits for a stream without knowing why. `ClientStream` enforces the grace after the greatest age: tonic 0.14.9
-/// would send no GOAWAY, and only cut off at its end.
+/// Returns a server builder with the HTTP/2 limits that all of the node's gRPC listeners share.
+///
+/// The server accepts as many streams as HTTP/2 announces. Requests beyond a lower limit are refused later with a
+/// reason, so a client never waits for a stream without knowing why. `ClientStream` enforces the grace period after the
+/// maximum connection age, because tonic 0.14.9 would send no GOAWAY and would only close the connection when the
+/// period ends.
 pub fn limited() -> Server {
     Server::builder()
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .http2_max_header_list_size(HEADER_LIST_BYTES_MAX)
-        .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
-        .http2_keepalive_timeout(Some(KEEPALIVE_PATIENCE))
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .max_connection_age(CONNECTION_AGE_MAX)
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
         .http2_max_local_error_reset_streams(Some(PENDING_RESETS_MAX))
@@ -79,7 +83,7 @@ pub fn limited() -> Server {
         .tcp_nodelay(true)
 }
 
-/// An open client port.
+/// The bound TCP port on which a node accepts gRPC clients over TLS.
 pub struct ClientPort {
     listener: TcpListener,
     tls: ClientTls,
@@ -115,17 +119,17 @@ impl ClientPort {
         self.listener.local_addr()
     }
 
-    /// The certificate of the port.
+    /// Returns a handle to the port's TLS configuration, through which its certificate can be replaced.
     pub fn tls(&self) -> ClientTls {
         self.tls.clone()
     }
 
-    /// The counter of open connections.
+    /// Returns a handle that reports the number of open client connections.
     pub fn connections(&self) -> ConnectionCount {
         ConnectionCount(self.connections.clone())
     }
 
-    /// Serves until `stop` resolves, then lets open requests end.
+    /// Serves `router` until `stop` resolves, and then waits for the open requests to finish.
     pub async fn serve(
         self,
         router: Router,
@@ -159,7 +163,7 @@ impl ClientPort {
             };
             let (acceptor, sender, lifetimes) = (self.tls.current(), sender.clone(), self.lifetimes);
             tokio::spawn(async move {
-                let tls = shake(acceptor, tcp, address).await;
+                let tls = tls_handshake(acceptor, tcp, address).await;
                 let stream = tls.map(|tls| ClientStream::new(tls, connection, lifetimes));
                 drop(handshake);
                 if let Some(stream) = stream {
@@ -170,9 +174,9 @@ impl ClientPort {
     }
 }
 
-async fn shake(acceptor: TlsAcceptor, tcp: TcpStream, address: SocketAddr) -> Option<TlsStream<TcpStream>> {
+async fn tls_handshake(acceptor: TlsAcceptor, tcp: TcpStream, address: SocketAddr) -> Option<TlsStream<TcpStream>> {
     drop(tcp.set_nodelay(true));
-    match tokio::time::timeout(HANDSHAKE_PATIENCE, acceptor.accept(tcp)).await {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
         Ok(Ok(tls)) if tls.get_ref().1.alpn_protocol() == Some(b"h2") => Some(tls),
         Ok(Ok(_)) => {
             tracing::debug!(%address, "client refused: it did not ask for HTTP/2");
@@ -183,31 +187,32 @@ async fn shake(acceptor: TlsAcceptor, tcp: TcpStream, address: SocketAddr) -> Op
             None
         }
         Err(_) => {
-            tracing::debug!(%address, "client refused: TLS handshake took longer than {HANDSHAKE_PATIENCE:?}");
+            tracing::debug!(%address, "client refused: TLS handshake took longer than {HANDSHAKE_TIMEOUT:?}");
             None
         }
     }
 }
 
-/// Counts the connected clients.
+/// A handle that reports the number of open connections on the client port.
 #[derive(Clone)]
 pub struct ConnectionCount(Arc<Connections>);
 
 impl ConnectionCount {
-    /// Current number of connections.
+    /// Returns the number of connections that are open now.
     pub fn open(&self) -> usize {
         self.0.count()
     }
 }
 
-/// A client's connection; counted while it is open, closed when its time is over.
+/// A client's TLS connection. It counts towards the connection limits while it is open, and fails with a timeout when
+/// it exceeds its [`Lifetimes`].
 struct ClientStream {
-    tls: Gathering<TlsStream<TcpStream>>,
+    tls: CoalescingStream<TlsStream<TcpStream>>,
     connection: Connection,
-    ends: Instant,
-    is_bounded: bool,
+    closes_at: Instant,
+    has_passed_sign_in: bool,
     timer: Pin<Box<Sleep>>,
-    yielding: Yielding,
+    yielding: YieldingReader,
 }
 
 impl ClientStream {
@@ -215,23 +220,24 @@ impl ClientStream {
         let now = Instant::now();
         let timer = Box::pin(tokio::time::sleep_until(now + lifetimes.sign_in));
         Self {
-            tls: Gathering::new(tls),
+            tls: CoalescingStream::new(tls),
             connection,
-            ends: now + lifetimes.whole,
-            is_bounded: false,
+            closes_at: now + lifetimes.whole,
+            has_passed_sign_in: false,
             timer,
-            yielding: Yielding::default(),
+            yielding: YieldingReader::default(),
         }
     }
 
-    /// Checked at each read and write, so that a client that does not read is closed too.
-    fn check_time(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+    /// Fails if the connection has exceeded its sign-in deadline or its lifetime. It is called on every read and write,
+    /// so that a client that never reads is disconnected too.
+    fn check_deadlines(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while self.timer.as_mut().poll(cx).is_ready() {
-            if self.is_bounded || !self.connection.is_signed_in() {
+            if self.has_passed_sign_in || !self.connection.is_signed_in() {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            self.is_bounded = true;
-            self.timer.as_mut().reset(self.ends);
+            self.has_passed_sign_in = true;
+            self.timer.as_mut().reset(self.closes_at);
         }
         Ok(())
     }
@@ -248,7 +254,7 @@ impl Connected for ClientStream {
 impl AsyncRead for ClientStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.check_time(cx)?;
+        this.check_deadlines(cx)?;
         let tls = Pin::new(&mut this.tls);
         if this.connection.is_signed_in() {
             tls.poll_read(cx, buffer)
@@ -261,7 +267,7 @@ impl AsyncRead for ClientStream {
 impl AsyncWrite for ClientStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        this.check_time(cx)?;
+        this.check_deadlines(cx)?;
         Pin::new(&mut this.tls).poll_write(cx, bytes)
     }
 
@@ -271,7 +277,7 @@ impl AsyncWrite for ClientStream {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        this.check_time(cx)?;
+        this.check_deadlines(cx)?;
         Pin::new(&mut this.tls).poll_write_vectored(cx, parts)
     }
 
@@ -281,7 +287,7 @@ impl AsyncWrite for ClientStream {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.check_time(cx)?;
+        this.check_deadlines(cx)?;
         Pin::new(&mut this.tls).poll_flush(cx)
     }
 

@@ -11,17 +11,17 @@ use std::task::{Context, Poll, ready};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// Bytes after which the reader yields: a usual request to sign in, or 60 pings.
-const TURN_BYTES: usize = 1 << 10;
+/// Number of bytes after which the reader yields to other tasks: one typical sign-in request, or 60 pings.
+const YIELD_AFTER_BYTES: usize = 1 << 10;
 
-/// The state of a reader that lets the other tasks run after every [`TURN_BYTES`].
+/// The state of a reader that lets the other tasks run after every [`YIELD_AFTER_BYTES`].
 #[derive(Default)]
-pub(super) struct Yielding {
+pub(super) struct YieldingReader {
     bytes_read: usize,
     pause: Option<BoxFuture<'static, ()>>,
 }
 
-impl Yielding {
+impl YieldingReader {
     /// Reads from `stream`, as [`AsyncRead::poll_read`] does.
     pub fn poll_read(
         &mut self,
@@ -34,14 +34,14 @@ impl Yielding {
             *self = Self::default();
         }
 
-        let limit = buffer.remaining().min(TURN_BYTES - self.bytes_read);
+        let limit = buffer.remaining().min(YIELD_AFTER_BYTES - self.bytes_read);
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(limit));
         ready!(stream.poll_read(context, &mut part))?;
         let length = part.filled().len();
         buffer.advance(length);
 
         self.bytes_read += length;
-        if self.bytes_read == TURN_BYTES {
+        if self.bytes_read == YIELD_AFTER_BYTES {
             self.pause = Some(Box::pin(tokio::task::yield_now()));
         }
         Poll::Ready(Ok(()))
@@ -56,12 +56,12 @@ mod tests {
 
     #[tokio::test]
     async fn all_bytes_arrive_with_a_pause_after_each_turn() {
-        let sent: Vec<u8> = (0..=250).cycle().take(2 * TURN_BYTES + 10).collect();
+        let sent: Vec<u8> = (0..=250).cycle().take(2 * YIELD_AFTER_BYTES + 10).collect();
         let mut stream = sent.as_slice();
-        let mut space = [0; 4 * TURN_BYTES];
+        let mut space = [0; 4 * YIELD_AFTER_BYTES];
         let mut buffer = ReadBuf::new(&mut space);
         let mut context = Context::from_waker(Waker::noop());
-        let mut reader = Yielding::default();
+        let mut reader = YieldingReader::default();
 
         let paused = [(); 5].map(|()| reader.poll_read(Pin::new(&mut stream), &mut context, &mut buffer).is_pending());
 

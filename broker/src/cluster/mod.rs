@@ -1,4 +1,4 @@
-//! The nodes of a cluster: how they form it, who is a member, and the streams between them.
+//! Cluster formation, membership, and the streams between the nodes.
 
 pub mod peer;
 

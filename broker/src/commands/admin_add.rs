@@ -1,5 +1,5 @@
-//! `unibus-node admin add`: adds the first admin of a cluster, through the local socket of one of its nodes. `dev`
-//! uses the same way for its admin, and for the status of its nodes.
+//! `unibus-node admin add`: adds the first admin of a cluster, through the local socket of one of its nodes. `dev` also
+//! uses these functions, to add its admin and to get the status of its nodes.
 #![allow(clippy::disallowed_methods)] // A tool for operators: sockets and time.
 
 use std::io;
@@ -27,8 +27,8 @@ use crate::env::listen::SOCKET_NAME;
 use crate::setup::bundle;
 use crate::setup::config::{self, NodeFile};
 
-const PATIENCE: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Runs `admin add`.
 pub async fn run(args: &AdminAdd) -> Result<(), String> {
@@ -78,7 +78,9 @@ pub(crate) async fn find(socket: &Path, handle: &Handle) -> Result<Option<User>,
         match client.get_user(GetUserRequest { handle: handle.to_string() }).await {
             Ok(answer) => return Ok(answer.into_inner().user),
             Err(status) if status.code() == tonic::Code::NotFound => return Ok(None),
-            Err(status) if may_pass(&status) && begun.elapsed() < PATIENCE => tokio::time::sleep(PAUSE).await,
+            Err(status) if is_transient(&status) && begun.elapsed() < RETRY_TIMEOUT => {
+                tokio::time::sleep(RETRY_PAUSE).await
+            }
             Err(status) => {
                 return Err(format!("look up user {handle} through {}: {}", socket.display(), status.message()));
             }
@@ -86,7 +88,8 @@ pub(crate) async fn find(socket: &Path, handle: &Handle) -> Result<Option<User>,
     }
 }
 
-/// Adds an admin through a node's local socket. `devices` may be left to the first sign-in.
+/// Adds an admin through a node's local socket. `devices` holds the signed device list and device bundles; without it,
+/// the admin's first sign-in registers them.
 pub(crate) async fn add(
     socket: &Path,
     card: &PublicCard,
@@ -109,17 +112,19 @@ pub(crate) async fn add(
     loop {
         match client.add_user(request.clone()).await {
             Ok(answer) => return Ok(answer.into_inner()),
-            Err(status) if may_pass(&status) && begun.elapsed() < PATIENCE => tokio::time::sleep(PAUSE).await,
+            Err(status) if is_transient(&status) && begun.elapsed() < RETRY_TIMEOUT => {
+                tokio::time::sleep(RETRY_PAUSE).await
+            }
             Err(status) => {
                 let (socket, why) = (socket.display(), status.message());
-                let hint = if may_pass(&status) { "; a new cluster forms once all its nodes run" } else { "" };
+                let hint = if is_transient(&status) { "; a new cluster forms once all its nodes run" } else { "" };
                 return Err(format!("add admin {} through {socket}: {why}{hint}", card.handle));
             }
         }
     }
 }
 
-/// The status of the cluster, from the node behind a local socket.
+/// Fetches the cluster's status from the node that listens on the local `socket`.
 ///
 /// # Errors
 /// The reason why the node did not answer.
@@ -128,13 +133,13 @@ pub async fn status(socket: &Path) -> Result<GetStatusResponse, String> {
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
 }
 
-/// Returns true if a retry may help: an election may be under way, or the answer was lost. The request id makes it
-/// safe.
-fn may_pass(status: &Status) -> bool {
+/// Returns true if a retry may succeed, because an election may be under way or the response was lost. The request id
+/// makes the retry safe.
+fn is_transient(status: &Status) -> bool {
     matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Unknown | tonic::Code::DeadlineExceeded)
 }
 
-/// Explains why the socket cannot be opened.
+/// Checks that the local socket can be opened. The error says why not, and what to do.
 fn check_socket(socket: &Path) -> Result<(), String> {
     let remedy = match std::os::unix::net::UnixStream::connect(socket) {
         Ok(_) => return Ok(()),
@@ -151,11 +156,11 @@ fn check_socket(socket: &Path) -> Result<(), String> {
     Err(format!("local socket {}: cannot be opened; {remedy}", socket.display()))
 }
 
-/// A channel to the API behind a local socket, connected on first use.
+/// Returns a gRPC channel to a node's local socket, which connects on first use.
 pub fn channel(socket: &Path) -> Channel {
     let socket = socket.to_owned();
     // The name is never resolved: the connector opens the socket.
-    let endpoint = Endpoint::from_static("http://local").timeout(PATIENCE);
+    let endpoint = Endpoint::from_static("http://local").timeout(RETRY_TIMEOUT);
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
         let socket = socket.clone();
         async move { UnixStream::connect(socket).await.map(TokioIo::new) }

@@ -12,11 +12,11 @@ use unibus_proto::version::VERSION;
 use crate::setup::config::Override;
 use crate::setup::plan::{Host, Renewal};
 
-/// A node of a unibus cluster.
+/// Sets up, checks and runs the nodes of a unibus cluster.
 #[derive(Debug, Parser)]
 #[command(name = "unibus-node", version = VERSION, arg_required_else_help = true, after_help = EXAMPLES)]
 pub struct Cli {
-    /// The command.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -59,7 +59,7 @@ pub enum Command {
     CheckConfig(CheckConfig),
     /// Check whether this machine's disk, clock, limits, memory and network are good enough for a node
     CheckHost(CheckHost),
-    /// Run a node. Started as root, it continues as the system user that owns the node's keys
+    /// Run a node. If started as root, the process switches to the system user that owns the node's keys
     #[command(args = arguments::<BundleOptions>(), args = arguments::<RunOptions>())]
     Run(Run),
     /// Query the liveness, readiness or metrics of the node on this host
@@ -123,7 +123,11 @@ pub enum Admin {
 pub struct AdminAdd {
     /// Configuration file (node.toml) of the node on this host
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
-    #[arg(required = false, required_unless_present = "bundle", default_value_if("bundle", IsPresent, IN_BUNDLE))]
+    #[arg(
+        required = false,
+        required_unless_present = "bundle",
+        default_value_if("bundle", IsPresent, BUNDLE_CONFIG_PLACEHOLDER)
+    )]
     pub config: PathBuf,
     /// The admin's public key file, written by `unibusctl identity new`
     #[arg(long, value_name = "FILE")]
@@ -145,7 +149,7 @@ pub struct Dev {
     pub nodes: u8,
 }
 
-/// Arguments that `dev` has and `demo` does not.
+/// Options that only `dev` has, and `demo` lacks.
 #[derive(Debug, Default, Args)]
 pub(super) struct DevOptions {
     /// Number of shards of a new cluster [default: 8]
@@ -159,26 +163,29 @@ pub(super) struct DevOptions {
     /// answer each with one line of JSON when it is done. Shut the cluster down when standard input ends
     #[arg(long, requires = "json")]
     pub control: bool,
-    /// Give the cluster a root of trust with a spare admin, unless the admin has one. This runs `unibusctl trust init
-    /// --yes`, which writes recovery.credentials into the cluster's directory
+    /// Also set up a root of trust with a spare admin, unless the admin already has a root. This runs `unibusctl trust
+    /// init --yes`, which writes recovery.credentials into the cluster's directory
     #[arg(long)]
     pub root: bool,
 }
 
-/// The arguments of `T`, without a position in the help text, so that they follow a command's own.
+/// Returns the arguments that `T` defines, to be added to a command. They have no display order, so the help page lists
+/// them after the command's own arguments.
 fn arguments<T: Args>() -> Vec<clap::Arg> {
     let command = T::augment_args(clap::Command::new("options").next_display_order(None));
     command.get_arguments().cloned().collect()
 }
 
-/// Stands for the path of `node.toml` until the node of the bundle is chosen.
-const IN_BUNDLE: &str = "-";
+/// Placeholder for the path of `node.toml` when `--bundle` is given. It is replaced once the node has been chosen from
+/// the bundle.
+const BUNDLE_CONFIG_PLACEHOLDER: &str = "-";
 
-/// The alternative to the path of `node.toml`.
+/// Options that take a node's configuration from a node bundle instead of a `node.toml`.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Bundle")]
 pub(super) struct BundleOptions {
-    /// Node bundle from `unibus-node plan --bundle`, to use instead of a folder with node.toml
+    /// Read the node's configuration and keys from this node bundle, written by `unibus-node plan --bundle`, instead of
+    /// a folder with node.toml
     #[arg(long, value_name = "FILE", env = "UNIBUS_NODE_BUNDLE", hide_env_values = true)]
     pub bundle: Option<PathBuf>,
     /// Name of this node in the bundle [default: the bundle's only node, or else the host name]
@@ -186,30 +193,31 @@ pub(super) struct BundleOptions {
     pub name: Option<String>,
 }
 
-/// Arguments that `run` has for a bundle.
+/// Options of `run` that apply only with `--bundle`.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Bundle")]
 pub(super) struct RunOptions {
     /// Allow nodes with blank data directories to form a new, empty cluster until this time, such as
-    /// 2030-01-31T12:00:00Z, at most a day ahead. Set it for the first start only. A time in the past allows nothing
+    /// 2030-01-31T12:00:00Z. The time may be at most a day ahead. Set it only for the cluster's first start; once the
+    /// time has passed, the option has no effect
     #[arg(long, value_name = "TIME", env = "UNIBUS_NODE_FORM_UNTIL", requires = "bundle")]
     pub form_until: Option<String>,
 }
 
-/// Arguments that `plan` has for a bundle.
+/// Options of `plan` for writing a node bundle.
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Bundle")]
 pub(super) struct PlanOptions {
-    /// Also write the nodes' settings, keys and certificates into this one secret file, for `unibus-node run --bundle`.
-    /// It never contains the keys of the certificate authorities
+    /// Also write a node bundle: one secret file with the nodes' settings, keys and certificates, for `unibus-node run
+    /// --bundle`. The bundle never contains the keys of the certificate authorities
     #[arg(long, value_name = "FILE", conflicts_with = "send")]
     pub bundle: Option<PathBuf>,
     /// Public key file of the first admin, written by `unibusctl identity new`. The nodes add this admin when they form
     /// the cluster
     #[arg(long, value_name = "FILE", requires = "bundle")]
     pub admin: Option<PathBuf>,
-    /// Total number of spare identities per node, including used ones. A node uses one each time it loses its disk
-    /// [default: the number from the last run, or 3]
+    /// Total number of spare identities per node, including used ones. Each time a node loses its disk, it uses up one
+    /// spare to rejoin the cluster [default: the number from the last run, or 3]
     #[arg(long, value_name = "N", requires = "bundle")]
     pub spares: Option<u8>,
     /// Put only this node's secrets into the bundle
@@ -217,16 +225,17 @@ pub(super) struct PlanOptions {
     pub only: Option<String>,
 }
 
-/// Arguments that `restore` has for a bundle.
+/// Options of `restore` for a cluster that runs from a node bundle.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Bundle")]
 pub(super) struct RestoreOptions {
-    /// With --hosts: also write the node bundle of the restored cluster to this file. With --fill: that bundle. The
-    /// environment variable applies only to --fill
+    /// With --hosts: also write the node bundle of the restored cluster to this file. With --fill: read that bundle
+    /// from this file. The environment variable applies only to --fill
     #[arg(long, value_name = "FILE", env = "UNIBUS_NODE_BUNDLE", hide_env_values = true)]
     pub bundle: Option<PathBuf>,
-    /// The second step, on each node's host: fill the node's blank data directory. BACKUP is then a tar archive of the
-    /// data that the first step wrote for this node, or `-` for standard input. Never use the same data twice
+    /// Run the second step of a restore with a bundle, on each node's host: unpack the node's restored data into its
+    /// blank data directory. BACKUP is then a tar archive of the data that the first step (--hosts) wrote for this
+    /// node, or `-` for standard input. Never use the same data twice
     #[arg(long, requires = "bundle", conflicts_with_all = ["hosts", "out", "ca", "at", "revisions_from", "dry_run"])]
     pub fill: bool,
     /// With --fill: name of this node in the bundle [default: the bundle's only node, or else the host name]
@@ -275,13 +284,13 @@ pub struct PlanArgs {
 }
 
 impl PlanArgs {
-    /// The host to add, if `--add` is given.
+    /// Returns the host that `--add` and `--host` describe; `None` without `--add`.
     pub fn new_host(&self) -> Option<Host> {
         Some(self.place.host(self.add.as_deref()?, self.host.as_deref()?))
     }
 }
 
-/// Ports and data directory of a new node.
+/// Options that set a new node's peer address, ports and data directory.
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 #[command(next_help_heading = "New node")]
 pub struct HostPlace {
@@ -304,7 +313,8 @@ pub struct HostPlace {
 }
 
 impl HostPlace {
-    /// The host, with defaults for options that are not given.
+    /// Builds the entry of the node `name` at the address `host` from these options, with defaults for those that were
+    /// not given.
     pub fn host(&self, name: &str, host: &str) -> Host {
         let plain = Host::new(name, host);
         Host {
@@ -348,31 +358,31 @@ pub struct Join {
     pub place: HostPlace,
 }
 
-/// Arguments of `admit`. It reads the host's application from standard input, and writes the admission to standard
-/// output.
+/// Arguments of the hidden command `admit`, which `unibusctl` runs to change the plan. The command reads a host's
+/// `NodeApplication` from standard input, and writes the `NodeAdmission` to standard output.
 #[derive(Debug, Args)]
 pub struct Admit {
-    /// The plan's folder
+    /// The folder written by `unibus-node plan`
     #[arg(long)]
     pub plan: PathBuf,
-    /// The node's name [default: the next free one]
+    /// Name of the new node [default: the next free name]
     #[arg(long)]
     pub name: Option<String>,
-    /// The node that the new one replaces
+    /// Name of the existing node that the new node replaces
     #[arg(long, value_name = "NAME")]
     pub replaces: Option<String>,
     /// Issue new certificates for the existing node with this name
     #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "replaces"])]
     pub renew: Option<String>,
-    /// Admit nothing, and record the new addresses of an existing node
+    /// Instead of admitting a node, record the new peer and client addresses of the existing node NAME in the plan
     #[arg(long, num_args = 3, value_names = ["NAME", "PEER", "CLIENT"], conflicts_with_all = ["name", "renew"])]
     pub moved: Vec<String>,
 }
 
-/// Arguments that `admit` has for a cluster with spares.
+/// Options of `admit` for a cluster in which nodes have rejoined under spare identities.
 #[derive(Debug, Args)]
 pub(super) struct AdmitOptions {
-    /// The id of a spare under which a node runs
+    /// Id of a spare identity that a node currently uses; may be repeated
     #[arg(long, value_name = "ID")]
     pub healed: Vec<u64>,
 }
@@ -381,7 +391,11 @@ pub(super) struct AdmitOptions {
 #[derive(Debug, Args)]
 pub struct CheckConfig {
     /// The node's configuration file (node.toml)
-    #[arg(required = false, required_unless_present = "bundle", default_value_if("bundle", IsPresent, IN_BUNDLE))]
+    #[arg(
+        required = false,
+        required_unless_present = "bundle",
+        default_value_if("bundle", IsPresent, BUNDLE_CONFIG_PLACEHOLDER)
+    )]
     pub config: PathBuf,
 }
 
@@ -400,11 +414,15 @@ pub struct Probe {
     pub what: Question,
     /// Configuration file (node.toml) of the node on this host
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
-    #[arg(required = false, required_unless_present = "bundle", default_value_if("bundle", IsPresent, IN_BUNDLE))]
+    #[arg(
+        required = false,
+        required_unless_present = "bundle",
+        default_value_if("bundle", IsPresent, BUNDLE_CONFIG_PLACEHOLDER)
+    )]
     pub config: PathBuf,
 }
 
-/// The pages of the admin port.
+/// The endpoints of a node's admin port that `probe` can query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Question {
     /// Check that the node process is running and responds
@@ -416,7 +434,7 @@ pub enum Question {
 }
 
 impl Question {
-    /// The path of the page.
+    /// Returns the endpoint's HTTP path, such as `/readyz`.
     pub fn path(self) -> &'static str {
         match self {
             Self::Livez => "/livez",
@@ -467,7 +485,11 @@ Examples:
 pub struct Recover {
     /// Configuration file (node.toml) of the node on this host
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
-    #[arg(required = false, required_unless_present = "bundle", default_value_if("bundle", IsPresent, IN_BUNDLE))]
+    #[arg(
+        required = false,
+        required_unless_present = "bundle",
+        default_value_if("bundle", IsPresent, BUNDLE_CONFIG_PLACEHOLDER)
+    )]
     pub config: PathBuf,
     /// Carry out the recovery: confirm that all other nodes are lost forever, and remove them from the cluster
     /// permanently. Without this option, the command only reports what it would do
@@ -507,8 +529,8 @@ pub struct Restore {
     /// [default: the newest]
     #[arg(long, value_name = "NAME")]
     pub at: Option<String>,
-    /// Continue revisions and fencing tokens above this number. Needed only if the lost cluster's clocks were ahead of
-    /// this machine's: pass the highest token or revision that any program has seen
+    /// Start new revisions and fencing tokens above this number. You need this only if the lost cluster's clocks were
+    /// ahead of this machine's clock. Pass the highest token or revision that any program has seen
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(..1 << 53))]
     pub revisions_from: Option<u64>,
     /// Show when the backup was taken and what it contains, without restoring it
@@ -521,7 +543,11 @@ pub struct Restore {
 pub struct Run {
     /// The node's configuration file (node.toml)
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
-    #[arg(required = false, required_unless_present = "bundle", default_value_if("bundle", IsPresent, IN_BUNDLE))]
+    #[arg(
+        required = false,
+        required_unless_present = "bundle",
+        default_value_if("bundle", IsPresent, BUNDLE_CONFIG_PLACEHOLDER)
+    )]
     pub config: PathBuf,
     /// Directory in which the node stores its data
     #[arg(long)]
@@ -542,13 +568,13 @@ pub struct Run {
     /// Log format: "text" or "json"
     #[arg(long)]
     pub log_format: Option<String>,
-    /// Shut down when standard input ends, so that the nodes of `dev` never outlive it
+    /// Shut down when standard input ends. `dev` uses this so that its nodes stop when it exits
     #[arg(long, hide = true)]
     pub exit_with_stdin: bool,
 }
 
 impl Run {
-    /// The flags, as overrides of the file.
+    /// Returns the flags that were given, as overrides of the keys in `node.toml`.
     pub fn overrides(&self) -> Vec<Override> {
         let flags = [
             ("data_dir", &self.data_dir),

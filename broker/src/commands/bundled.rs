@@ -1,4 +1,4 @@
-//! A node of a bundle: which one is meant, and under which of its identities it runs.
+//! Selects a node from a node bundle, and determines whether it runs under its planned identity or under a spare.
 
 use std::path::{Path, PathBuf};
 
@@ -15,13 +15,16 @@ use crate::setup::bundle::{self, Bundle};
 use crate::setup::config::{self, NodeFile, NodeSection};
 use crate::setup::plan::{Ledger, Plan};
 
-/// Longest permission to form a cluster: one that is left in a deployment must expire before the data matters.
-const FORM_WITHIN: SignedDuration = SignedDuration::from_hours(24);
+/// Maximum time by which `--form-until` may be in the future. A value that is left in a deployment must expire before
+/// the cluster holds valuable data.
+const FORM_UNTIL_AHEAD_MAX: SignedDuration = SignedDuration::from_hours(24);
 
-/// Longest path on Linux. A longer value is probably an encoded bundle, which no error may quote.
+/// Maximum length of a path on Linux. A longer `--bundle` value is probably an encoded bundle, which no error may
+/// quote.
 const PATH_BYTES_MAX: usize = 4_096;
 
-/// The path of `node.toml` in `bundle` for the node `name`, or else for the only node or this host.
+/// Returns the path of `node.toml` inside `bundle` for the node `name`. Without a name, it uses the bundle's only node,
+/// or else the node named after this host.
 pub(super) fn config_path(bundle: &Path, name: Option<&str>) -> Result<PathBuf, String> {
     if bundle.as_os_str().len() > PATH_BYTES_MAX || holds_secret(&bundle.to_string_lossy()) {
         return Err(
@@ -60,7 +63,7 @@ pub(super) fn form_until_ms(written: &str) -> Result<u64, String> {
         format!("--form-until: found {written:?}, expected {expected}; in an hour it is {example:.0}")
     };
     let until: Timestamp = text::word(written).parse().map_err(|_| refused("a date and time with Z or an offset"))?;
-    if until > now + FORM_WITHIN {
+    if until > now + FORM_UNTIL_AHEAD_MAX {
         return Err(refused(
             "a time at most a day ahead, because until then, nodes that have all lost their disks form an \
              empty cluster",
@@ -69,15 +72,16 @@ pub(super) fn form_until_ms(written: &str) -> Result<u64, String> {
     Ok(u64::try_from(until.as_millisecond()).unwrap_or(0))
 }
 
-/// The public part of a bundle.
-pub(super) struct Roster {
+/// The contents of a node bundle that are not secret: its nodes, their spares and the first admin.
+pub(super) struct BundleContents {
     ledger: Ledger,
-    /// The nodes as of the bundle's writing, under their planned ids. A `node.toml` lacks those that were added later.
+    /// The cluster's nodes at the time when the bundle was written, under their planned ids. A node's own `node.toml`
+    /// lacks the nodes that were added after it.
     pub plan: Plan,
 }
 
-impl Roster {
-    /// Reads the bundle that holds the file `config`.
+impl BundleContents {
+    /// Reads the nodes and spares from the bundle that contains the path `config`.
     pub fn load(config: &Path) -> Result<Self, String> {
         let bundle = bundle::on_disk(config);
         let ledger = Ledger::load(bundle).map_err(|error| error.to_string())?;
@@ -85,7 +89,8 @@ impl Roster {
         Ok(Self { ledger, plan })
     }
 
-    /// The first admin and the spares of all nodes.
+    /// Returns what a node needs to form or rejoin the cluster: the first admin, the spares of all nodes, and
+    /// `form_until_ms`.
     pub fn provisions(&self, form_until_ms: u64) -> Result<Provisions, String> {
         let mut spares = Vec::new();
         for node in &self.plan.nodes {
@@ -105,7 +110,8 @@ impl Roster {
         Ok(provisions)
     }
 
-    /// The configuration of the `planned` node under the identity `id`: its own, or that of one of its spares.
+    /// Returns the configuration with which the `planned` node runs under `id`, which must be its own id or that of one
+    /// of its spares.
     pub fn configuration(&self, planned: &NodeFile, id: NodeId) -> Result<NodeFile, String> {
         if id.0 == planned.node_id {
             return Ok(planned.clone());
@@ -129,8 +135,8 @@ impl Roster {
         Ok(file)
     }
 
-    /// The remedy for a data directory of node `id` that another node was given. No remedy deletes data, because the
-    /// bundle may be the wrong one, and all nodes would get the same advice.
+    /// Returns the remedy for a data directory that belongs to the unexpected node `id`. No remedy deletes data,
+    /// because the bundle may be the wrong one, in which case all nodes would get the same advice.
     fn remedy_for(&self, id: NodeId) -> String {
         match self.ledger.name_of(id) {
             Some(name) => format!("it is the directory of {name}, so check --name and the data directory"),
@@ -147,7 +153,7 @@ impl Roster {
     }
 }
 
-/// The identity that is written in a data directory; `None` if it is blank.
+/// Reads the cluster id and node id stored in a data directory; `None` if the directory is blank.
 pub(super) async fn stored_identity(data_dir: &Path) -> Result<Option<Identity>, String> {
     let env = OfflineEnv::new().map_err(|error| format!("start the I/O threads: {error}"))?;
     Identity::load(&env, data_dir).await.map_err(|error| match error {
@@ -160,7 +166,8 @@ pub(super) async fn stored_identity(data_dir: &Path) -> Result<Option<Identity>,
     })
 }
 
-/// The node id that was `found` in `data_dir`, if the directory is of the bundle's cluster.
+/// Returns the node id of the identity that was `found` in `data_dir`. Fails if that identity belongs to a cluster
+/// other than `cluster`.
 pub(super) fn id_in_cluster(found: Identity, data_dir: &Path, cluster: ClusterId) -> Result<NodeId, String> {
     if found.cluster == cluster {
         return Ok(found.node);
@@ -173,14 +180,15 @@ pub(super) fn id_in_cluster(found: Identity, data_dir: &Path, cluster: ClusterId
     ))
 }
 
-/// The configuration under the identity in the node's data directory, if `config` is in a bundle; else `file` itself.
-pub(super) async fn as_stored(config: &Path, file: NodeFile) -> Result<NodeFile, String> {
+/// Adapts `file` to the identity stored in the node's data directory, which may be a spare. If `config` is not in a
+/// bundle, returns `file` unchanged.
+pub(super) async fn with_stored_identity(config: &Path, file: NodeFile) -> Result<NodeFile, String> {
     if bundle::containing(config).is_none() {
         return Ok(file);
     }
     match stored_identity(&file.data_dir).await {
         Ok(Some(found)) => {
-            let roster = Roster::load(config)?;
+            let roster = BundleContents::load(config)?;
             roster.configuration(&file, id_in_cluster(found, &file.data_dir, roster.plan.cluster)?)
         }
         // The command's own checks report a directory that cannot be used.

@@ -1,4 +1,4 @@
-//! `unibus-node check-config`: everything that would keep a node from starting, without starting it.
+//! `unibus-node check-config`: finds the problems that would keep a node from starting, without starting it.
 #![allow(clippy::disallowed_methods)] // Production only: sockets, names.
 
 use std::fs;
@@ -17,7 +17,8 @@ use crate::env::{ProductionEnv, listen, telemetry};
 use crate::setup::resolve::{self, Resolved};
 use crate::setup::{config, tls};
 
-/// Checks a configuration as this user would load it, and prints or returns what was found.
+/// Checks the configuration `file`, read from `path`, with the current user's permissions. Prints a confirmation, or
+/// returns an error that lists all problems.
 pub async fn run(path: &Path, file: &config::NodeFile) -> Result<(), String> {
     let mut runs = false;
     let mut problems: Vec<String> = file.log.as_deref().and_then(telemetry::misread_level).into_iter().collect();
@@ -48,7 +49,8 @@ fn is_locked(data_dir: &Path) -> bool {
     lock.is_ok_and(|lock| rustix::fs::flock(lock, FlockOperation::NonBlockingLockExclusive).is_err())
 }
 
-/// Checks names and ports. While the node runs, ports that are in use are taken for its own.
+/// Checks that the nodes' host names resolve and that this node's ports can be bound, and returns the problems. If the
+/// node already `runs`, ports that are in use are assumed to be its own.
 pub fn check_surroundings(resolved: &Resolved, runs: bool) -> Vec<String> {
     let mut problems = Vec::new();
     for node in &resolved.plan.nodes {
@@ -85,8 +87,9 @@ pub fn check_surroundings(resolved: &Resolved, runs: bool) -> Vec<String> {
     problems
 }
 
-/// Checks that the data directory belongs to this node and was written with its current settings, and that an
-/// edited address can work. Changes nothing in the directory. Must be called within a runtime.
+/// Checks that the data directory belongs to this node and was written with the current settings. If the addresses in
+/// `node.toml` were edited, also checks that the certificate matches. Changes nothing in the directory. Must be called
+/// within a tokio runtime.
 pub async fn check_data(resolved: Resolved) -> Result<(), String> {
     // The store is read through an environment, which needs a network; it sends nothing.
     let resolved = Resolved { listen_peer: (Ipv4Addr::LOCALHOST, 0).into(), ..resolved };

@@ -16,32 +16,33 @@ use crate::setup::plan::create_dir;
 use crate::setup::resolve::Resolved;
 
 /// The folder in the data directory that holds the archive's files until they are complete and checked.
-const UNPACKING: &str = "fill.unpacking";
-/// The name of that folder from then on. The rename commits the command.
-const UNPACKED: &str = "fill.unpacked";
+const UNPACKING_DIR: &str = "fill.unpacking";
+/// The name that the unpacking folder gets once its files are complete and checked. This rename is the commit point of
+/// `restore --fill`.
+const UNPACKED_DIR: &str = "fill.unpacked";
 /// Size of a block of a tar archive. Two blocks of zeros end the archive.
-const BLOCK_BYTES: usize = 512;
-/// Greatest age of restored data. A blank node cannot know whether it has run from that data before, and old data is
-/// most likely left over from a restore that was completed.
+const TAR_BLOCK_BYTES: usize = 512;
+/// Maximum age of restored data, in hours. A blank node cannot know whether it has already run from that data, and old
+/// data is most likely left over from a completed restore.
 const AGE_MAX_HOURS: u64 = 24;
 
-/// Fills the node's data directory from a tar archive; `-` is standard input.
+/// Fills the node's data directory from a tar archive; the path `-` means standard input.
 pub(super) async fn run(archive: &Path, node: &Resolved) -> Result<(), String> {
     let dir = &node.data_dir;
     let failed = |why: String| format!("fill the data directory {}: {why}", dir.display());
     let env = OfflineEnv::new().map_err(|error| format!("start the I/O threads: {error}"))?;
     create_dir(dir).map_err(|error| error.to_string())?;
-    settle(dir)?;
+    finish_interrupted(dir)?;
     check_blank(&env, dir).await.map_err(failed)?;
     let locked = lock(dir).map_err(|error| failed(format!("lock it: {error}; is another command filling it?")))?;
 
-    let unpacking = dir.join(UNPACKING);
+    let unpacking = dir.join(UNPACKING_DIR);
     fs::remove_dir_all(&unpacking).ok();
-    if let Err(why) = stage(&env, archive, &unpacking, node).await {
+    if let Err(why) = unpack_and_check(&env, archive, &unpacking, node).await {
         fs::remove_dir_all(&unpacking).ok();
         return Err(failed(why));
     }
-    let committed = fs::rename(&unpacking, dir.join(UNPACKED)).and_then(|()| File::open(dir)?.sync_all());
+    let committed = fs::rename(&unpacking, dir.join(UNPACKED_DIR)).and_then(|()| File::open(dir)?.sync_all());
     committed.and_then(|()| move_unpacked(dir)).map_err(|error| failed(error.to_string()))?;
     drop(locked);
     println!("{} has its restored data in {}", node.name, dir.display());
@@ -51,9 +52,10 @@ pub(super) async fn run(archive: &Path, node: &Resolved) -> Result<(), String> {
     Ok(())
 }
 
-/// Completes a run that was interrupted after its commit. Returns false while a run is still moving its files.
-pub(super) fn settle(dir: &Path) -> Result<bool, String> {
-    if !dir.join(UNPACKED).exists() {
+/// Finishes a `restore --fill` that was interrupted after its commit point, if there was one. Returns false while
+/// another process is still moving the files.
+pub(super) fn finish_interrupted(dir: &Path) -> Result<bool, String> {
+    if !dir.join(UNPACKED_DIR).exists() {
         return Ok(true);
     }
     match lock(dir).and_then(|_lock| move_unpacked(dir)) {
@@ -79,8 +81,8 @@ async fn check_blank(env: &OfflineEnv, dir: &Path) -> Result<(), String> {
     ))
 }
 
-/// Unpacks the archive into `to`, and checks that it is the node's.
-async fn stage(env: &OfflineEnv, archive: &Path, to: &Path, node: &Resolved) -> Result<(), String> {
+/// Unpacks the archive into `to`, and checks that its data belongs to `node` and is recent.
+async fn unpack_and_check(env: &OfflineEnv, archive: &Path, to: &Path, node: &Resolved) -> Result<(), String> {
     let expected = format!("the output of `tar -cC PLAN/{}/restored .`", node.name);
     let unpacked = match archive.as_os_str() == "-" {
         true if io::stdin().is_terminal() => Err(io::Error::other("standard input is a terminal")),
@@ -113,7 +115,8 @@ async fn stage(env: &OfflineEnv, archive: &Path, to: &Path, node: &Resolved) -> 
     }
 }
 
-/// Writes the archive's files and folders durably. Returns the time of its newest file, in seconds since the Unix epoch.
+/// Unpacks a tar archive into `to` and fsyncs the result. Returns the modification time of the newest file, in seconds
+/// since the Unix epoch.
 fn unpack(from: impl Read, to: &Path) -> io::Result<u64> {
     // The library's errors quote the input, which may be a secret that was passed by mistake.
     let damaged = || io::Error::other("it is cut off, compressed or not a tar archive");
@@ -146,7 +149,7 @@ fn unpack(from: impl Read, to: &Path) -> io::Result<u64> {
 
     // The entries also end where an archive is cut off between two files.
     let mut rest = archive.into_inner();
-    rest.read_exact(&mut [0; BLOCK_BYTES]).map_err(|_| damaged())?;
+    rest.read_exact(&mut [0; TAR_BLOCK_BYTES]).map_err(|_| damaged())?;
     io::copy(&mut rest, &mut io::sink())?;
     sync_tree(to)?;
     Ok(written_s)
@@ -159,9 +162,9 @@ fn sync_tree(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Moves committed files to their places, if there are any.
+/// Moves the unpacked and checked files into the data directory `dir`, if there are any.
 fn move_unpacked(dir: &Path) -> io::Result<()> {
-    let unpacked = dir.join(UNPACKED);
+    let unpacked = dir.join(UNPACKED_DIR);
     if !unpacked.exists() {
         return Ok(());
     }

@@ -1,5 +1,6 @@
-//! `unibus-node join`: makes a host with a join token a node. The host makes its own keys; the maker of the token
-//! signs them, and the nodes relay the letters between the two.
+//! `unibus-node join`: uses a join token to turn this host into a node. The host generates its own keys, and the
+//! running `unibusctl node join-token create` command signs them. The cluster's nodes relay the messages between the
+//! two.
 #![allow(clippy::disallowed_methods)] // A tool for operators: sockets and time.
 
 use std::collections::BTreeMap;
@@ -26,18 +27,20 @@ use crate::env::SystemRng;
 use crate::setup::plan::{create_dir, encode_sign_key, replace_file};
 use crate::setup::{certs, config, tls};
 
-/// Pause between two requests.
-const PAUSE: Duration = Duration::from_millis(500);
+/// Pause between two requests to the same node.
+const POLL_PAUSE: Duration = Duration::from_millis(500);
 /// Time limit for a node's answer: three round trips of 300 ms, and the 3 s that TCP needs for two lost packets
 /// of its handshake, with a margin.
-const PATIENCE: Duration = Duration::from_secs(6);
-/// Time without a sign of its maker after which a token counts as expired.
-const UNATTENDED_MAX: Duration = Duration::from_secs(30);
-/// The files that the token's maker may send, in this order: the configuration comes last and completes the folder.
-const FILES: [&str; 7] =
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// The token counts as expired if, for this long, no node reports that the command that created it is still running.
+const TOKEN_CREATOR_TIMEOUT: Duration = Duration::from_secs(30);
+/// The files that the token's creator sends, in the order in which they are written. `node.toml` comes last, because
+/// its presence marks the folder as complete.
+const FOLDER_FILES: [&str; 7] =
     ["peer-ca.crt", "client-ca.crt", "peer.crt", "client.crt", "unibus-node.service", "README.txt", "node.toml"];
 
-/// Creates the folder of a node and returns its configuration file. An existing folder is not changed.
+/// Creates the new node's folder, and returns the path of its `node.toml`. If that file already exists, nothing is
+/// changed.
 pub async fn set_up(args: &Join) -> Result<PathBuf, String> {
     let config = args.dir.join("node.toml");
     if config.exists() {
@@ -46,13 +49,13 @@ pub async fn set_up(args: &Join) -> Result<PathBuf, String> {
     }
     let token = read_token(&args.token)?;
     create_dir(&args.dir).map_err(|error| error.to_string())?;
-    let keys = Keys::load_or_make(&args.dir)?;
+    let keys = NodeKeys::load_or_make(&args.dir)?;
     let application = keys.application(args, &token)?;
     eprintln!(
         "asking to join as a node at {}; waiting for an answer from the command that created the token",
         application.host
     );
-    let admission = ask(&token, &application).await?;
+    let admission = request_admission(&token, &application).await?;
     if admission.application_hash != sha256(&application.encode_to_vec())[..] {
         return Err("join: another host has used the token, which is valid for one host; ask for another token".into());
     }
@@ -73,15 +76,15 @@ fn read_token(path: &Path) -> Result<JoinToken, String> {
     JoinToken::from_line(&token.map_err(|error| format!("read the token from standard input: {error}"))?)
 }
 
-/// The keys that never leave the host.
-struct Keys {
+/// The new node's private keys, which never leave this host.
+struct NodeKeys {
     sign: SigningKey,
     peer: KeyPair,
     client: KeyPair,
 }
 
-impl Keys {
-    /// Loads the keys of an interrupted attempt, or makes new ones.
+impl NodeKeys {
+    /// Loads the keys that an interrupted attempt left in `dir`, and generates those that are missing.
     fn load_or_make(dir: &Path) -> Result<Self, String> {
         let pair = |name: &str| {
             let path = dir.join(name);
@@ -128,11 +131,12 @@ impl Keys {
     }
 }
 
-/// The address from which this host reaches a node; the nodes reach the host there.
+/// Returns the local IP address from which this host connects to one of `nodes`. By default, the other nodes will reach
+/// this host at that address.
 fn own_address(nodes: &[String]) -> Result<String, String> {
     let mut problems = Vec::new();
     for node in nodes {
-        match route_to(node) {
+        match connection_addresses(node) {
             Ok((own, other)) => {
                 if is_private(own) && !is_private(other) {
                     eprintln!(
@@ -148,11 +152,11 @@ fn own_address(nodes: &[String]) -> Result<String, String> {
     Err(format!("join: none of the cluster's nodes can be reached over TCP: {}", problems.join("; ")))
 }
 
-/// The addresses of this host and of a node, in a connection to that node.
-fn route_to(node: &str) -> io::Result<(IpAddr, IpAddr)> {
+/// Connects to `node` over TCP, and returns the connection's local and remote IP addresses.
+fn connection_addresses(node: &str) -> io::Result<(IpAddr, IpAddr)> {
     let mut failure = io::Error::other("the name does not resolve to an address");
     for address in node.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, PATIENCE) {
+        match TcpStream::connect_timeout(&address, REQUEST_TIMEOUT) {
             Ok(stream) => return Ok((stream.local_addr()?.ip(), address.ip())),
             Err(error) => failure = error,
         }
@@ -167,8 +171,9 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// Asks all nodes repeatedly, until the one that the token's maker uses has the answer.
-async fn ask(token: &JoinToken, application: &NodeApplication) -> Result<NodeAdmission, String> {
+/// Sends the application to all nodes repeatedly, until the node to which the token's creator is connected returns the
+/// admission.
+async fn request_admission(token: &JoinToken, application: &NodeApplication) -> Result<NodeAdmission, String> {
     let request = EnrollRequest { token_id: token.id.to_vec().into(), application: Some(token.write(application)) };
     let nodes: Result<Vec<_>, String> = token.nodes.iter().map(|node| Ok((node, client(token, node)?))).collect();
     let nodes = nodes?;
@@ -191,10 +196,10 @@ async fn ask(token: &JoinToken, application: &NodeApplication) -> Result<NodeAdm
             },
             Err(status) => drop(problems.insert(at, status.message().to_owned())),
         }
-        if attended.elapsed() > UNATTENDED_MAX {
+        if attended.elapsed() > TOKEN_CREATOR_TIMEOUT {
             break;
         }
-        answers.push(ask(at, PAUSE));
+        answers.push(ask(at, POLL_PAUSE));
     }
     let problems: Vec<_> = problems.iter().map(|(at, why)| format!("{}: {why}", nodes[*at].0)).collect();
     Err(format!("join: {}", problems.join("; ")))
@@ -204,11 +209,11 @@ fn client(token: &JoinToken, node: &str) -> Result<EnrollmentServiceClient<Chann
     let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(&token.ca));
     let endpoint = Endpoint::from_shared(format!("https://{node}")).and_then(|endpoint| endpoint.tls_config(tls));
     let endpoint = endpoint.map_err(|error| format!("node {node}, listed in the token: {error}"))?;
-    Ok(EnrollmentServiceClient::new(endpoint.connect_timeout(PATIENCE).timeout(PATIENCE).connect_lazy()))
+    Ok(EnrollmentServiceClient::new(endpoint.connect_timeout(REQUEST_TIMEOUT).timeout(REQUEST_TIMEOUT).connect_lazy()))
 }
 
 fn write(dir: &Path, files: &[FolderFile]) -> Result<(), String> {
-    for name in FILES {
+    for name in FOLDER_FILES {
         let file = files.iter().find(|file| file.name == name);
         let file = file.ok_or_else(|| {
             format!(

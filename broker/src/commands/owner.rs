@@ -1,5 +1,5 @@
-//! The system user of a node. Commands that root starts continue as that user, because the node could not open files
-//! that they create as root.
+//! Switches from root to the node's system user. Commands started as root continue as that user, because the node could
+//! not open files that they created as root.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -17,7 +17,7 @@ use crate::setup::config::NodeFile;
 
 /// The folder that a file system keeps for root at its mount point.
 const LOST_AND_FOUND: &str = "lost+found";
-const GROUP_READS: u32 = 0o040;
+const GROUP_READ_BIT: u32 = 0o040;
 
 /// The user and group that own a node's keys.
 #[derive(Clone, Copy)]
@@ -27,11 +27,11 @@ struct Owner {
 }
 
 impl Owner {
-    /// The owner of the keys, if that is an ordinary user and this process is root. A bundle that root shares with a
-    /// group counts as that of the user who owns the data.
-    fn other_than_root(config: &Path, file: &NodeFile) -> Option<Self> {
-        let key = fs::metadata(bundle::on_disk(&beside(config, &file.tls.sign_key))).ok()?;
-        let is_mounted = key.uid() == 0 && key.mode() & GROUP_READS != 0 && bundle::containing(config).is_some();
+    /// Returns the user to switch to: the owner of the node's keys, if this process is root and that owner is not. For
+    /// a bundle that root owns and shares with a group, the owner of the data directory counts instead.
+    fn find_non_root(config: &Path, file: &NodeFile) -> Option<Self> {
+        let key = fs::metadata(bundle::on_disk(&relative_to_config(config, &file.tls.sign_key))).ok()?;
+        let is_mounted = key.uid() == 0 && key.mode() & GROUP_READ_BIT != 0 && bundle::containing(config).is_some();
         let user = match is_mounted {
             true => file.data_dir.join(LOCK).ancestors().find_map(|path| fs::metadata(path).ok())?.uid(),
             false => key.uid(),
@@ -39,9 +39,10 @@ impl Owner {
         (geteuid().is_root() && user != 0).then(|| Self { user, group: key.gid() })
     }
 
-    /// Starts this command again as the owner. Returns `Ok` if the owner may not execute the program's file; this
-    /// process has then become the owner itself. Must be called before any thread is started.
-    fn take_over(self) -> Result<(), String> {
+    /// Executes the current command again as this user, and normally does not return. Returns `Ok` if the user may not
+    /// execute the program's file; this process has then switched to the user itself. Must be called before any thread
+    /// is started.
+    fn switch_user(self) -> Result<(), String> {
         let Self { user, group } = self;
         eprintln!("unibus-node: continuing as user {user}, who owns the node's keys");
         let error = match std::env::current_exe() {
@@ -61,20 +62,20 @@ impl Owner {
     }
 }
 
-fn beside(config: &Path, name: &Path) -> PathBuf {
+fn relative_to_config(config: &Path, name: &Path) -> PathBuf {
     config.parent().unwrap_or(Path::new("")).join(name)
 }
 
-/// Continues as the owner of the node's keys, if this process is root. For commands that write nothing.
-pub(super) fn switch_to_check(config: &Path, file: &NodeFile) -> Result<(), String> {
-    Owner::other_than_root(config, file).map_or(Ok(()), Owner::take_over)
+/// Switches to the owner of the node's keys, if this process is root. Use it for commands that write nothing.
+pub(super) fn switch_user_for_reading(config: &Path, file: &NodeFile) -> Result<(), String> {
+    Owner::find_non_root(config, file).map_or(Ok(()), Owner::switch_user)
 }
 
-/// Continues as the owner of the node's keys, if this process is root, and creates a missing data directory for that
-/// user. A node whose data belongs to root keeps running as root.
-pub(super) fn switch_to_write(config: &Path, file: &NodeFile) -> Result<(), String> {
-    let Some(owner) = Owner::other_than_root(config, file) else { return check_root_may_write(config, file) };
-    let dir = beside(config, &file.data_dir);
+/// Switches to the owner of the node's keys, if this process is root, and first creates the data directory for that
+/// user if it is missing. A node whose data belongs to root keeps running as root.
+pub(super) fn switch_user_for_writing(config: &Path, file: &NodeFile) -> Result<(), String> {
+    let Some(owner) = Owner::find_non_root(config, file) else { return check_root_may_write(config, file) };
+    let dir = relative_to_config(config, &file.data_dir);
     match fs::metadata(dir.join(LOCK)).or_else(|_| fs::metadata(&dir)) {
         Ok(data) if data.uid() == 0 => return Ok(()),
         Ok(_) => {}
@@ -84,7 +85,7 @@ pub(super) fn switch_to_write(config: &Path, file: &NodeFile) -> Result<(), Stri
             owner.create_data_dir(&dir).map_err(|error| format!("data_dir: create {}: {error}", dir.display()))?
         }
     }
-    owner.take_over()
+    owner.switch_user()
 }
 
 /// Refuses to write as root into the data directory of a user who cannot read the bundle.
@@ -105,7 +106,7 @@ fn check_root_may_write(config: &Path, file: &NodeFile) -> Result<(), String> {
 /// Checks that a data directory holds no file of another user that this user cannot write.
 pub(super) fn check_files(data_dir: &Path) -> Result<(), String> {
     let user = geteuid().as_raw();
-    let Some((path, owner)) = foreign_file(data_dir, user) else { return Ok(()) };
+    let Some((path, owner)) = find_unwritable_file(data_dir, user) else { return Ok(()) };
     Err(format!(
         "data_dir: {} belongs to user {owner}, but the node runs as user {user}; as root, run chown -R {user} {}",
         path.display(),
@@ -113,8 +114,8 @@ pub(super) fn check_files(data_dir: &Path) -> Result<(), String> {
     ))
 }
 
-/// The first file below `dir` that `user` neither owns nor may write, with its owner.
-fn foreign_file(dir: &Path, user: u32) -> Option<(PathBuf, u32)> {
+/// Returns the path and owner of the first file below `dir` that `user` neither owns nor may write.
+fn find_unwritable_file(dir: &Path, user: u32) -> Option<(PathBuf, u32)> {
     let entries = fs::read_dir(dir).ok()?.flatten();
     entries.filter(|entry| entry.file_name() != LOST_AND_FOUND).find_map(|entry| {
         let path = entry.path();
@@ -122,6 +123,6 @@ fn foreign_file(dir: &Path, user: u32) -> Option<(PathBuf, u32)> {
         if found.uid() != user && rustix::fs::access(&path, Access::READ_OK | Access::WRITE_OK).is_err() {
             return Some((path, found.uid()));
         }
-        if found.is_dir() { foreign_file(&path, user) } else { None }
+        if found.is_dir() { find_unwritable_file(&path, user) } else { None }
     })
 }

@@ -1,4 +1,4 @@
-//! `unibus-node plan` and `admit`: the folders of the nodes, and the next steps.
+//! `unibus-node plan` and `admit`: write the nodes' folders, and print the operator's next steps.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -12,16 +12,16 @@ use unibus_proto::v1::NodeApplication;
 
 use super::args::{Admit, HostPlace, PlanArgs, PlanOptions};
 use super::send;
-use super::write_bundle::{self, Source};
+use super::write_bundle::{self, BundleSource};
 use crate::env::SystemRng;
-use crate::setup::plan::{self, ClusterFile, Ledger, Packing, Plan, PlanNode, Renewal, Tuning};
+use crate::setup::plan::{self, ClusterFile, Ledger, PackOptions, Plan, PlanNode, Renewal, Tuning};
 
-/// Makes or changes a plan, and then copies its folders if that is asked for.
+/// Runs `plan`: creates or changes a plan and, with `--send`, copies its folders to the hosts.
 pub fn run(args: &PlanArgs) -> Result<(), String> {
     run_with(args, &PlanOptions::default())
 }
 
-/// Like [`run`], and also writes a bundle if that is asked for.
+/// Like [`run`], but also writes a node bundle if `options` names one.
 pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), String> {
     if args.add.is_none() && args.renew.is_none() && args.place != HostPlace::default() {
         return Err(
@@ -31,7 +31,7 @@ pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), Str
         );
     }
     let list = args.cluster.as_deref().map(plan::read_with_aliases).transpose().map_err(|error| error.to_string())?;
-    let packing = packing(args, options, list.as_ref().map(|(cluster, _)| cluster))?;
+    let packing = bundle_options(args, options, list.as_ref().map(|(cluster, _)| cluster))?;
 
     let is_changed = args.cluster.is_some() || args.add.is_some() || args.renew.is_some();
     if is_changed {
@@ -50,20 +50,20 @@ pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), Str
     if args.send { send::run(&args.out, args.yes) } else { Ok(()) }
 }
 
-/// Checks the options for a bundle before the plan is changed.
-fn packing(args: &PlanArgs, options: &PlanOptions, list: Option<&ClusterFile>) -> Result<Packing, String> {
-    let Some(bundle) = &options.bundle else { return Ok(Packing::default()) };
+/// Validates the options for a node bundle, and returns them. Call it before the plan is changed.
+fn bundle_options(args: &PlanArgs, options: &PlanOptions, list: Option<&ClusterFile>) -> Result<PackOptions, String> {
+    let Some(bundle) = &options.bundle else { return Ok(PackOptions::default()) };
     let out = &args.out;
     let mut spares_max = SPARES_MAX;
     let mut names = BTreeSet::from_iter(args.add.clone());
     names.extend(list.iter().flat_map(|list| &list.node).map(|host| host.name.clone()));
     if list.is_none() || plan::is_plan(out) {
         let ledger = Ledger::load(out).map_err(|error| error.to_string())?;
-        write_bundle::check(bundle, out, Source::Plan(&ledger))?;
+        write_bundle::check(bundle, out, BundleSource::Plan(&ledger))?;
         spares_max += ledger.hosts().map(|(name, ..)| ledger.spares_of(name).count()).max().unwrap_or(0);
         names.extend(plan::folders(out).map_err(|error| error.to_string())?.into_iter().map(|folder| folder.name));
     } else {
-        write_bundle::check(bundle, out, Source::New)?;
+        write_bundle::check(bundle, out, BundleSource::New)?;
     }
     names.retain(|name| Some(name) != args.replaces.as_ref());
 
@@ -80,7 +80,7 @@ fn packing(args: &PlanArgs, options: &PlanOptions, list: Option<&ClusterFile>) -
     let admin = options.admin.as_deref().map(PublicCard::load).transpose().map_err(|error| {
         format!("--admin: {error}; `unibusctl identity new HANDLE` creates the public key file HANDLE.pub")
     })?;
-    Ok(Packing { admin, spares: options.spares, only: options.only.clone() })
+    Ok(PackOptions { admin, spares: options.spares, only: options.only.clone() })
 }
 
 /// Writes the folders of a new cluster or of further nodes, or renews certificates.
@@ -89,14 +89,14 @@ fn write(args: &PlanArgs, list: Option<(ClusterFile, Vec<String>)>, options: &Pl
     if let Some(what) = args.renew {
         let folders = plan::renew(&args.out, what).map_err(|error| error.to_string())?;
         folders.iter().for_each(|folder| println!("{}", folder.display()));
-        eprintln!("{}", after_renewal(what, &args.out, folders.first(), bundle));
+        eprintln!("{}", steps_after_renewal(what, &args.out, folders.first(), bundle));
         return Ok(());
     }
     if let Some(host) = args.new_host() {
         let rng = SystemRng::default();
         let added = plan::add_host(&host, args.replaces.as_deref(), &args.out, &rng, &Tuning::default());
         let (plan, folders) = added.map_err(|error| error.to_string())?;
-        return tell_added(&plan, &folders, bundle);
+        return print_added(&plan, &folders, bundle);
     }
     let Some((cluster, aliases)) = list else {
         return Err("pass a list of hosts (cluster.toml), or use --add to add a node".into());
@@ -117,11 +117,12 @@ fn write(args: &PlanArgs, list: Option<(ClusterFile, Vec<String>)>, options: &Pl
                 bundle_flag(bundle)
             );
         } else if folders.is_empty() {
-            tell_unchanged(&plan, out);
+            print_unchanged(&plan, out);
         }
-        return tell_added(&plan, &folders, bundle);
+        return print_added(&plan, &folders, bundle);
     }
-    let draft = plan::draft_marked(&cluster, out, &SystemRng::default(), &Tuning::default(), None, &[], &aliases);
+    let draft =
+        plan::draft_with_restores(&cluster, out, &SystemRng::default(), &Tuning::default(), None, &[], &aliases);
     let plan = draft.and_then(plan::Draft::finish).map_err(|error| error.to_string())?;
     println!("cluster {}: {} nodes, {} shards, in {}", plan.cluster, plan.nodes.len(), plan.shards, out.display());
     for node in &plan.nodes {
@@ -133,9 +134,9 @@ fn write(args: &PlanArgs, list: Option<(ClusterFile, Vec<String>)>, options: &Pl
             node.client_address
         );
     }
-    tell_ports(&plan.nodes);
+    print_ports(&plan.nodes);
     if let Some(bundle) = bundle {
-        tell_first_start(&plan, out, bundle, options.admin.is_some());
+        print_first_start(&plan, out, bundle, options.admin.is_some());
         return Ok(());
     }
     if !args.send {
@@ -156,7 +157,7 @@ fn write(args: &PlanArgs, list: Option<(ClusterFile, Vec<String>)>, options: &Pl
     Ok(())
 }
 
-fn tell_first_start(plan: &Plan, out: &Path, bundle: &Path, has_admin: bool) {
+fn print_first_start(plan: &Plan, out: &Path, bundle: &Path, has_admin: bool) {
     let bundle = bundle.display();
     let in_an_hour = jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1);
     eprintln!(
@@ -184,8 +185,8 @@ fn bundle_flag(bundle: Option<&Path>) -> String {
     bundle.map_or_else(String::new, |bundle| format!(" --bundle {}", bundle.display()))
 }
 
-/// Says which ports the firewalls of these nodes must open.
-pub(super) fn tell_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanNode>) {
+/// Prints the ports that the firewalls of `nodes` must open.
+pub(super) fn print_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanNode>) {
     let port = |address: &str| address::split(address).map_or(0, |(_, port)| port);
     eprintln!("Open these ports in the firewalls of the hosts and of their providers (README.txt has the rules):");
     for PlanNode { name, peer_address, client_address, .. } in nodes {
@@ -193,8 +194,9 @@ pub(super) fn tell_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanNode>) {
     }
 }
 
-/// The next steps after a step of a renewal: clients trust new authorities before these issue any certificate.
-fn after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>, bundle: Option<&Path>) -> String {
+/// Returns the instructions to print after the renewal step `what`. Their order ensures that clients trust new
+/// authorities before those issue any certificate.
+fn steps_after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>, bundle: Option<&Path>) -> String {
     let out = out.display();
     let flag = bundle_flag(bundle);
     let rotate = format!(
@@ -226,7 +228,7 @@ fn after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>, bundle: Op
     }
 }
 
-fn tell_unchanged(plan: &Plan, out: &Path) {
+fn print_unchanged(plan: &Plan, out: &Path) {
     println!(
         "cluster {}: nothing changed: {} already has all {} nodes of the list, and a plan is never overwritten",
         plan.cluster,
@@ -242,13 +244,13 @@ fn tell_unchanged(plan: &Plan, out: &Path) {
     );
 }
 
-fn tell_added(plan: &Plan, folders: &[PathBuf], bundle: Option<&Path>) -> Result<(), String> {
+fn print_added(plan: &Plan, folders: &[PathBuf], bundle: Option<&Path>) -> Result<(), String> {
     for folder in folders {
         let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let added = plan.nodes.iter().find(|node| node.name == name);
         let (id, peer) = added.map_or((0, ""), |node| (node.id.0, node.peer_address.as_str()));
         println!("cluster {}: node {id} added, peers {peer}, in {}", plan.cluster, folder.display());
-        tell_ports(added);
+        print_ports(added);
         eprintln!("The other nodes' firewalls must let {name} reach their UDP ports too.");
         let install = match bundle {
             Some(_) => "Deploy the bundle to all nodes.",
@@ -269,13 +271,13 @@ fn tell_added(plan: &Plan, folders: &[PathBuf], bundle: Option<&Path>) -> Result
     Ok(())
 }
 
-/// Answers a host that asks to join: standard input has its application, standard output gets its admission.
+/// Runs `admit`: reads a joining host's application from standard input, and writes its admission to standard output.
 pub fn admit(args: &Admit) -> Result<(), String> {
-    admit_among(args, &[])
+    admit_with_spares(args, &[])
 }
 
-/// Like [`admit`], for a cluster in which nodes run under the spares `healed`.
-pub(super) fn admit_among(args: &Admit, healed: &[u64]) -> Result<(), String> {
+/// Like [`admit`], for a cluster in which some nodes run under the spare identities whose ids are in `healed`.
+pub(super) fn admit_with_spares(args: &Admit, healed: &[u64]) -> Result<(), String> {
     if let [name, peer, client] = &args.moved[..] {
         return plan::record_move(name, peer, client, &args.plan).map_err(|error| error.to_string());
     }
@@ -285,7 +287,7 @@ pub(super) fn admit_among(args: &Admit, healed: &[u64]) -> Result<(), String> {
     let (name, replaces) = (args.name.as_deref(), args.replaces.as_deref());
     let admission = match &args.renew {
         Some(name) => plan::certify(&application, name, &args.plan),
-        None => plan::admit_among(healed, &application, name, replaces, &args.plan, &Tuning::default()),
+        None => plan::admit_with_spares(healed, &application, name, replaces, &args.plan, &Tuning::default()),
     };
     let bytes = admission.map_err(|error| error.to_string())?.encode_to_vec();
     std::io::stdout().write_all(&bytes).map_err(|error| format!("write the admission: {error}"))

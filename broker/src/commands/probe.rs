@@ -1,8 +1,9 @@
 //! `unibus-node probe`: asks the node on this host about its state.
 //!
-//! All nodes of a cluster get a changed secret at the same time, so their health must not depend on one. Liveness and
-//! readiness are therefore asked on the local socket, which needs no credentials. The admin port answers for a node
-//! that has no socket yet, and for users who cannot open it. It also serves the metrics, as it does for Prometheus.
+//! All nodes of a cluster get a changed secret at the same time, so their health checks must not depend on a secret.
+//! Liveness and readiness are therefore queried on the local socket, which needs no credentials. The admin port is the
+//! fallback for a node that has no socket yet, and for users who cannot open the socket. Metrics always come from the
+//! admin port, as they do for Prometheus.
 #![allow(clippy::disallowed_methods)] // A tool for operators: sockets and time.
 
 use std::io::{self, Write};
@@ -18,32 +19,33 @@ use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
 use super::args::{Probe, Question};
-use crate::api::local::{LEVEL_PAGE, NAME_PAGE};
+use crate::api::local::{FEATURE_LEVEL_PATH, NODE_NAME_PATH};
 use crate::env::listen::SOCKET_NAME;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::tls;
 
 /// Time limit for an answer. The metrics of a busy node take a fraction of a second.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Most bytes read of an answer: far more than the metrics of a node with the most groups and consumers.
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
-/// The variable that overrides `data_dir`.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a response. It is far above the size of the metrics of a node with the most groups and consumers.
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
+/// The environment variable that overrides `data_dir` in `node.toml`.
 const DATA_DIR_VARIABLE: &str = "UNIBUS_NODE_DATA_DIR";
 
-/// An answer of the admin port.
+/// An HTTP response from a node's admin port or local socket.
 #[derive(Debug)]
 pub struct Answer {
     /// The HTTP status, such as 503 while the node is not ready.
     pub status: u16,
-    /// Its text.
+    /// The body of the response.
     pub body: String,
 }
 
-/// The node that `probe` asks.
+/// The node that `probe` queries, and how it was selected.
 pub(super) enum Target {
-    /// The node of a `node.toml` that the command line names.
+    /// The node whose `node.toml` is named on the command line.
     Config(PathBuf),
-    /// The node of a bundle or of the environment. It keeps running when its files are damaged, and so do its probes.
+    /// A node selected through a bundle or the environment. Such a node keeps running if its files are damaged, so the
+    /// probe tolerates that too.
     Deployed {
         /// The path of `node.toml`, or the reason why the bundle cannot be used.
         config: Result<PathBuf, String>,
@@ -52,12 +54,12 @@ pub(super) enum Target {
     },
 }
 
-/// Runs `probe`: prints the answer, and fails if it is not 200.
+/// Runs `probe`: prints the node's response, and fails unless its HTTP status is 200.
 pub async fn run(args: &Probe) -> Result<(), String> {
     run_with(args.what, Target::Config(args.config.clone())).await
 }
 
-/// Like [`run`], also for a node of a bundle.
+/// Like [`run`], but can also query a node that runs from a bundle.
 pub(super) async fn run_with(what: Question, target: Target) -> Result<(), String> {
     let (node, expected_name) = match target {
         Target::Config(config) => {
@@ -83,15 +85,15 @@ pub(super) async fn run_with(what: Question, target: Target) -> Result<(), Strin
             check_name(data_dir, expected).await?;
         }
         if let Some(data_dir) = data_dir.filter(|_| what != Question::Metrics)
-            && let Ok(answer) = ask_socket(&data_dir, path).await
+            && let Ok(answer) = query_local_socket(&data_dir, path).await
         {
             return Ok(answer);
         }
         let (file, base) = node.as_ref().map_err(String::clone)?;
-        ask_port(file, base, path).await
+        query_admin_port(file, base, path).await
     };
     let name = node.as_ref().map_or_else(|_| "the node".into(), |(file, _)| format!("node {}", file.name));
-    let answer = in_time(&name, path, asked).await?;
+    let answer = with_timeout(&name, path, asked).await?;
 
     match io::stdout().write_all(answer.body.as_bytes()) {
         // `head` has seen enough.
@@ -112,7 +114,7 @@ fn load(path: &Path) -> Result<(NodeFile, PathBuf), String> {
 
 /// Fails if a node with another name than `expected` runs in `data_dir`.
 async fn check_name(data_dir: &Path, expected: &str) -> Result<(), String> {
-    match ask_socket(data_dir, NAME_PAGE).await {
+    match query_local_socket(data_dir, NODE_NAME_PATH).await {
         Ok(Answer { status: 200, body: found }) if found != expected => Err(format!(
             "data directory {}: found node {found} running there, expected {expected}; check --name or --config, and \
              {DATA_DIR_VARIABLE}",
@@ -122,44 +124,50 @@ async fn check_name(data_dir: &Path, expected: &str) -> Result<(), String> {
     }
 }
 
-/// Asks the node with this configuration, whose folder is `base`, whether it is ready.
+/// Asks a node's admin port whether the node is ready. `file` is its configuration, and `base` is its folder.
 ///
 /// # Errors
-/// The reason why it is not ready, or does not answer.
+/// The reason why the node is not ready, or does not answer.
 pub(super) async fn ready(file: &NodeFile, base: &Path) -> Result<(), String> {
     let path = Question::Readyz.path();
-    let answer = in_time(&format!("node {}", file.name), path, ask_port(file, base, path)).await?;
+    let answer = with_timeout(&format!("node {}", file.name), path, query_admin_port(file, base, path)).await?;
     if answer.status == 200 { Ok(()) } else { Err(answer.body) }
 }
 
-/// Has the node with this configuration, whose folder is `base`, apply the newest feature level that all nodes know.
+/// Makes a node apply the newest feature level that all nodes support. `file` is its configuration, and `base` is its
+/// folder.
 ///
 /// # Errors
-/// The reason why it has not.
-pub(super) async fn settle_level(file: &NodeFile, base: &Path) -> Result<(), String> {
+/// The reason why the node has not applied that level.
+pub(super) async fn apply_feature_level(file: &NodeFile, base: &Path) -> Result<(), String> {
     let data_dir = base.join(&file.data_dir);
-    let asked = async { ask_socket(&data_dir, LEVEL_PAGE).await.map_err(|error| format!("{LEVEL_PAGE}: {error}")) };
-    let answer = in_time(&format!("node {}", file.name), LEVEL_PAGE, asked).await?;
+    let asked = async {
+        query_local_socket(&data_dir, FEATURE_LEVEL_PATH)
+            .await
+            .map_err(|error| format!("{FEATURE_LEVEL_PATH}: {error}"))
+    };
+    let answer = with_timeout(&format!("node {}", file.name), FEATURE_LEVEL_PATH, asked).await?;
     if answer.status == 200 { Ok(()) } else { Err(answer.body) }
 }
 
-async fn in_time(
+async fn with_timeout(
     name: &str,
     path: &str,
     asked: impl Future<Output = Result<Answer, String>>,
 ) -> Result<Answer, String> {
-    let asked = tokio::time::timeout(PATIENCE, asked).await;
-    asked.map_err(|_| format!("{path}: no answer from {name} within {} s", PATIENCE.as_secs()))?
+    let asked = tokio::time::timeout(RESPONSE_TIMEOUT, asked).await;
+    asked.map_err(|_| format!("{path}: no answer from {name} within {} s", RESPONSE_TIMEOUT.as_secs()))?
 }
 
-/// Asks the local socket. That of a node of 0.3 or older speaks only gRPC, and fails at once.
-async fn ask_socket(data_dir: &Path, path: &str) -> io::Result<Answer> {
+/// Sends a GET request to the node's local socket. A node of version 0.3 or older speaks only gRPC there, so the
+/// request fails at once.
+async fn query_local_socket(data_dir: &Path, path: &str) -> io::Result<Answer> {
     get(UnixStream::connect(data_dir.join(SOCKET_NAME)).await?, path, "").await
 }
 
-/// Asks the admin port, plainly or over TLS, as the node's configuration has it.
-async fn ask_port(file: &NodeFile, base: &Path, path: &str) -> Result<Answer, String> {
-    let address = reachable(file.listen_address("listen.admin").map_err(|error| error.to_string())?);
+/// Sends a GET request to the node's admin port, with TLS and credentials if its configuration requires them.
+async fn query_admin_port(file: &NodeFile, base: &Path, path: &str) -> Result<Answer, String> {
+    let address = connect_address(file.listen_address("listen.admin").map_err(|error| error.to_string())?);
     let failed =
         |error: io::Error| format!("{path}: ask node {} at {address}: {error}; {}", file.name, remedy(file, &error));
     let token = file.admin.token_file.as_ref().map(|token| tls::read_private_text(&base.join(token))).transpose();
@@ -179,8 +187,8 @@ async fn ask_port(file: &NodeFile, base: &Path, path: &str) -> Result<Answer, St
     get(stream, path, &shown).await.map_err(failed)
 }
 
-/// The address at which this host reaches a listener: one for all addresses is reached on loopback.
-fn reachable(listener: SocketAddr) -> SocketAddr {
+/// Returns the address at which this host can connect to `listener`. A wildcard address becomes the loopback address.
+fn connect_address(listener: SocketAddr) -> SocketAddr {
     let ip = match listener.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -189,7 +197,7 @@ fn reachable(listener: SocketAddr) -> SocketAddr {
     (ip, listener.port()).into()
 }
 
-/// The name in the node's certificate: the one under which clients reach it.
+/// Returns the TLS server name of the node, which is the host of its client address.
 fn server_name(file: &NodeFile) -> Result<ServerName<'static>, String> {
     let own = file.cluster.node.iter().find(|node| node.id == file.node_id);
     let client = own.map(|node| node.client.as_str()).unwrap_or_default();
@@ -209,7 +217,8 @@ fn remedy(file: &NodeFile, error: &io::Error) -> &'static str {
     }
 }
 
-/// Sends a GET request with more header lines, and reads the answer.
+/// Sends an HTTP GET request for `path`, and reads the response. `headers` holds extra header lines, each ending in
+/// CRLF.
 pub(super) async fn get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     path: &str,
@@ -218,7 +227,7 @@ pub(super) async fn get(
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n");
     stream.write_all(Zeroizing::new(request).as_bytes()).await?;
     let mut answer = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await?;
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut answer).await?;
     let answer = String::from_utf8_lossy(&answer);
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
@@ -232,7 +241,7 @@ mod tests {
 
     #[test]
     fn listeners_on_all_addresses_are_asked_on_loopback() {
-        let of = |listener: &str| reachable(listener.parse().expect("an address")).to_string();
+        let of = |listener: &str| connect_address(listener.parse().expect("an address")).to_string();
         assert_eq!([of("0.0.0.0:7402"), of("[::]:7402")], ["127.0.0.1:7402", "[::1]:7402"]);
         assert_eq!([of("127.0.0.1:1"), of("10.0.0.1:1")], ["127.0.0.1:1", "10.0.0.1:1"]);
     }

@@ -15,19 +15,21 @@ use super::args::{
     Admin, AdminAdd, AdmitOptions, BundleOptions, CheckConfig, Cli, Command, Join, Probe, Recover, RestoreOptions, Run,
     RunOptions,
 };
-use super::start::Sources;
+use super::start::ConfigSources;
 use super::{admin_add, bundled, check_config, check_host, dev, fill, join, owner, plan, probe, recover, restore, run};
 use crate::env::telemetry;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::{bundle, resolve};
 
-/// Like [`main_with_version`], with a version that names no commit.
+/// Like [`main_with_version`], but `--version` prints no Git commit.
 pub fn main() -> ExitCode {
     main_with_version(VERSION)
 }
 
-/// The whole program. It is in the library because an `async` function is compiled in the crate that runs it: a program
-/// of its own would compile the node a second time.
+/// Runs `unibus-node` with the arguments of the process; `--version` prints `version`.
+///
+/// This function is in the library because an `async` function is compiled in the crate that runs it. In the binary
+/// crate, it would compile the node a second time.
 pub fn main_with_version(version: &str) -> ExitCode {
     if std::env::args_os().any(|argument| holds_secret(&argument.to_string_lossy())) {
         let message = "an argument holds credentials, which are not shown; expected a name or the path of a file";
@@ -60,7 +62,8 @@ pub fn main_with_version(version: &str) -> ExitCode {
     }
 }
 
-/// Returns the command, and the matches of the innermost subcommand, which has options that `Cli` does not hold.
+/// Parses the command line. Also returns the matches of the innermost subcommand, which hold the options that [`Cli`]
+/// has no fields for.
 fn parse() -> Result<(Cli, ArgMatches), clap::Error> {
     let mut matches = Cli::command().try_get_matches()?;
     let cli = Cli::from_arg_matches(&matches)?;
@@ -78,7 +81,8 @@ fn is_flag(matches: &ArgMatches, id: &str) -> bool {
     matches.value_source(id) == Some(ValueSource::CommandLine)
 }
 
-/// Points `config` into the bundle, if one is given. A flag takes precedence over a variable.
+/// Sets `config` to the node's `node.toml` inside the bundle, if a bundle is given. A flag takes precedence over an
+/// environment variable.
 fn choose_config(config: &mut PathBuf, matches: &ArgMatches) -> Result<(), String> {
     let BundleOptions { bundle, name } = options(matches);
     if is_flag(matches, "config") && is_flag(matches, "bundle") {
@@ -107,7 +111,7 @@ fn execute(mut command: Command, matches: &ArgMatches) -> Result<(), String> {
         Command::Run(args) => run_node(&args, options::<RunOptions>(matches).form_until),
         Command::Probe(args) => probe_node(args, matches),
         Command::Join(args) => join_cluster(&args),
-        Command::Admit(args) => plan::admit_among(&args, &options::<AdmitOptions>(matches).healed),
+        Command::Admit(args) => plan::admit_with_spares(&args, &options::<AdmitOptions>(matches).healed),
         Command::Recover(args) => recover_node(&args),
         Command::Restore(args) => match options::<RestoreOptions>(matches) {
             RestoreOptions { fill: true, bundle: Some(bundle), name } => {
@@ -146,17 +150,17 @@ fn load(path: &Path) -> Result<NodeFile, String> {
 fn check_node(args: &CheckConfig) -> Result<(), String> {
     let path = &args.config;
     let file = load(path)?;
-    owner::switch_to_check(path, &file)?;
-    let file = block_on(bundled::as_stored(path, file))?;
+    owner::switch_user_for_reading(path, &file)?;
+    let file = block_on(bundled::with_stored_identity(path, file))?;
     block_on(check_config::run(path, &file))
 }
 
 fn run_node(args: &Run, form_until: Option<String>) -> Result<(), String> {
     let path = &args.config;
-    let sources = Sources::new(args, bundled::form_until_ms(&form_until.unwrap_or_default())?)?;
+    let sources = ConfigSources::new(args, bundled::form_until_ms(&form_until.unwrap_or_default())?)?;
     let is_bundled = bundle::containing(path).is_some();
     let file = sources.file()?;
-    owner::switch_to_write(path, &file)?;
+    owner::switch_user_for_writing(path, &file)?;
     let mut launch = sources.launch(&file)?;
     let _telemetry = telemetry::start(file.log.as_deref(), resolve::log_format(&file)?, &file.name)?;
     if let Some(misread) = file.log.as_deref().and_then(telemetry::misread_level) {
@@ -204,8 +208,8 @@ fn probe_node(Probe { what, mut config }: Probe, matches: &ArgMatches) -> Result
 fn recover_node(args: &Recover) -> Result<(), String> {
     let path = &args.config;
     let file = load(path)?;
-    owner::switch_to_write(path, &file)?;
-    let file = block_on(bundled::as_stored(path, file))?;
+    owner::switch_user_for_writing(path, &file)?;
+    let file = block_on(bundled::with_stored_identity(path, file))?;
     let resolved = resolve::resolve(path, &file).map_err(|problems| resolve::listed(path, &problems))?;
     // Handshakes under ids that a node does not have are expected to fail.
     let filter = "warn,unibus_broker::cluster::peer::refusals=off";
@@ -215,7 +219,7 @@ fn recover_node(args: &Recover) -> Result<(), String> {
 
 fn fill_node(archive: &Path, path: &Path) -> Result<(), String> {
     let file = load(path)?;
-    owner::switch_to_write(path, &file)?;
+    owner::switch_user_for_writing(path, &file)?;
     let resolved = resolve::resolve(path, &file).map_err(|problems| resolve::listed(path, &problems))?;
     block_on(fill::run(archive, &resolved))
 }

@@ -1,5 +1,5 @@
-//! `unibus-node recover`: continues with the node on this host alone, after a majority of the nodes was lost for
-//! good.
+//! `unibus-node recover`: turns the node on this host into a single-node cluster, after a majority of the nodes was
+//! lost permanently.
 #![allow(clippy::disallowed_methods)] // A tool for operators: sockets and time.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use unibus_raft_store::env::{Env, Lane, Net};
 use unibus_raft_store::identity::Agreed;
 use unibus_raft_store::{Identity, Store, StoreConfig};
 
-use super::bundled::Roster;
+use super::bundled::BundleContents;
 use crate::cluster::members::{id_of, state};
 use crate::cluster::{formation, healing};
 use crate::env::ProductionEnv;
@@ -25,16 +25,17 @@ use crate::setup::plan::Host;
 use crate::setup::resolve::Resolved;
 
 /// Time within which a running node answers, even if it is 300 ms away and several packets of the handshake are lost.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(8);
-/// Keeps a dial that fails at once, such as one to an unknown name, from spinning.
+const PEER_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
+/// Pause between connection attempts. It prevents a busy loop if an attempt fails at once, as with an unknown host
+/// name.
 const REDIAL_PAUSE: Duration = Duration::from_millis(250);
-/// Time limit for the node to go on alone. It elects itself within a second, and then applies entries that no
-/// majority had confirmed.
-const PATIENCE: Duration = Duration::from_secs(120);
-const PAUSE: Duration = Duration::from_millis(20);
+/// Time limit for the node to become the only member of all its Raft groups. It elects itself within a second, and then
+/// applies the entries that no majority had confirmed.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Removes the other nodes for good, if `others_are_lost` is set and none of them answers. Otherwise reports what the
-/// node has, and changes nothing.
+/// Runs `recover`: permanently removes the other nodes, if `others_are_lost` is set and none of them answers. Otherwise
+/// it reports this node's state, changes nothing and returns an error.
 pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String> {
     let (net, plan) = resolved.bind_peer_port()?;
     let env = ProductionEnv::new(net.clone()).map_err(|error| format!("start the I/O threads: {error}"))?;
@@ -53,15 +54,16 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     let identity = identity.agreeing(Agreed::of(&config));
 
     let name = &resolved.name;
-    let bundled = bundled_ids(&resolved.certificate_source.dir)?;
-    let Found { others, without_spare, candidates, entries, next } = look(&env, identity, &config, bundled).await?;
+    let bundled = bundled_identities(&resolved.certificate_source.dir)?;
+    let KnownCluster { others, without_spare, candidates, entries, next } =
+        read_cluster(&env, identity, &config, bundled).await?;
     let names: Vec<&str> = others.iter().map(|node| node.name.as_str()).collect();
     let names = names.join(", ");
     println!("{name} has {entries} entries in its logs; the other nodes of its cluster are {names}");
     if formation::is_edited(&env, &config.dir, &plan).await {
         net.keep_peers_as_fallbacks();
     }
-    let alive = answering(&env, &identity, &candidates).await;
+    let alive = running_nodes(&env, &identity, &candidates).await;
     if !alive.is_empty() {
         return Err(format!(
             "recover {name}: {} is not lost: it still answers over the network, so nothing was changed. If a \
@@ -79,14 +81,15 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
              that reports the most log entries"
         ));
     }
-    go_on_alone(env, identity, config).await?;
+    become_only_node(env, identity, config).await?;
     net.close().await;
     println!("{name} is now the only node of the cluster, without {names}");
     eprintln!("{}", next_steps(&without_spare, without_spare.len() < others.len(), next));
     Ok(())
 }
 
-/// The operator's next steps, with a new node in place of each `lost` one that has no spare.
+/// Returns the instructions to print after a recovery. They replace each of the `lost` nodes, which have no spare, with
+/// a new node, numbered from `next`.
 fn next_steps(lost: &[PlannedNode], some_have_spares: bool, next: u64) -> String {
     let mut steps =
         "Next: start the node (under systemd: systemctl start unibus-node), and check whether recent admin \
@@ -129,32 +132,35 @@ fn split(address: &str) -> (&str, u16) {
     address::split(address).unwrap_or((address, 0))
 }
 
-/// A node's knowledge of its cluster.
-struct Found {
-    /// The other nodes.
+/// The cluster as recorded in the surviving node's data directory.
+struct KnownCluster {
+    /// The other nodes of the cluster, except removed ones.
     others: Vec<PlannedNode>,
-    /// Those of them that cannot come back under a spare.
+    /// The other nodes that have no spare identity, and so cannot rejoin by themselves.
     without_spare: Vec<PlannedNode>,
-    /// All ids under which other nodes may be running: they may have healed while this node was away.
+    /// Every identity under which another node may be running. This includes spares, because nodes may have healed
+    /// while this node was down.
     candidates: Vec<PlannedNode>,
-    /// Number of entries in its logs.
+    /// Total number of entries in this node's Raft logs.
     entries: u64,
-    /// The next id that no node has had.
+    /// The next node id that no node has had.
     next: u64,
 }
 
-/// All nodes and spares of the bundle that holds the node's `folder`, if there is one.
-fn bundled_ids(folder: &Path) -> Result<Vec<PlannedNode>, String> {
+/// Returns all nodes and spares of the bundle that contains the node's `folder`, or nothing if the folder is not in a
+/// bundle.
+fn bundled_identities(folder: &Path) -> Result<Vec<PlannedNode>, String> {
     if bundle::containing(folder).is_none() {
         return Ok(Vec::new());
     }
-    let roster = Roster::load(folder)?;
+    let roster = BundleContents::load(folder)?;
     let mut plan = roster.plan.clone();
     plan.nodes.extend(roster.provisions(0)?.spares);
     Ok(plan.planned_nodes())
 }
 
-/// The nodes and spares of the registry and of the bundle, without this node and those that were removed.
+/// Merges the nodes and spares from the cluster's `rows` with those from the bundle. Leaves out this node and removed
+/// nodes.
 fn candidates(rows: &[NodeRow], bundled: Vec<PlannedNode>, own: NodeId) -> Vec<PlannedNode> {
     let mut by_id: BTreeMap<u64, PlannedNode> = bundled.into_iter().map(|node| (node.node_id, node)).collect();
     for row in rows {
@@ -167,12 +173,12 @@ fn candidates(rows: &[NodeRow], bundled: Vec<PlannedNode>, own: NodeId) -> Vec<P
     by_id.into_values().filter(|node| node.node_id != own.0 && !is_removed(node.node_id)).collect()
 }
 
-async fn look(
+async fn read_cluster(
     env: &ProductionEnv,
     identity: Identity,
     config: &StoreConfig,
     bundled: Vec<PlannedNode>,
-) -> Result<Found, String> {
+) -> Result<KnownCluster, String> {
     let store = Store::open(env.clone(), identity, config.clone()).await.map_err(|error| error.to_string())?;
     let rows = store.group(GroupId::META).map(|meta| meta.view(|machine| machine.node_rows())).unwrap_or_default();
     let entries = store.groups().map(|group| group.status().last_index).sum();
@@ -187,12 +193,13 @@ async fn look(
     let others: Vec<PlannedNode> = others.filter_map(|row| row.node).collect();
     match others.is_empty() {
         true => Err("this node knows of no other nodes, so there is nothing to recover from; start it as usual".into()),
-        false => Ok(Found { others, without_spare, candidates, entries, next }),
+        false => Ok(KnownCluster { others, without_spare, candidates, entries, next }),
     }
 }
 
-/// The nodes that are running, except for those that wait with a blank data directory.
-async fn answering(env: &ProductionEnv, identity: &Identity, others: &[PlannedNode]) -> Vec<String> {
+/// Returns the name and address of each of `others` that is running. Nodes that are only waiting with a blank data
+/// directory do not count.
+async fn running_nodes(env: &ProductionEnv, identity: &Identity, others: &[PlannedNode]) -> Vec<String> {
     let net = env.net();
     net.set_peers(others.iter().map(|node| (NodeId(node.node_id), node.peer_address.clone())).collect());
     for unresolved in net.look_up_peers().await {
@@ -205,21 +212,21 @@ async fn answering(env: &ProductionEnv, identity: &Identity, others: &[PlannedNo
                 tokio::time::sleep(REDIAL_PAUSE).await;
             }
         };
-        let connected = tokio::time::timeout(ANSWERS_WITHIN, connect).await;
+        let connected = tokio::time::timeout(PEER_ANSWER_TIMEOUT, connect).await;
         let is_alive = connected.is_ok() && !healing::is_blank(env, identity, NodeId(node.node_id)).await;
         is_alive.then(|| format!("{} ({})", node.name, node.peer_address))
     });
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-async fn go_on_alone(env: ProductionEnv, identity: Identity, config: StoreConfig) -> Result<(), String> {
+async fn become_only_node(env: ProductionEnv, identity: Identity, config: StoreConfig) -> Result<(), String> {
     let config = StoreConfig { recover: true, ..config };
     let store = Store::open(env, identity, config).await.map_err(|error| error.to_string())?;
     let begun = Instant::now();
     for group in store.groups() {
         let last = group.status().last_index;
         while !group.is_leader() || group.applied_index() < last {
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > RECOVERY_TIMEOUT {
                 let status = group.status();
                 return Err(format!(
                     "recover {}: timed out while waiting for this node to take over this Raft group as its only \
@@ -227,7 +234,7 @@ async fn go_on_alone(env: ProductionEnv, identity: Identity, config: StoreConfig
                     group.id()
                 ));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     store.shutdown().await;

@@ -1,4 +1,4 @@
-//! `unibus-node restore`: the folders of new hosts on which a cluster continues from a backup.
+//! `unibus-node restore`: writes the folders of new nodes, with which a cluster continues from a backup.
 
 use std::path::Path;
 
@@ -15,29 +15,29 @@ use unibus_raft_store::identity::WAL_DIR;
 use unibus_raft_store::store::restore::SavedSnapshot;
 
 use super::args::Restore;
-use super::unpacked::Unpacked;
-use super::write_bundle::{self, Source};
+use super::unpacked::UnpackedBackup;
+use super::write_bundle::{self, BundleSource};
 use crate::cluster::members::{id_of, state};
 use crate::cluster::restore::{self, Place};
 use crate::env::{OfflineEnv, SystemRng};
-use crate::setup::plan::{self, ClusterFile, Origin, Packing, Plan, Tuning};
+use crate::setup::plan::{self, ClusterFile, Origin, PackOptions, Plan, Tuning};
 
-/// Writes the folders, or says what the backup has.
+/// Runs `restore`: writes the new nodes' folders or, with `--dry-run`, only describes the backup.
 pub async fn run(args: &Restore) -> Result<(), String> {
     run_with(args, None).await
 }
 
-/// Like [`run`], and also writes the new plan's `bundle`, if given.
+/// Like [`run`], but also writes the new plan's node bundle to the path `bundle`, if given.
 pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<(), String> {
     let env = OfflineEnv::new().map_err(|error| format!("start the I/O threads: {error}"))?;
-    let unpacked = if args.backup.as_os_str() == "-" { Some(Unpacked::beside(&args.out)?) } else { None };
-    let dir = unpacked.as_ref().map_or(args.backup.as_path(), Unpacked::dir);
+    let unpacked = if args.backup.as_os_str() == "-" { Some(UnpackedBackup::beside(&args.out)?) } else { None };
+    let dir = unpacked.as_ref().map_or(args.backup.as_path(), UnpackedBackup::dir);
     let backups = BackupDir::open(dir);
     let (name, record) = backups.load(args.at.as_deref()).map_err(|error| error.to_string())?;
     let cluster = cluster_of(&record);
     check(&backups, &record)?;
     let snapshots = read_snapshots(&backups, &dir.join(&name), cluster, &record)?;
-    let content = Content::read(&env, &snapshots).await?;
+    let content = BackupSummary::read(&env, &snapshots).await?;
     content.check()?;
     println!("{}", content.describe(&name, cluster));
     if args.dry_run {
@@ -51,7 +51,7 @@ pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<()
         return Err("pass the list of the new hosts with --hosts cluster.toml".into());
     };
     if let Some(bundle) = bundle {
-        write_bundle::check(bundle, &args.out, Source::Restore { cluster, ca: args.ca.as_deref() })?;
+        write_bundle::check(bundle, &args.out, BundleSource::Restore { cluster, ca: args.ca.as_deref() })?;
     }
     let (hosts, aliases) = plan::read_with_aliases(hosts).map_err(|error| error.to_string())?;
     hosts.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
@@ -65,28 +65,28 @@ pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<()
         ));
     }
     check_space(&args.out, &record, hosts.node.len() as u64)?;
-    let restored = continue_from(&env, args, &hosts, &aliases, cluster, (content, snapshots), &record).await;
+    let restored = write_restored_plan(&env, args, &hosts, &aliases, cluster, (content, snapshots), &record).await;
     let restored = restored.map_err(|why| first_damage(&backups, &record).unwrap_or(why))?;
 
-    tell_nodes(&restored, &args.out);
+    print_nodes(&restored, &args.out);
     match bundle {
         Some(bundle) => {
-            write_bundle::run(bundle, &args.out, &Packing::default())?;
-            tell_to_fill(&hosts, &args.out);
+            write_bundle::run(bundle, &args.out, &PackOptions::default())?;
+            print_fill_steps(&hosts, &args.out);
         }
-        None => tell_to_copy(&restored, &args.out),
+        None => print_copy_steps(&restored, &args.out),
     }
-    tell_about_clients(&restored, args);
+    print_client_steps(&restored, args);
     Ok(())
 }
 
-/// Names the damaged file of the backup, where a copy of it was refused.
+/// Verifies the backup's files against their checksums, and describes the first damaged one, if any.
 fn first_damage(backups: &BackupDir, record: &BackupRecord) -> Option<String> {
     let files = files_of(record).ok()?;
     files.into_iter().find_map(|file| backups.verify(file).err()).map(|error| error.to_string())
 }
 
-/// Checks that there is space for a copy per node.
+/// Checks that the disk of `out` has space for one copy of the backup per node.
 fn check_space(out: &Path, record: &BackupRecord, nodes: u64) -> Result<(), String> {
     let needed = nodes * files_of(record)?.iter().map(|file| file.length).sum::<u64>();
     let above = out.ancestors().skip(1).find(|dir| dir.exists()).unwrap_or(Path::new("."));
@@ -135,19 +135,20 @@ fn read_snapshots(
     read.collect::<Result<_, _>>().map_err(|error| error.to_string())
 }
 
-/// The content of a backup, as far as it matters to its operator.
+/// A summary of a backup's content, for the operator and for planning the restored cluster.
 #[derive(Default)]
-struct Content {
+struct BackupSummary {
     cluster: ClusterRow,
     nodes: Vec<NodeRow>,
-    /// The histories of earlier restores, oldest first.
+    /// The history ids of the cluster's earlier restores, oldest first. Each is the time of its restore in Unix
+    /// milliseconds.
     restores: Vec<u64>,
     users: u64,
     rooms: u64,
     messages: u64,
 }
 
-impl Content {
+impl BackupSummary {
     async fn read(env: &OfflineEnv, snapshots: &[SavedSnapshot]) -> Result<Self, String> {
         let mut content = Self::default();
         for snapshot in snapshots {
@@ -194,7 +195,7 @@ impl Content {
         }
     }
 
-    /// The first id that no node or spare has had.
+    /// Returns the lowest node id above those of all nodes and spares in the backup.
     fn next_node(&self) -> NodeId {
         let spares = self.nodes.iter().flat_map(|row| &row.spares).map(|spare| spare.node_id);
         NodeId(self.nodes.iter().map(|row| id_of(row).0).chain(spares).max().unwrap_or_default() + 1)
@@ -214,13 +215,13 @@ impl Content {
     }
 }
 
-async fn continue_from(
+async fn write_restored_plan(
     env: &OfflineEnv,
     args: &Restore,
     hosts: &ClusterFile,
     aliases: &[String],
     cluster: ClusterId,
-    (content, snapshots): (Content, Vec<SavedSnapshot>),
+    (content, snapshots): (BackupSummary, Vec<SavedSnapshot>),
     record: &BackupRecord,
 ) -> Result<Plan, String> {
     let defaults = StoreConfig::default();
@@ -230,7 +231,8 @@ async fn continue_from(
     let history = env.clock().now_ms();
     let restores = [&content.restores[..], &[history]].concat();
     let origin = Origin { cluster, next: content.next_node(), authorities: args.ca.as_deref() };
-    let draft = plan::draft_marked(hosts, &args.out, &SystemRng::default(), &tuning, Some(origin), &restores, aliases);
+    let draft =
+        plan::draft_with_restores(hosts, &args.out, &SystemRng::default(), &tuning, Some(origin), &restores, aliases);
     let draft = draft.map_err(|error| error.to_string())?;
     let config = StoreConfig {
         groups: draft.plan.groups(),
@@ -248,8 +250,8 @@ async fn continue_from(
 }
 
 /// Refuses to start a node with an empty data directory while its restored data still lies beside its `config` file.
-pub(super) fn check_moved(config: &Path, data_dir: &Path) -> Result<(), String> {
-    let restored = config.with_file_name(plan::RESTORED);
+pub(super) fn check_restored_data_moved(config: &Path, data_dir: &Path) -> Result<(), String> {
+    let restored = config.with_file_name(plan::RESTORED_DIR);
     if data_dir.join(WAL_DIR).exists() || !restored.join(WAL_DIR).exists() {
         return Ok(());
     }
@@ -261,7 +263,7 @@ pub(super) fn check_moved(config: &Path, data_dir: &Path) -> Result<(), String> 
     ))
 }
 
-fn tell_nodes(restored: &Plan, out: &Path) {
+fn print_nodes(restored: &Plan, out: &Path) {
     for node in &restored.nodes {
         println!(
             "  {}  node {}: peers {}, clients {}",
@@ -271,10 +273,10 @@ fn tell_nodes(restored: &Plan, out: &Path) {
             node.client_address
         );
     }
-    super::plan::tell_ports(&restored.nodes);
+    super::plan::print_ports(&restored.nodes);
 }
 
-fn tell_to_fill(hosts: &ClusterFile, out: &Path) {
+fn print_fill_steps(hosts: &ClusterFile, out: &Path) {
     eprintln!(
         "Deploy the bundle. Then fill each node's blank data directory, through ssh, `kubectl exec -i` or the like:"
     );
@@ -294,9 +296,9 @@ fn tell_to_fill(hosts: &ClusterFile, out: &Path) {
     );
 }
 
-fn tell_to_copy(restored: &Plan, out: &Path) {
+fn print_copy_steps(restored: &Plan, out: &Path) {
     // Data in a place of the folder's own is not sent.
-    let is_sent = restored.nodes.iter().all(|node| out.join(&node.name).join(plan::RESTORED).exists());
+    let is_sent = restored.nodes.iter().all(|node| out.join(&node.name).join(plan::RESTORED_DIR).exists());
     let send =
         if is_sent { format!(" (unibus-node plan --out {} --send does it)", out.display()) } else { String::new() };
     eprintln!(
@@ -306,7 +308,7 @@ fn tell_to_copy(restored: &Plan, out: &Path) {
     );
 }
 
-fn tell_about_clients(restored: &Plan, args: &Restore) {
+fn print_client_steps(restored: &Plan, args: &Restore) {
     let out = &args.out;
     let ca = restored.nodes.first().map_or_else(|| out.clone(), |node| out.join(&node.name).join("client-ca.crt"));
     match args.ca {

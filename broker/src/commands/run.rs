@@ -1,4 +1,4 @@
-//! `unibus-node run`: a node over the production environment, with all its ports.
+//! `unibus-node run`: runs a node in the production environment, and serves all its ports.
 #![allow(clippy::disallowed_methods)] // Production only: sockets, signals, tokio's tasks and time.
 
 use std::future::Future;
@@ -21,7 +21,7 @@ use unibus_raft_store::env::Net;
 use unibus_raft_store::{RaftTiming, StoreConfig};
 
 use crate::api;
-use crate::api::admin::{self, Guard, Probe, Probed};
+use crate::api::admin::{self, AdminPortSecurity, Probe, Probed};
 use crate::api::local::LocalSocket;
 use crate::api::metrics::Sample;
 use crate::api::server::{self, ClientPort, ConnectionCount};
@@ -35,44 +35,50 @@ use crate::setup::renewal;
 use crate::setup::resolve::Resolved;
 use crate::setup::tls::ClientTls;
 
-/// Time for open requests to be answered after the streams were told to end.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(3);
-/// Maximum time by which name servers delay the start. glibc asks the third and last one after 10 s.
-const LOOK_UP_PATIENCE: Duration = Duration::from_secs(12);
-const SIGN_KEY_EVERY: Duration = Duration::from_secs(1);
-const HEALTH_EVERY: Duration = Duration::from_millis(200);
+/// Time that open requests get to finish during a shutdown, after their streams were told to end.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time for which the start waits for DNS. glibc asks the third and last name server after 10 s.
+const DNS_TIMEOUT: Duration = Duration::from_secs(12);
+const SIGN_KEY_INTERVAL: Duration = Duration::from_secs(1);
+const HEALTH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs a node until it is told to stop (`Ok`) or must stop (`Err`, with the reason).
 pub async fn run(resolved: Resolved, stop: impl Future<Output = ()>) -> Result<(), String> {
     forbid_core_dumps()?;
     let admin = AdminSection::default();
-    run_with(Launch { resolved, admin, user_connections: CONNECTIONS_PER_USER_MAX, provisions: None }, false, stop)
-        .await
+    run_with(
+        LaunchConfig { resolved, admin, user_connections: CONNECTIONS_PER_USER_MAX, provisions: None },
+        false,
+        stop,
+    )
+    .await
 }
 
-/// A node that is about to start.
-pub(super) struct Launch {
+/// Everything that is needed to start a node.
+pub(super) struct LaunchConfig {
     pub resolved: Resolved,
-    /// The files from which the credentials of the admin port are reloaded.
+    /// The `[admin]` section, which names the files from which the admin port's credentials are reloaded.
     pub admin: AdminSection,
     /// Maximum number of connections per user.
     pub user_connections: usize,
-    /// The public part of its bundle, if it runs from one.
+    /// The spares and the first admin from the node's bundle; `None` if the node does not run from a bundle.
     pub provisions: Option<Provisions>,
 }
 
-impl Launch {
-    /// The guard of the admin port, which follows its files; `None` if callers need no credentials.
-    pub fn admin_guard(&self, tls: ClientTls) -> Option<Guard> {
+impl LaunchConfig {
+    /// Returns the TLS certificate and credentials of the admin port, which are reloaded when their files change.
+    /// Returns `None` if callers need no credentials.
+    pub fn admin_guard(&self, tls: ClientTls) -> Option<AdminPortSecurity> {
         let first = self.resolved.admin_access.clone()?;
         let dir = self.resolved.certificate_source.dir.clone();
-        Some((renewal::follow_access(first, self.admin.clone(), dir), tls))
+        Some((renewal::watch_admin_access(first, self.admin.clone(), dir), tls))
     }
 }
 
-/// Like [`run`], also for a node of a bundle or of `unibus-node dev`. The caller forbids core dumps.
+/// Like [`run`], but also supports nodes that run from a bundle or under `unibus-node dev`. The caller must have
+/// disabled core dumps.
 pub(super) async fn run_with(
-    launch: Launch,
+    launch: LaunchConfig,
     is_development: bool,
     stop: impl Future<Output = ()>,
 ) -> Result<(), String> {
@@ -81,11 +87,12 @@ pub(super) async fn run_with(
     let never_run = !data_dir.join(unibus_raft_store::identity::WAL_DIR).exists();
     let ports = Ports::open(&launch.resolved, launch.user_connections).await?;
     let guard = launch.admin_guard(ports.client.tls());
-    let Launch { resolved, provisions, .. } = launch;
+    let LaunchConfig { resolved, provisions, .. } = launch;
     let net = resolved.bind_peer_port()?;
     let (stopping, stopped) = watch::channel(false);
     let probed = Probed::default();
-    let mut admin = tokio::spawn(admin::serve_guarded(ports.admin, probed.clone(), guard, until(stopped.clone())));
+    let mut admin =
+        tokio::spawn(admin::serve_guarded(ports.admin, probed.clone(), guard, wait_until_stopped(stopped.clone())));
     let env = ProductionEnv::new(net.0.clone()).map_err(|error| format!("start the I/O threads: {error}"))?;
     if let Some(provisions) = &provisions {
         net.0.set_peers(provisions.addresses(&net.1, resolved.node));
@@ -99,7 +106,7 @@ pub(super) async fn run_with(
         client = %resolved.listen_client, admin = %resolved.listen_admin, data = %data_dir.display(), "starting"
     );
     // While it opens, the store gives its peers little time to say whether its directory is an old copy.
-    drop(tokio::time::timeout(LOOK_UP_PATIENCE, net.0.look_up_peers()).await);
+    drop(tokio::time::timeout(DNS_TIMEOUT, net.0.look_up_peers()).await);
     let config = node_config(&resolved, net.1);
     align_ticks(config.store.raft.heartbeat / 2);
     let started = match provisions {
@@ -122,7 +129,10 @@ pub(super) async fn run_with(
     }
     let (source, client_tls) = (resolved.certificate_source, ports.client.tls());
     tokio::spawn(renewal::watch(source, node.identity().cluster, net.0.clone(), client_tls, used));
-    tokio::spawn(show(probed.clone(), NodeProbe { node: node.clone(), connections: ports.client.connections() }));
+    tokio::spawn(install_probe(
+        probed.clone(),
+        NodeProbe { node: node.clone(), connections: ports.client.connections() },
+    ));
     let local = open_local(&data_dir)?;
     let (health, health_service) = health_reporter();
     // The reporter starts with "serving".
@@ -139,8 +149,8 @@ pub(super) async fn run_with(
     let local_pages = admin::pages(probed).merge(api::local::pages(name, node.service()));
     let local_routes = api::routes(node.service()).into_axum_router().merge(local_pages);
     let local_router = server::limited().accept_http1(true).add_routes(local_routes.into());
-    let mut local = tokio::spawn(local.serve(local_router, until(stopped.clone())));
-    let mut client = tokio::spawn(ports.client.serve(router, until(stopped)));
+    let mut local = tokio::spawn(local.serve(local_router, wait_until_stopped(stopped.clone())));
+    let mut client = tokio::spawn(ports.client.serve(router, wait_until_stopped(stopped)));
     let outcome = tokio::select! {
         biased;
         fault = node.fault() => Err(fault),
@@ -156,8 +166,8 @@ pub(super) async fn run_with(
         node.shutdown().await;
         stopping.send(true).ok();
         let served = async { (local.await.ok(), client.await.ok()) };
-        if tokio::time::timeout(DRAIN_PATIENCE, served).await.is_err() {
-            tracing::info!("requests were still open after {} s", DRAIN_PATIENCE.as_secs());
+        if tokio::time::timeout(DRAIN_TIMEOUT, served).await.is_err() {
+            tracing::info!("requests were still open after {} s", DRAIN_TIMEOUT.as_secs());
         }
         net.0.close().await;
         tracing::info!("stopped");
@@ -173,7 +183,8 @@ pub(super) fn forbid_core_dumps() -> Result<(), String> {
     limited.and_then(|()| crate::os::make_undumpable()).map_err(|error| format!("switch core dumps off: {error}"))
 }
 
-/// Registers the signing key of each new bundle, so that the old key does not count until the next sign-in.
+/// Periodically registers the node's current signing key with the cluster. After a new bundle is deployed, the old key
+/// would otherwise stay valid until the next sign-in.
 async fn register_sign_keys(node: Node<ProductionEnv>) {
     loop {
         if node.not_ready().is_empty()
@@ -181,7 +192,7 @@ async fn register_sign_keys(node: Node<ProductionEnv>) {
         {
             tracing::debug!(?error, "register the signing key");
         }
-        tokio::time::sleep(SIGN_KEY_EVERY).await;
+        tokio::time::sleep(SIGN_KEY_INTERVAL).await;
     }
 }
 
@@ -193,17 +204,17 @@ struct Ports {
 impl Ports {
     async fn open(resolved: &Resolved, user_connections: usize) -> Result<Self, String> {
         let (at, tls) = (resolved.listen_client, resolved.certificates.client.clone());
-        let client = ClientPort::bind(at, tls).await.map_err(|error| taken("client", at, error))?;
+        let client = ClientPort::bind(at, tls).await.map_err(|error| bind_error("client", at, error))?;
         let admin = bind_admin(resolved).await?;
         Ok(Self { client: client.with_user_connections(user_connections), admin })
     }
 }
 
 pub(super) async fn bind_admin(resolved: &Resolved) -> Result<TcpListener, String> {
-    admin::bind(resolved.listen_admin).await.map_err(|error| taken("admin", resolved.listen_admin, error))
+    admin::bind(resolved.listen_admin).await.map_err(|error| bind_error("admin", resolved.listen_admin, error))
 }
 
-fn taken(what: &str, address: SocketAddr, error: io::Error) -> String {
+fn bind_error(what: &str, address: SocketAddr, error: io::Error) -> String {
     format!("open the {what} port {address} (TCP): {error}; {}", listen::remedy(&error))
 }
 
@@ -230,14 +241,14 @@ fn open_local(data_dir: &Path) -> Result<LocalSocket, String> {
     })
 }
 
-async fn until(mut stopped: watch::Receiver<bool>) {
+async fn wait_until_stopped(mut stopped: watch::Receiver<bool>) {
     // An error means that the sender is gone: stop as well.
     stopped.wait_for(|stopped| *stopped).await.ok();
 }
 
-/// Keeps the standard health service in step with readiness. A drained node keeps serving but reports that it does
-/// not, so that load balancers send clients elsewhere. Each status that is set goes to all watchers, so it is set
-/// only when it changes.
+/// Keeps the standard gRPC health service in step with `serves`; never returns. A drained node keeps serving but
+/// reports "not serving", so that load balancers send clients elsewhere. Setting a status notifies all watchers, so it
+/// is set only when it changes.
 async fn report_health(serves: impl Fn() -> bool, health: HealthReporter) {
     let mut said = false;
     loop {
@@ -247,12 +258,12 @@ async fn report_health(serves: impl Fn() -> bool, health: HealthReporter) {
             health.set_service_status("", status).await;
             said = serves;
         }
-        tokio::time::sleep(HEALTH_EVERY).await;
+        tokio::time::sleep(HEALTH_INTERVAL).await;
     }
 }
 
-/// Gives the admin port its probe once the node has checked itself.
-async fn show(probed: Probed, probe: NodeProbe) {
+/// Connects the admin port to the node's `probe`, once the node has checked its readiness for the first time.
+async fn install_probe(probed: Probed, probe: NodeProbe) {
     probe.node.looked().await;
     probed.set(probe);
 }

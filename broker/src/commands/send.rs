@@ -10,38 +10,39 @@ use serde::Deserialize;
 
 use crate::setup::plan::{self, Folder};
 
-/// Prints the version of the program on a host, and then the configuration of the node that the host is. On one line,
-/// as some shells end a quotation there.
-const LOOK: &str = concat!(
+/// A shell command that prints the host's version of `unibus-node`, and then its `/etc/unibus/node.toml` if that
+/// exists. The command is a single line, because some shells end a quoted string at a line break.
+const INSPECT_SCRIPT: &str = concat!(
     r#"sh -c 's=; [ "$(id -u)" = 0 ] || s="sudo -n"; echo $(unibus-node --version 2>/dev/null); "#,
     r#"$s sh -c "if [ -e /etc/unibus/node.toml ]; then cat /etc/unibus/node.toml; fi"'"#
 );
 
-/// Unpacks a folder beside its place and moves it there. An existing folder stays, unless it is empty.
-const RECEIVE: &str = concat!(
+/// A shell command that unpacks a tar archive from standard input into `/etc/unibus.new`, and renames that to
+/// `/etc/unibus`. It fails if `/etc/unibus` exists and is not empty.
+const INSTALL_SCRIPT: &str = concat!(
     r#"sh -c 's=; [ "$(id -u)" = 0 ] || s="sudo -n"; $s sh -c "set -e; umask 077; "#,
     "rm -rf /etc/unibus.new; mkdir /etc/unibus.new; tar -x -C /etc/unibus.new --no-same-owner; ",
     "mv -T /etc/unibus.new /etc/unibus; ",
     r#"if [ -e /usr/lib/tmpfiles.d/unibus.conf ]; then systemd-tmpfiles --create unibus.conf; fi"'"#
 );
 
-/// The state of a host.
-enum Found {
-    /// No node; the version of the program there, empty if it is not installed.
-    Free(String),
-    /// The node of its folder.
-    Same,
+/// Whether a host is already set up as its planned node.
+enum HostState {
+    /// The host has no node yet. The string is the version of `unibus-node` there, or empty if it is not installed.
+    NotSetUp(String),
+    /// The host is already set up as the node that the folder is for.
+    AlreadySetUp,
 }
 
-/// Looks at each host, prints what is to be copied, and copies it once that is confirmed.
+/// Runs `plan --send`: inspects each host, prints what would be copied, and copies the folders after confirmation.
 pub fn run(out: &Path, is_confirmed: bool) -> Result<(), String> {
     let folders = plan::folders(out).map_err(|error| error.to_string())?;
     let (mut free, mut problems) = (Vec::new(), Vec::new());
     for folder in &folders {
         let (name, host) = (&folder.name, &folder.host);
-        match look(folder) {
-            Ok(Found::Same) => println!("{name}  {host}  already has its folder"),
-            Ok(Found::Free(version)) => {
+        match inspect_host(folder) {
+            Ok(HostState::AlreadySetUp) => println!("{name}  {host}  already has its folder"),
+            Ok(HostState::NotSetUp(version)) => {
                 let program = if version.is_empty() { "unibus-node is not installed" } else { &version };
                 println!("{name}  {host}  {} -> /etc/unibus ({program})", folder.path.display());
                 free.push((folder, !version.is_empty()));
@@ -57,10 +58,10 @@ pub fn run(out: &Path, is_confirmed: bool) -> Result<(), String> {
         return Ok(());
     }
     for (folder, is_installed) in free {
-        match ssh(&folder.host, RECEIVE, Some(folder)) {
+        match ssh(&folder.host, INSTALL_SCRIPT, Some(folder)) {
             Ok(_) => {
                 println!("{}  {}  has its folder now", folder.name, folder.host);
-                if folder.path.join(plan::RESTORED).exists() {
+                if folder.path.join(plan::RESTORED_DIR).exists() {
                     eprintln!(
                         "  on that host: move the restored data into place and start the node, as \
                                /etc/unibus/README.txt describes"
@@ -92,15 +93,15 @@ pub fn run(out: &Path, is_confirmed: bool) -> Result<(), String> {
     }
 }
 
-fn look(folder: &Folder) -> Result<Found, String> {
+fn inspect_host(folder: &Folder) -> Result<HostState, String> {
     let own = folder.path.join("node.toml");
     let text = fs::read_to_string(&own).map_err(|error| format!("read {}: {error}", own.display()))?;
     let own = Identity::of(&text).map_err(|error| format!("{}: {error}", own.display()))?;
-    let answer = String::from_utf8_lossy(&ssh(&folder.host, LOOK, None)?.stdout).into_owned();
+    let answer = String::from_utf8_lossy(&ssh(&folder.host, INSPECT_SCRIPT, None)?.stdout).into_owned();
     let (version, config) = answer.split_once('\n').ok_or("its shell did not run `sh`")?;
     if config.is_empty() {
-        return match own_data(&folder.path)? {
-            None => Ok(Found::Free(version.into())),
+        return match data_dir_in_folder(&folder.path)? {
+            None => Ok(HostState::NotSetUp(version.into())),
             Some(data) => Err(format!(
                 "{} contains this node's data, which --send does not copy; copy the node's folder to its host \
                  yourself, and start the node only on that host",
@@ -109,7 +110,7 @@ fn look(folder: &Folder) -> Result<Found, String> {
         };
     }
     match Identity::of(config).map_err(|error| format!("its /etc/unibus/node.toml: {error}"))? {
-        found if found == own => Ok(Found::Same),
+        found if found == own => Ok(HostState::AlreadySetUp),
         Identity { node_id, cluster } => Err(format!(
             "the host is already set up as node {node_id} of cluster {}, but this folder is for node {} of cluster \
              {}; use another host or, if the existing node is permanently lost, remove /etc/unibus on that host",
@@ -118,10 +119,11 @@ fn look(folder: &Folder) -> Result<Found, String> {
     }
 }
 
-/// The directory in which a node has run from its folder, or would run with data from a backup: two nodes with the same
-/// data could confirm different entries.
-fn own_data(folder: &Path) -> Result<Option<PathBuf>, String> {
-    let is_data = |entry: &DirEntry| entry.file_name() != plan::RESTORED && entry.path().is_dir();
+/// Returns the data directory inside a node's `folder`, if it has one: the node has run from there, or would run from
+/// there with restored data. Such a folder must not be copied, because two nodes with the same data could confirm
+/// different entries.
+fn data_dir_in_folder(folder: &Path) -> Result<Option<PathBuf>, String> {
+    let is_data = |entry: &DirEntry| entry.file_name() != plan::RESTORED_DIR && entry.path().is_dir();
     Ok(entries(folder)?.iter().find(|entry| is_data(entry)).map(DirEntry::path))
 }
 
@@ -130,7 +132,7 @@ fn entries(folder: &Path) -> Result<Vec<DirEntry>, String> {
     entries.map_err(|error| format!("read {}: {error}", folder.display()))
 }
 
-/// The part of a configuration that never changes.
+/// The node id and cluster id in a `node.toml`, which never change.
 #[derive(PartialEq, Deserialize)]
 struct Identity {
     node_id: u64,
@@ -171,7 +173,8 @@ fn ssh(host: &str, command: &str, folder: Option<&Folder>) -> Result<Output, Str
     }
 }
 
-/// Starts `tar` on what a folder has. The folder itself gets its mode on its host.
+/// Starts `tar` to write the contents of `folder` to a pipe. The folder itself is not archived, so that it gets its
+/// mode on the host.
 fn pack(folder: &Folder) -> Result<std::process::Child, String> {
     let mut tar = Command::new("tar");
     tar.arg("-C").arg(&folder.path).args(["-c", "--"]).stdout(Stdio::piped());
@@ -181,7 +184,7 @@ fn pack(folder: &Folder) -> Result<std::process::Child, String> {
     tar.spawn().map_err(|error| format!("run tar: {error}"))
 }
 
-/// Asks on a terminal. Without one nobody can answer, so nothing is copied.
+/// Asks on the terminal whether to copy that many `folders`. Returns false if there is no terminal.
 fn confirm(folders: usize) -> Result<bool, String> {
     if !std::io::stdin().is_terminal() {
         return Ok(false);

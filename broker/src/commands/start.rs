@@ -1,5 +1,6 @@
-//! The first half of `unibus-node run`: loads the configuration and, for a node of a bundle, finds its identity. With a
-//! blank data directory, that can take for ever. Meanwhile its client port is closed, and `/readyz` says why.
+//! The first half of `unibus-node run`: loads the configuration and, for a node that runs from a bundle, determines its
+//! identity. With a blank data directory, the node may wait indefinitely for one. Meanwhile its client port is closed,
+//! and `/readyz` says why.
 #![allow(clippy::disallowed_methods)] // Production only: sockets and tokio's time.
 
 use std::future::pending;
@@ -11,8 +12,8 @@ use unibus_proto::id::NodeId;
 use unibus_raft_store::env::Net;
 
 use super::args::Run;
-use super::bundled::{Roster, id_in_cluster, stored_identity};
-use super::run::{self, Launch};
+use super::bundled::{BundleContents, id_in_cluster, stored_identity};
+use super::run::{self, LaunchConfig};
 use super::{fill, restore};
 use crate::api::admin::{self, Probed};
 use crate::env::{ProductionEnv, supervisor};
@@ -21,41 +22,42 @@ use crate::setup::config::{self, NodeFile, Override};
 use crate::setup::resolve::{self, Resolved};
 use crate::setup::tls::ClientTls;
 
-/// Interval at which a waiting node looks for a new bundle.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Interval at which a node that has not started yet checks for a new bundle, or for the end of `restore --fill`.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The sources of a node's configuration.
-pub(super) struct Sources {
+/// The sources of a node's configuration: its file, environment variables and flags.
+pub(super) struct ConfigSources {
     path: PathBuf,
     from_env: Vec<Override>,
     from_flags: Vec<Override>,
     form_until_ms: u64,
 }
 
-impl Sources {
+impl ConfigSources {
     pub fn new(args: &Run, form_until_ms: u64) -> Result<Self, String> {
         let from_env = config::own_overrides().map_err(|error| error.to_string())?;
         Ok(Self { path: args.config.clone(), from_env, from_flags: args.overrides(), form_until_ms })
     }
 
-    /// Reads the configuration of the planned node.
+    /// Reads `node.toml` and applies the overrides. The result has the node's planned identity, not a spare.
     pub fn file(&self) -> Result<NodeFile, String> {
         config::load(&self.path, &[&self.from_env[..], &self.from_flags].concat()).map_err(|error| error.to_string())
     }
 
     /// Loads and checks everything that `file` refers to.
-    pub fn launch(&self, file: &NodeFile) -> Result<Launch, String> {
+    pub fn launch(&self, file: &NodeFile) -> Result<LaunchConfig, String> {
         let Self { path, from_env, from_flags, .. } = self;
         let mut resolved = resolve::resolve(path, file).map_err(|problems| resolve::listed(path, &problems))?;
-        restore::check_moved(path, &resolved.data_dir)?;
+        restore::check_restored_data_moved(path, &resolved.data_dir)?;
         resolved.effective = config::effective(path, file, from_env, from_flags).map_err(|error| error.to_string())?;
         let user_connections = config::user_connections(path, from_env).map_err(|error| error.to_string())?;
-        Ok(Launch { resolved, admin: file.admin.clone(), user_connections, provisions: None })
+        Ok(LaunchConfig { resolved, admin: file.admin.clone(), user_connections, provisions: None })
     }
 
-    /// Loads the `planned` node of a bundle under the identity in its data directory, or waits until it may take one.
-    pub async fn identify(&self, planned: Launch) -> Result<Launch, String> {
-        if let Some(id) = settled_id(&planned.resolved).await? {
+    /// Determines the identity of a node that runs from a bundle, and loads its configuration. It uses the identity in
+    /// the data directory or, if the directory is blank, waits until the node may take one.
+    pub async fn identify(&self, planned: LaunchConfig) -> Result<LaunchConfig, String> {
+        if let Some(id) = stored_node_id(&planned.resolved).await? {
             return self.launch_as(id);
         }
         let listener = run::bind_admin(&planned.resolved).await?;
@@ -64,15 +66,15 @@ impl Sources {
         let guard = planned.admin_guard(tls.clone());
         let stopped = "the admin listener failed; the process exits so that it can be restarted";
         tokio::select! {
-            id = Box::pin(self.wait(planned.resolved, &probed, &tls)) => self.launch_as(id?),
+            id = Box::pin(self.wait_for_identity(planned.resolved, &probed, &tls)) => self.launch_as(id?),
             _ = admin::serve_guarded(listener, probed.clone(), guard, pending()) => Err(stopped.into()),
             () = supervisor::tell(|| probed.not_ready(), true) => unreachable!("it never returns"),
         }
     }
 
-    fn launch_as(&self, id: NodeId) -> Result<Launch, String> {
+    fn launch_as(&self, id: NodeId) -> Result<LaunchConfig, String> {
         let planned = self.file()?;
-        let roster = Roster::load(&self.path)?;
+        let roster = BundleContents::load(&self.path)?;
         let mut launch = self.launch(&roster.configuration(&planned, id)?)?;
         launch.provisions = Some(roster.provisions(self.form_until_ms)?);
         if id.0 != planned.node_id {
@@ -82,11 +84,17 @@ impl Sources {
         Ok(launch)
     }
 
-    /// Waits for an identity, and begins again with each new bundle.
-    async fn wait(&self, mut planned: Resolved, probed: &Probed, tls: &ClientTls) -> Result<NodeId, String> {
+    /// Waits until a node with a blank data directory may take an identity, and returns that id. Starts over whenever
+    /// the bundle changes.
+    async fn wait_for_identity(
+        &self,
+        mut planned: Resolved,
+        probed: &Probed,
+        tls: &ClientTls,
+    ) -> Result<NodeId, String> {
         loop {
             let seen = planned.certificate_source.fingerprint();
-            let roster = Roster::load(&self.path)?;
+            let roster = BundleContents::load(&self.path)?;
             let provisions = roster.provisions(self.form_until_ms)?;
             // Only the first nodes form a cluster, but nodes that were added later may have its data.
             planned.plan = roster.plan;
@@ -95,8 +103,10 @@ impl Sources {
             let env = ProductionEnv::new(net.clone()).map_err(|error| format!("start the I/O threads: {error}"))?;
             let config = run::node_config(&planned, plan);
             let step = tokio::select! {
-                chosen = node::choose_identity(&env, &config, &provisions, |why| probed.wait_for(why)) => Break(chosen),
-                renewed = self.next_bundle(&planned, seen) => Continue(renewed),
+                chosen = node::choose_identity(&env, &config, &provisions, |why| probed.set_waiting_reason(why)) => {
+                    Break(chosen)
+                }
+                renewed = self.wait_for_new_bundle(&planned, seen) => Continue(renewed),
             };
             drop(env);
             net.release().await;
@@ -104,7 +114,7 @@ impl Sources {
             match step {
                 Break(chosen) => {
                     // The node may have seen only a part of the files that `restore --fill` was moving.
-                    let filled = settled_id(&planned).await?;
+                    let filled = stored_node_id(&planned).await?;
                     return filled.map_or(chosen.map_err(|error| error.to_string()), Ok);
                 }
                 Continue(renewed) => planned = renewed,
@@ -114,10 +124,10 @@ impl Sources {
         }
     }
 
-    /// Resolves once the bundle differs from the one `seen`, and can be used.
-    async fn next_bundle(&self, planned: &Resolved, mut seen: [u8; 32]) -> Resolved {
+    /// Waits until the bundle's fingerprint differs from `seen` and the bundle is valid, and returns its configuration.
+    async fn wait_for_new_bundle(&self, planned: &Resolved, mut seen: [u8; 32]) -> Resolved {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let found = planned.certificate_source.fingerprint();
             if found == seen {
                 continue;
@@ -131,10 +141,11 @@ impl Sources {
     }
 }
 
-/// The id in the node's data directory, once no restored data is being moved into it.
-async fn settled_id(node: &Resolved) -> Result<Option<NodeId>, String> {
-    while !fill::settle(&node.data_dir)? {
-        tokio::time::sleep(LOOK_EVERY).await;
+/// Waits until no restored data is being moved into the data directory, and then returns the node id stored there;
+/// `None` if the directory is blank.
+async fn stored_node_id(node: &Resolved) -> Result<Option<NodeId>, String> {
+    while !fill::finish_interrupted(&node.data_dir)? {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let found = stored_identity(&node.data_dir).await?;
     found.map(|found| id_in_cluster(found, &node.data_dir, node.plan.cluster)).transpose()

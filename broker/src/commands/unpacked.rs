@@ -1,4 +1,4 @@
-//! A backup from standard input, unpacked for as long as it is needed.
+//! Unpacks a backup archive from standard input into a temporary folder, for `unibus-node restore -`.
 
 use std::fs;
 use std::io::{self, IsTerminal};
@@ -9,12 +9,12 @@ use unibus_proto::backup::stream::Streamed;
 
 const SUFFIX: &str = ".backup";
 
-/// A folder with a backup; deleted on drop.
-pub struct Unpacked {
+/// A temporary folder that holds an unpacked backup, and is deleted on drop.
+pub struct UnpackedBackup {
     dir: PathBuf,
 }
 
-impl Drop for Unpacked {
+impl Drop for UnpackedBackup {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.dir) {
             eprintln!("warning: remove {}: {error}", self.dir.display());
@@ -22,8 +22,8 @@ impl Drop for Unpacked {
     }
 }
 
-impl Unpacked {
-    /// Reads standard input into a new folder beside `out`.
+impl UnpackedBackup {
+    /// Unpacks the backup on standard input into a new folder beside `out`.
     pub fn beside(out: &Path) -> Result<Self, String> {
         if io::stdin().is_terminal() {
             return Err("standard input is a terminal, expected the output of `unibusctl backup create -`; run: \
@@ -44,7 +44,7 @@ impl Unpacked {
         Ok(unpacked)
     }
 
-    /// The folder.
+    /// Returns the path of the folder with the backup.
     pub fn dir(&self) -> &Path {
         &self.dir
     }

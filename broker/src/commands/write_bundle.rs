@@ -1,4 +1,4 @@
-//! The option `--bundle` of `plan` and `restore`.
+//! Checks and writes the node bundle for the option `--bundle` of `plan` and `restore`.
 
 use std::fs;
 use std::path::Path;
@@ -9,31 +9,31 @@ use unibus_proto::id::ClusterId;
 
 use crate::env::SystemRng;
 use crate::setup::bundle;
-use crate::setup::plan::{self, Ledger, Packing};
+use crate::setup::plan::{self, Ledger, PackOptions};
 
-/// The source of a bundle's keys and authorities.
+/// The origin of the keys and certificate authorities of a bundle that is about to be written.
 #[derive(Clone, Copy)]
-pub(super) enum Source<'a> {
-    /// A new cluster.
+pub(super) enum BundleSource<'a> {
+    /// A plan for a new cluster, which is about to be created.
     New,
     /// The existing plan in the output folder, with its ledger.
     Plan(&'a Ledger),
-    /// A restore of `cluster`, which keeps the client authority in the folder `ca`, if that is given.
+    /// A restore of `cluster`. If `ca` is given, the restore keeps the clients' certificate authority from that folder.
     Restore { cluster: ClusterId, ca: Option<&'a Path> },
 }
 
-/// Checks that the bundle of the plan in `out` can be written to `path`, which may hold nothing but a bundle of the
+/// Checks that the bundle of the plan in `out` can be written to `path`. An existing file there must be a bundle of the
 /// same cluster that is not newer than `source`. Every command calls this before it changes anything.
-pub(super) fn check(path: &Path, out: &Path, source: Source<'_>) -> Result<(), String> {
+pub(super) fn check(path: &Path, out: &Path, source: BundleSource<'_>) -> Result<(), String> {
     match source {
-        Source::New => check_file(path, out, None),
-        Source::Plan(ledger) => {
+        BundleSource::New => check_file(path, out, None),
+        BundleSource::Plan(ledger) => {
             check_file(path, out, Some(ledger.cluster_id(out).map_err(|error| error.to_string())?))?;
             let remedy = "Pass the newest plan with --out: after a restore, that is the folder that `restore` wrote. \
                           If that plan is lost, or no node runs from this bundle, remove the file";
             check_current(path, out, &out.join("ca"), ledger, remedy)
         }
-        Source::Restore { cluster, ca } => {
+        BundleSource::Restore { cluster, ca } => {
             check_file(path, out, Some(cluster))?;
             let Some(ca) = ca else { return Ok(()) };
             let ledger = Ledger::of_authorities(ca).map_err(|error| error.to_string())?;
@@ -46,7 +46,8 @@ pub(super) fn check(path: &Path, out: &Path, source: Source<'_>) -> Result<(), S
     }
 }
 
-/// Checks that `path` can be written, and holds nothing but a bundle of `cluster` or a damaged one.
+/// Checks that `path` can be written, and that any existing file there is empty, a bundle of `cluster`, or a damaged
+/// bundle.
 fn check_file(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Result<(), String> {
     let refused = |why: &str| Err(format!("--bundle {}: {why}", path.display()));
     let folder = path.with_file_name(".");
@@ -65,8 +66,9 @@ fn check_file(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Result<(),
     Exposure::of(path).filter(Exposure::is_refused).map_or(Ok(()), |exposure| Err(format!("--bundle {exposure}")))
 }
 
-/// Checks that the plan in `folder`, with its authorities in `ca`, is not older than a bundle at `path`. Nodes would
-/// not start from a bundle that lacks their identities, and an older one brings back retired keys and authorities.
+/// Checks that the plan in `folder`, with its authorities in `ca`, is not older than an existing bundle at `path`.
+/// Nodes would not start from a bundle that lacks their identities, and an older plan would bring back retired keys and
+/// authorities.
 fn check_current(path: &Path, folder: &Path, ca: &Path, plan: &Ledger, remedy: &str) -> Result<(), String> {
     if bundle::is_damaged(path) {
         eprintln!(
@@ -92,8 +94,8 @@ fn check_current(path: &Path, folder: &Path, ca: &Path, plan: &Ledger, remedy: &
     ))
 }
 
-/// Writes the bundle of the plan in `out` to `path`, and describes it.
-pub(super) fn run(path: &Path, out: &Path, packing: &Packing) -> Result<(), String> {
+/// Writes the bundle of the plan in `out` to `path`, and prints a summary of its content.
+pub(super) fn run(path: &Path, out: &Path, packing: &PackOptions) -> Result<(), String> {
     let bundle = plan::pack(out, packing, &SystemRng::default()).map_err(|error| error.to_string())?;
     plan::replace_file(path, bundle.to_line().as_bytes()).map_err(|error| error.to_string())?;
     warn_if_exposed(path);

@@ -1,12 +1,14 @@
-//! The limit of open files, which the store's files and the clients' connections share.
+//! Manages the process's limit on open files, which the store's files and the client connections share.
 
 use unibus_proto::limits::CONNECTIONS_MAX;
 use unibus_proto::open_files::{self, AMPLE, limit};
 
-/// Descriptors that connections leave to the store: 64 segments for each of eight shards, the log and the trees.
-const FOR_FILES: u64 = 768;
+/// Number of file descriptors that are reserved for the store and not used for connections: 64 segments for each of
+/// eight shards, plus the log and the trees.
+const RESERVED_FOR_STORE: u64 = 768;
 
-/// Raises the soft limit to the hard one, and warns if that is too low for all connections.
+/// Raises the soft limit on open files to the hard limit, and warns if that is too low for the maximum number of
+/// connections.
 pub fn raise_limit() {
     if let Err(error) = open_files::raise_limit() {
         tracing::warn!(%error, "the limit of open files stays at {}", limit());
@@ -22,10 +24,10 @@ pub fn raise_limit() {
 
 /// Maximum number of client connections under the current limit.
 pub fn connections_max() -> usize {
-    open_files::connections_max(CONNECTIONS_MAX, FOR_FILES)
+    open_files::connections_max(CONNECTIONS_MAX, RESERVED_FOR_STORE)
 }
 
-/// Number of further descriptors that this process may open; `None` if there are plenty, or if that is unknown.
+/// Returns how many more file descriptors this process may open; `None` if the limit is ample or the number is unknown.
 pub fn free() -> Option<u64> {
     let limit = Some(limit()).filter(|limit| *limit < AMPLE)?;
     Some(limit.saturating_sub(crate::os::open_files()?))

@@ -13,38 +13,38 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use rustix::io::Errno;
 
-/// Offset and length of a direct write are multiples of this sector size; a disk with larger sectors refuses the
-/// write, and the cache is used.
+/// The offset and length of a direct write must be multiples of this sector size. A disk with larger sectors refuses
+/// the write, and the page cache is used instead.
 const SECTOR_BYTES: u64 = 512;
-/// Buffers start at a page, which satisfies any disk, and a write in several pieces is split at pages.
+/// Alignment of the write buffer, which satisfies any disk. A large write is also split at multiples of this size.
 const PAGE_BYTES: usize = 4096;
-/// Most bytes of one write: large enough that more would not be faster.
-const PIECE_BYTES: usize = 1 << 20;
+/// Maximum size of one direct write call. Larger calls would not be faster.
+const WRITE_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {
-    static PIECE: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    static WRITE_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A file's second descriptor, which bypasses the cache. Opened on first use.
+/// Writes to a file through a second descriptor that bypasses the page cache. That descriptor is opened on first use.
 #[derive(Default)]
-pub struct Direct {
+pub struct DirectWriter {
     file: OnceLock<Option<File>>,
-    refused: AtomicBool,
+    is_unsupported: AtomicBool,
 }
 
-impl Direct {
-    /// Writes `parts` to `file` from `offset` on. Returns false when that cannot be done directly, and has to go
-    /// through the cache.
+impl DirectWriter {
+    /// Writes `parts` to `file` at `offset`, bypassing the page cache. Returns false if that is not possible; the
+    /// caller must then do an ordinary write.
     pub fn write(&self, file: &File, offset: u64, parts: &[Bytes]) -> io::Result<bool> {
         let bytes: usize = parts.iter().map(Bytes::len).sum();
         let whole_sectors = offset.is_multiple_of(SECTOR_BYTES) && (bytes as u64).is_multiple_of(SECTOR_BYTES);
-        if bytes == 0 || !whole_sectors || self.refused.load(Ordering::Relaxed) {
+        if bytes == 0 || !whole_sectors || self.is_unsupported.load(Ordering::Relaxed) {
             return Ok(false);
         }
         let Some(direct) = self.file.get_or_init(|| crate::os::open_direct(file)) else { return Ok(false) };
-        match PIECE.with_borrow_mut(|piece| write(direct, offset, parts, piece)) {
+        match WRITE_BUFFER.with_borrow_mut(|piece| write(direct, offset, parts, piece)) {
             Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
-                self.refused.store(true, Ordering::Relaxed);
+                self.is_unsupported.store(true, Ordering::Relaxed);
                 Ok(false)
             }
             result => result.map(|()| true),
@@ -53,10 +53,10 @@ impl Direct {
 }
 
 fn write(file: &File, mut offset: u64, parts: &[Bytes], memory: &mut Vec<u8>) -> io::Result<()> {
-    memory.resize(PIECE_BYTES + PAGE_BYTES, 0);
+    memory.resize(WRITE_BYTES_MAX + PAGE_BYTES, 0);
     let start = memory.as_ptr().align_offset(PAGE_BYTES);
-    let memory = &mut memory[start..start + PIECE_BYTES];
-    let (mut filled, mut end) = (0, PIECE_BYTES - offset as usize % PAGE_BYTES);
+    let memory = &mut memory[start..start + WRITE_BYTES_MAX];
+    let (mut filled, mut end) = (0, WRITE_BYTES_MAX - offset as usize % PAGE_BYTES);
     for part in parts {
         let mut rest = &part[..];
         while !rest.is_empty() {
@@ -65,7 +65,7 @@ fn write(file: &File, mut offset: u64, parts: &[Bytes], memory: &mut Vec<u8>) ->
             (filled, rest) = (filled + now.len(), later);
             if filled == end {
                 file.write_all_at(&memory[..end], offset)?;
-                (offset, filled, end) = (offset + end as u64, 0, PIECE_BYTES);
+                (offset, filled, end) = (offset + end as u64, 0, WRITE_BYTES_MAX);
             }
         }
     }

@@ -15,43 +15,43 @@ use rustix::io::Errno;
 use tokio::sync::oneshot;
 use unibus_raft_store::env::{Disk, DiskFile, OpenMode};
 
-use super::direct::Direct;
+use super::direct::DirectWriter;
 use crate::os;
 
-/// Enough for two concurrent fsyncs, of segments or snapshots, and reads beside them.
-const THREADS: usize = 4;
-/// Most parts of one `pwritev`; the kernel accepts no more (IOV_MAX).
-const PARTS_MAX: usize = 1024;
+/// Number of general I/O threads: enough for two concurrent fsyncs of segments or snapshots, plus reads.
+const IO_THREADS: usize = 4;
+/// Maximum number of buffers in one `pwritev` call, which is the kernel's limit (IOV_MAX).
+const WRITE_BUFFERS_MAX: usize = 1024;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The node's files.
+/// The production implementation of [`Disk`], which runs file operations on dedicated threads.
 #[derive(Clone)]
 pub struct FileDisk {
-    /// Reads, plain writes, and operations on names.
-    jobs: Arc<Jobs>,
-    /// Writes that are synced at once, which are the log's. They have their own thread, so that they never queue
-    /// behind writes that the kernel throttles because of too many dirty pages.
-    synced: Arc<Jobs>,
+    /// The threads for reads, writes without fsync, and directory operations.
+    jobs: Arc<ThreadPool>,
+    /// The thread for writes with an immediate fsync, which only the write-ahead log makes. They have their own thread
+    /// so that they never queue behind writes that the kernel throttles because of too many dirty pages.
+    wal_jobs: Arc<ThreadPool>,
 }
 
-/// A queue of jobs for its threads.
+/// The queue from which the threads of one pool take their jobs.
 #[derive(Default)]
-struct Queue {
-    waiting: Mutex<Waiting>,
+struct JobQueue {
+    waiting: Mutex<QueueState>,
     ready: Condvar,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     jobs: VecDeque<Job>,
     closed: bool,
 }
 
-/// The sending side of a queue; its threads end when it is dropped and all jobs are done.
-struct Jobs(Arc<Queue>);
+/// A pool of I/O threads. After it is dropped, the threads finish the queued jobs and exit.
+struct ThreadPool(Arc<JobQueue>);
 
-impl Jobs {
+impl ThreadPool {
     fn start(name: &str, threads: usize) -> io::Result<Arc<Self>> {
         let jobs = Arc::new(Self(Arc::default()));
         for number in 0..threads {
@@ -67,15 +67,15 @@ impl Jobs {
     }
 }
 
-impl Drop for Jobs {
+impl Drop for ThreadPool {
     fn drop(&mut self) {
         self.0.lock().closed = true;
         self.0.ready.notify_all();
     }
 }
 
-impl Queue {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+impl JobQueue {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.waiting.lock()
     }
 
@@ -98,16 +98,16 @@ impl Queue {
 }
 
 impl FileDisk {
-    /// Starts the I/O threads; they end with the last clone of the disk and its files.
+    /// Starts the I/O threads. They exit when the last clone of the disk and its last open file are dropped.
     pub fn start() -> io::Result<Self> {
-        Ok(Self { jobs: Jobs::start("io", THREADS)?, synced: Jobs::start("log", 1)? })
+        Ok(Self { jobs: ThreadPool::start("io", IO_THREADS)?, wal_jobs: ThreadPool::start("log", 1)? })
     }
 
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
         run(&self.jobs, work).await
     }
 
-    async fn at<T: Send + 'static>(
+    async fn run_on_path<T: Send + 'static>(
         &self,
         path: &Path,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
@@ -117,14 +117,17 @@ impl FileDisk {
     }
 }
 
-async fn run<T: Send + 'static>(jobs: &Jobs, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn run<T: Send + 'static>(
+    jobs: &ThreadPool,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     let (done, result) = oneshot::channel();
     // The caller may have stopped waiting; the work is done regardless.
     jobs.send(Box::new(move || drop(done.send(work()))));
     result.await.map_err(|_| io::Error::other("the I/O thread has ended"))?
 }
 
-/// Held while this process uses a directory.
+/// An exclusive `flock` on a file, which is released on drop. A node holds one while it uses its data directory.
 #[derive(Debug)]
 pub struct FileLock {
     _file: File,
@@ -135,16 +138,16 @@ impl Disk for FileDisk {
     type Lock = FileLock;
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<OpenedFile> {
-        let file = self.at(path, move |path| options(mode).open(path)).await?;
+        let file = self.run_on_path(path, move |path| options(mode).open(path)).await?;
         Ok(OpenedFile { file: Arc::new(file), direct: Arc::default(), disk: self.clone() })
     }
 
     async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.at(path, |path| DirBuilder::new().recursive(true).mode(0o700).create(path)).await
+        self.run_on_path(path, |path| DirBuilder::new().recursive(true).mode(0o700).create(path)).await
     }
 
     async fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.at(path, |path| {
+        self.run_on_path(path, |path| {
             let mut names = Vec::new();
             for entry in fs::read_dir(path)? {
                 names.push(entry?.file_name().to_string_lossy().into_owned());
@@ -156,20 +159,20 @@ impl Disk for FileDisk {
     }
 
     async fn exists(&self, path: &Path) -> io::Result<bool> {
-        self.at(path, Path::try_exists).await
+        self.run_on_path(path, Path::try_exists).await
     }
 
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let to = to.to_owned();
-        self.at(from, move |from| fs::rename(from, to)).await
+        self.run_on_path(from, move |from| fs::rename(from, to)).await
     }
 
     async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.at(path, |path| fs::remove_file(path)).await
+        self.run_on_path(path, |path| fs::remove_file(path)).await
     }
 
     async fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.at(path, |path| match fs::remove_dir_all(path) {
+        self.run_on_path(path, |path| match fs::remove_dir_all(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
         })
@@ -177,11 +180,11 @@ impl Disk for FileDisk {
     }
 
     async fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.at(path, |path| File::open(path)?.sync_all()).await
+        self.run_on_path(path, |path| File::open(path)?.sync_all()).await
     }
 
     async fn lock(&self, path: &Path) -> io::Result<FileLock> {
-        self.at(path, |path| {
+        self.run_on_path(path, |path| {
             let file = options(OpenMode::Create).open(path)?;
             rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
             Ok(FileLock { _file: file })
@@ -190,7 +193,7 @@ impl Disk for FileDisk {
     }
 
     async fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        self.at(path, |path| {
+        self.run_on_path(path, |path| {
             let stat = rustix::fs::statvfs(path)?;
             Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
         })
@@ -201,16 +204,17 @@ impl Disk for FileDisk {
         super::descriptors::free()
     }
 
-    /// Runs as one job on the I/O thread: a node has thousands of files, and checks once a minute.
+    /// Returns the total size of the files below `path`. The whole walk is one job on an I/O thread, because a node has
+    /// thousands of files and measures them once a minute.
     async fn used_bytes(&self, path: &Path) -> u64 {
-        self.at(path, |path| Ok(used_below(path))).await.unwrap_or(0)
+        self.run_on_path(path, |path| Ok(total_file_bytes(path))).await.unwrap_or(0)
     }
 }
 
-fn used_below(dir: &Path) -> u64 {
+fn total_file_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let bytes = entries.map(|entry| match entry.metadata() {
-        Ok(found) if found.is_dir() => used_below(&entry.path()),
+        Ok(found) if found.is_dir() => total_file_bytes(&entry.path()),
         found => found.map_or(0, |found| found.len()),
     });
     bytes.sum()
@@ -228,11 +232,11 @@ fn options(mode: OpenMode) -> OpenOptions {
     options
 }
 
-/// An open file.
+/// An open file of a [`FileDisk`], whose operations run on that disk's I/O threads.
 #[derive(Clone)]
 pub struct OpenedFile {
     file: Arc<File>,
-    direct: Arc<Direct>,
+    direct: Arc<DirectWriter>,
     disk: FileDisk,
 }
 
@@ -253,7 +257,7 @@ impl DiskFile for OpenedFile {
 
     async fn write_at_sync(&self, offset: u64, parts: Vec<Bytes>) -> io::Result<()> {
         let (file, direct) = (self.file.clone(), self.direct.clone());
-        run(&self.disk.synced, move || {
+        run(&self.disk.wal_jobs, move || {
             if !direct.write(&file, offset, &parts)? {
                 write_all(&file, offset, &parts)?;
             }
@@ -304,7 +308,7 @@ fn write_all(file: &File, mut offset: u64, parts: &[Bytes]) -> io::Result<()> {
     let mut rest = &mut slices[..];
     IoSlice::advance_slices(&mut rest, 0);
     while !rest.is_empty() {
-        let count = rest.len().min(PARTS_MAX);
+        let count = rest.len().min(WRITE_BUFFERS_MAX);
         match rustix::io::pwritev(file, &rest[..count], offset) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => {

@@ -1,5 +1,5 @@
-//! Listening sockets. `[::]` stands for all addresses of a host, of both families; without IPv6, for all IPv4
-//! addresses.
+//! Opens listening sockets. `[::]` means all IPv4 and IPv6 addresses of the host, or all IPv4 addresses if the host has
+//! no IPv6.
 #![allow(clippy::disallowed_methods)] // Production only.
 
 use std::io;
@@ -10,12 +10,12 @@ use socket2::{Domain, Socket, Type};
 
 /// Name of the local socket in the data directory.
 pub const SOCKET_NAME: &str = "admin.sock";
-/// Most bytes of its path (`sun_path` in unix(7), without the terminating zero).
+/// Maximum length in bytes of the local socket's path (`sun_path` in unix(7), without the terminating zero).
 pub const SOCKET_PATH_MAX: usize = crate::os::SUN_PATH_BYTES - 1;
-/// Most connections that the kernel holds for the program to accept; the kernel lowers it to its own limit.
+/// Maximum number of connections that wait to be accepted. The kernel lowers it to its own limit.
 const BACKLOG: i32 = 1_024;
 
-/// The remedy for an error when opening a listening address.
+/// Returns advice for the operator about an error from binding a listening address.
 pub fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrNotAvailable => {
@@ -30,7 +30,7 @@ pub fn remedy(error: &io::Error) -> &'static str {
 /// Opens a UDP socket.
 ///
 /// # Errors
-/// When the address is in use, or not one of this host.
+/// When the address is in use, or does not belong to this host.
 pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     open(address, Type::DGRAM).map(Into::into)
 }
@@ -38,7 +38,7 @@ pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
 /// Opens a non-blocking TCP listener.
 ///
 /// # Errors
-/// When the address is in use, or not one of this host.
+/// When the address is in use, or does not belong to this host.
 pub fn tcp(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = open(address, Type::STREAM)?;
     socket.listen(BACKLOG)?;

@@ -25,7 +25,7 @@ pub use runtime::{NodeRuntime, align_ticks};
 
 use crate::cluster::peer::quic::QuicNet;
 
-/// Everything that a real node takes from outside: runtime, network, disk, clock and randomness.
+/// The production implementation of [`Env`]: a real node's runtime, network, disk, clock and randomness.
 #[derive(Clone)]
 pub struct ProductionEnv {
     net: QuicNet,
@@ -82,7 +82,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// The operating system's random bytes.
+/// The operating system's cryptographically secure random number generator.
 #[derive(Clone, Debug)]
 pub struct SystemRng(SystemRandom);
 

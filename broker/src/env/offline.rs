@@ -1,4 +1,4 @@
-//! The environment of tools that work on data directories and talk to nobody.
+//! The environment of commands that work on a data directory without a network, such as `restore`.
 
 use std::future::pending;
 
@@ -52,7 +52,7 @@ impl Env for OfflineEnv {
 #[derive(Clone, Copy, Debug)]
 pub struct NoNet;
 
-/// A half of a stream; there is none.
+/// The stream type of [`NoNet`]. It has no values, because that network never opens a stream.
 #[derive(Clone, Copy, Debug)]
 pub enum NoStream {}
 

@@ -1,6 +1,7 @@
 //! The production runtime: tokio's, with the ticks of all periodic tasks aligned.
 //!
-//! Each task ticks at its own phase, and would wake an idle process on its own. Aligned, they wake it once per period.
+//! Each periodic task has its own phase, and would wake an idle process separately. With aligned ticks, all tasks
+//! together wake the process once per period.
 
 use std::future::Future;
 use std::sync::OnceLock;
@@ -9,40 +10,42 @@ use std::time::Duration;
 use openraft_rt_tokio::{TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch};
 use unibus_raft_store::env::{AsyncRuntime, Instant};
 
-/// Tokio, with the times of ticks rounded up as [`align_ticks`] describes.
+/// Tokio as openraft's runtime, with the deadlines of periodic ticks rounded up to the period set by [`align_ticks`].
 ///
-/// openraft also sleeps for a microsecond to collect notices of finished I/O (its `io_completion_forwarder`). That must
-/// wait neither for the grid nor for a tokio timer, which takes a millisecond, as a follower's answer depends on it.
+/// openraft also sleeps for a microsecond to collect notices of finished I/O (its `io_completion_forwarder`). A
+/// follower's reply depends on that sleep, so it is neither rounded up nor given to a tokio timer, which would take a
+/// millisecond.
 #[derive(Debug)]
 pub struct NodeRuntime(TokioRuntime);
 
-struct Grid {
+struct TickGrid {
     origin: TokioInstant,
     step: Duration,
 }
 
-/// A deadline nearer than this is not a tick's.
+/// A sleep shorter than this is not a periodic tick, and ends at once instead of being aligned.
 const TICK_MIN: Duration = Duration::from_millis(1);
 
-static GRID: OnceLock<Grid> = OnceLock::new();
+static TICK_GRID: OnceLock<TickGrid> = OnceLock::new();
 
 /// Aligns the ticks of this process to multiples of `period` from now on. Only the first call counts.
 pub fn align_ticks(period: Duration) {
     if !period.is_zero() {
-        GRID.get_or_init(|| Grid { origin: TokioInstant::now(), step: period });
+        TICK_GRID.get_or_init(|| TickGrid { origin: TokioInstant::now(), step: period });
     }
 }
 
-/// The time at which to wake a task that sleeps until `deadline`.
-fn moment(deadline: TokioInstant, now: TokioInstant, grid: &Grid) -> TokioInstant {
+/// Returns the time at which to wake a task that sleeps until `deadline`: the next aligned tick, or a time in the past
+/// if the sleep is very short.
+fn wake_time(deadline: TokioInstant, now: TokioInstant, grid: &TickGrid) -> TokioInstant {
     match deadline.saturating_duration_since(now) < TICK_MIN {
         true => grid.origin,
         false => align(deadline, grid),
     }
 }
 
-/// The first multiple of the step at or after `at`.
-fn align(at: TokioInstant, Grid { origin, step }: &Grid) -> TokioInstant {
+/// Rounds `at` up to the next aligned tick.
+fn align(at: TokioInstant, TickGrid { origin, step }: &TickGrid) -> TokioInstant {
     let after = at.saturating_duration_since(*origin);
     let steps = after.as_nanos().div_ceil(step.as_nanos());
     *origin + step.saturating_mul(u32::try_from(steps).unwrap_or(u32::MAX))
@@ -74,7 +77,9 @@ impl AsyncRuntime for NodeRuntime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        TokioRuntime::sleep_until(GRID.get().map_or(deadline, |grid| moment(deadline, TokioInstant::now(), grid)))
+        TokioRuntime::sleep_until(
+            TICK_GRID.get().map_or(deadline, |grid| wake_time(deadline, TokioInstant::now(), grid)),
+        )
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Self::Timeout<R, F> {
@@ -112,7 +117,7 @@ mod tests {
     #[test]
     fn ticks_of_any_phase_meet_and_none_is_early() {
         let ms = Duration::from_millis;
-        let grid = Grid { origin: TokioInstant::now(), step: ms(100) };
+        let grid = TickGrid { origin: TokioInstant::now(), step: ms(100) };
         for offset in 0..1_000 {
             let at = grid.origin + ms(offset);
             let aligned = align(at, &grid);
@@ -123,14 +128,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_notice_of_finished_io_does_not_wait_for_the_next_tick() {
-        let grid = Grid { origin: TokioInstant::now(), step: Duration::from_secs(3_600) };
+        let grid = TickGrid { origin: TokioInstant::now(), step: Duration::from_secs(3_600) };
         for micros in [0, 1, 10] {
             let now = TokioInstant::now();
-            let wake = moment(now + Duration::from_micros(micros), now, &grid);
+            let wake = wake_time(now + Duration::from_micros(micros), now, &grid);
             assert!(wake <= now, "{micros} us: a moment that has passed needs no timer");
             TokioRuntime::sleep_until(wake).await;
         }
-        let tick = moment(grid.origin + Duration::from_millis(20), grid.origin, &grid);
+        let tick = wake_time(grid.origin + Duration::from_millis(20), grid.origin, &grid);
         assert_eq!(tick, grid.origin + grid.step);
     }
 }

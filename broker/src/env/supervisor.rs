@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports the node's state to the service manager; never returns. Does nothing without a manager that asks for it.
+/// Reports the node's state to systemd once a second; never returns. Does nothing if no service manager has asked for
+/// notifications.
 ///
-/// A node counts as started when it is ready. One that has `never_run` counts as started at once, as it waits for
-/// other hosts, which may be set up after it.
+/// A node counts as started when it is ready. With `never_run`, the node counts as started at once, because a new node
+/// waits for other hosts, which may be set up later.
 pub async fn tell(not_ready: impl Fn() -> Vec<String>, never_run: bool) {
     let (mut has_started, mut said) = (false, None);
     loop {
@@ -25,11 +26,11 @@ pub async fn tell(not_ready: impl Fn() -> Vec<String>, never_run: bool) {
             notify(NotifyState::Status(&status.replace('\n', "; ")));
             said = Some(status);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }
 
-/// Reports that the node is about to stop.
+/// Tells systemd that the node is about to stop.
 pub fn tell_stopping() {
     notify(NotifyState::Stopping);
 }

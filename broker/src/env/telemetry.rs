@@ -1,4 +1,4 @@
-//! Logs to stderr, the export of traces, and the end of the process when a task panics.
+//! Sets up logging to standard error and the export of traces, and makes a panic in any task end the process.
 #![allow(clippy::disallowed_methods)] // Production only.
 
 use std::io::IsTerminal;
@@ -9,8 +9,9 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-/// The default filter. Errors of openraft's own interface are left out: the caller gets them, and a stopping node
-/// would log one for each open call. Warnings of h2 are left out because any host can cause one per connection.
+/// The default log filter. It hides the errors of openraft's API, because the caller receives them anyway and a
+/// stopping node would log one for each open call. It hides the warnings of h2, because any host can cause one per
+/// connection.
 pub const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft=off,h2=error";
 
 /// The format of logs.
@@ -23,8 +24,9 @@ pub enum LogFormat {
     Json,
 }
 
-/// Names that a filter may contain without a level: the crates that write logs.
-const TARGETS: &[&str] =
+/// The dependencies that write logs. A filter may name one of them without a level, so these words are not reported as
+/// misspelt levels.
+const LOGGING_CRATES: &[&str] =
     &["axum", "h2", "hyper", "mio", "openraft", "quinn", "rustls", "sled", "tokio", "tonic", "tower"];
 
 /// Checks that a filter can be parsed.
@@ -35,7 +37,7 @@ pub fn check_filter(filter: Option<&str>) -> Result<(), String> {
     parse_filter(filter).map(drop)
 }
 
-/// Parses a filter. A module of the node is named `unibus_broker::MODULE` in whichever of its two crates it lies.
+/// Parses a log filter. `unibus_broker::MODULE` selects that module in both `unibus_broker` and `unibus_broker_core`.
 fn parse_filter(filter: Option<&str>) -> Result<EnvFilter, String> {
     let text = filter.unwrap_or(DEFAULT_FILTER);
     let for_core = text.replace("unibus_broker::", "unibus_broker_core::");
@@ -44,13 +46,13 @@ fn parse_filter(filter: Option<&str>) -> Result<EnvFilter, String> {
         .map_err(|error| format!("log: found {text:?}, expected a filter such as \"info\": {error}"))
 }
 
-/// Returns a word of the filter that is probably a misspelt level. It would be taken for a part of the program, and
-/// nothing else would be logged.
+/// Returns a warning if a word in the log filter is probably a misspelt level. Such a word would be read as a module
+/// name, and nothing else would be logged.
 pub fn misread_level(filter: &str) -> Option<String> {
     let is_meant = |word: &str| {
         word.is_empty()
             || word.contains(['=', ':', '[', '_'])
-            || TARGETS.contains(&word)
+            || LOGGING_CRATES.contains(&word)
             || word.parse::<tracing::level_filters::LevelFilter>().is_ok()
     };
     let word = filter.split(',').map(str::trim).find(|word| !is_meant(word))?;
@@ -60,15 +62,15 @@ pub fn misread_level(filter: &str) -> Option<String> {
     ))
 }
 
-/// Logging, and the export of traces. Dropping it sends the last spans.
+/// A guard that keeps the export of traces running. Dropping it sends the last spans.
 #[must_use]
 pub struct Telemetry {
     #[cfg(feature = "otlp")]
-    _traces: Option<super::traces::Export>,
+    _traces: Option<super::traces::TraceExport>,
 }
 
-/// Starts logging, and exporting the traces of node `name` if the environment names a collector. The error names the
-/// filter that cannot be parsed, or the variable that is wrong.
+/// Starts logging. If an environment variable names an OTLP collector, also exports the traces of the node `name`.
+/// Fails if the filter cannot be parsed or such a variable is invalid.
 pub fn start(filter: Option<&str>, format: LogFormat, name: &str) -> Result<Telemetry, String> {
     let filter = parse_filter(filter)?;
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);

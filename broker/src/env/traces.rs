@@ -22,39 +22,40 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::spans::TARGET;
 
-const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
-const PROTOCOLS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
+const ENDPOINT_VARIABLES: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+const PROTOCOL_VARIABLES: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
 
-/// Time in which the last spans are sent when the process ends.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(2);
+/// Time limit for sending the last spans when the process ends.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A running export. Dropping it sends the last spans.
-pub struct Export {
+/// A running export of traces. Dropping it sends the last spans.
+pub struct TraceExport {
     provider: SdkTracerProvider,
-    /// Drives the connection, so that a slow collector holds up nothing else.
+    /// A separate runtime for the connection to the collector, so that a slow collector delays nothing else.
     _runtime: Runtime,
 }
 
-impl Drop for Export {
+impl Drop for TraceExport {
     fn drop(&mut self) {
-        if let Err(error) = self.provider.shutdown_with_timeout(FLUSH_PATIENCE) {
+        if let Err(error) = self.provider.shutdown_with_timeout(FLUSH_TIMEOUT) {
             tracing::info!(%error, "the last spans were not exported");
         }
     }
 }
 
-/// The value of the first of these variables that is set, with its name.
-fn first_set(names: [&'static str; 2]) -> Option<(&'static str, String)> {
+/// Returns the name and value of the first of these environment variables that is set and not empty.
+fn first_set_variable(names: [&'static str; 2]) -> Option<(&'static str, String)> {
     names.into_iter().find_map(|name| Some((name, env::var(name).ok().filter(|value| !value.is_empty())?)))
 }
 
-/// Connects to the collector that the environment names, and returns the layer that sends it the spans of node `name`.
-pub fn export<S>(name: &str) -> Result<Option<(impl Layer<S> + use<S>, Export)>, String>
+/// Returns a tracing layer that sends the spans of the node `name` to the OTLP collector, and the guard of that export.
+/// Returns `None` if no environment variable names a collector.
+pub fn export<S>(name: &str) -> Result<Option<(impl Layer<S> + use<S>, TraceExport)>, String>
 where
     S: Subscriber + for<'span> LookupSpan<'span>,
 {
-    let Some((variable, endpoint)) = first_set(ENDPOINTS) else { return Ok(None) };
-    if let Some((variable, found)) = first_set(PROTOCOLS).filter(|(_, found)| found != "grpc") {
+    let Some((variable, endpoint)) = first_set_variable(ENDPOINT_VARIABLES) else { return Ok(None) };
+    if let Some((variable, found)) = first_set_variable(PROTOCOL_VARIABLES).filter(|(_, found)| found != "grpc") {
         return Err(format!("export traces: {variable}: found {found:?}, expected \"grpc\""));
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -80,10 +81,11 @@ where
         .with_threads(false)
         .with_target(false);
     let only_ours = Targets::new().with_target(TARGET, Level::DEBUG);
-    Ok(Some((Joining(spans).with_filter(only_ours), Export { provider, _runtime: runtime })))
+    Ok(Some((RemoteParentLayer(spans).with_filter(only_ours), TraceExport { provider, _runtime: runtime })))
 }
 
-/// The origin of the spans. The environment has the last word.
+/// Returns the OpenTelemetry resource that identifies the node `name`. The `OTEL_*` environment variables override its
+/// attributes.
 fn resource(name: &str) -> Resource {
     let own = Resource::builder_empty()
         .with_service_name("unibus-node")
@@ -95,10 +97,10 @@ fn resource(name: &str) -> Resource {
     }
 }
 
-/// Gives a span with the field `traceparent` the parent that it names.
-struct Joining<L>(L);
+/// A tracing layer that makes each span with a `traceparent` field a child of the remote span that the field names.
+struct RemoteParentLayer<L>(L);
 
-impl<S: Subscriber, L: Layer<S>> Layer<S> for Joining<L> {
+impl<S: Subscriber, L: Layer<S>> Layer<S> for RemoteParentLayer<L> {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let mut found = Traceparent::default();
         attributes.record(&mut found);

@@ -1,4 +1,5 @@
-//! From a list of hosts to a folder for each node, and from that folder to everything that a node starts with.
+//! Writes a folder for each node from a list of hosts, and loads a node's configuration, keys and certificates from
+//! that folder.
 
 pub mod config;
 pub mod plan;

@@ -12,9 +12,10 @@ use super::tls::{self, ClientTls};
 use crate::cluster::peer::quic::QuicNet;
 
 /// Interval at which the files are checked.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Watches the files and installs new certificates; never returns. `used` is updated with those in use.
+/// Watches a node's certificate files, and installs new certificates on the peer port and the client port; never
+/// returns. It records the certificates in use in `used`.
 pub async fn watch(source: CertificateSource, cluster: ClusterId, net: QuicNet, client: ClientTls, used: InUse) {
     // The files may have changed while the node opened its data.
     let mut seen = source.fingerprint();
@@ -23,7 +24,7 @@ pub async fn watch(source: CertificateSource, cluster: ClusterId, net: QuicNet, 
     }
     let mut trusted = tls::load_chain(&source.dir.join(&source.files.peer_ca)).unwrap_or_default();
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let _no_renewal = used.block_renewals();
         let found = source.fingerprint();
         if found == seen {
@@ -64,9 +65,10 @@ pub async fn watch(source: CertificateSource, cluster: ClusterId, net: QuicNet, 
     }
 }
 
-/// Follows the files that `section` names in `dir`, which held `first`, until the result is dropped. Files that cannot
-/// be used leave the last credentials in force.
-pub(crate) fn follow_access(
+/// Returns a receiver of the admin port's current credentials, starting with `first`. A task reloads the files that
+/// `section` names in `dir` until the receiver is dropped. If the files become unusable, the last credentials stay in
+/// force.
+pub(crate) fn watch_admin_access(
     first: AdminAccess,
     section: AdminSection,
     dir: PathBuf,
@@ -75,7 +77,7 @@ pub(crate) fn follow_access(
     let (access, followed) = tokio::sync::watch::channel(first);
     tokio::spawn(async move {
         while !access.is_closed() {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let found = section.access(&dir);
             if found == seen {
                 continue;

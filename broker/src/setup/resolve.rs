@@ -1,5 +1,5 @@
-//! Turns a configuration file into everything that a node starts with. `run` and `check-config` share it, so that a
-//! configuration that passes the check also starts.
+//! Validates a node's configuration, and loads the keys and certificates that it refers to. `run` and `check-config`
+//! share this code, so that a configuration that passes the check also starts.
 #![allow(clippy::disallowed_methods)] // Production only: sockets, names, the date.
 
 use std::fs;
@@ -23,17 +23,17 @@ use crate::cluster::peer::quic::{QuicError, QuicNet, QuicSettings};
 use crate::env::listen::{self, SOCKET_NAME, SOCKET_PATH_MAX};
 use crate::env::telemetry::{self, LogFormat};
 
-/// Everything that a node starts with.
+/// A node's validated configuration, with its keys and certificates loaded.
 pub struct Resolved {
     /// The id of this node.
     pub node: NodeId,
     /// The name of this node.
     pub name: String,
-    /// The plan, the same on all nodes.
+    /// The cluster's id, number of shards and nodes, which are the same on all nodes.
     pub plan: Plan,
     /// True if the cluster already exists and this node asks to be admitted.
     pub join: bool,
-    /// Data directory.
+    /// The node's data directory.
     pub data_dir: PathBuf,
     /// Address of the QUIC listener.
     pub listen_peer: SocketAddr,
@@ -41,25 +41,27 @@ pub struct Resolved {
     pub listen_client: SocketAddr,
     /// Address of the listener for health and metrics.
     pub listen_admin: SocketAddr,
-    /// Credentials that callers of the admin port have to show; `None`: none, on loopback.
+    /// The credentials that callers of the admin port must present. `None` if the port is on loopback and requires
+    /// none.
     pub admin_access: Option<AdminAccess>,
     /// Certificates of the peer port and the client port.
     pub certificates: Certificates,
     /// The certificate files, which are watched for changes.
     pub certificate_source: CertificateSource,
-    /// Key that countersigns tokens.
+    /// The private key with which the node countersigns sign-in tokens.
     pub sign_key: SigningKey,
-    /// Heartbeat, least and greatest election timeout, if they differ from the defaults.
+    /// The heartbeat interval and the minimum and maximum election timeouts; `None` means the defaults.
     pub timing: Option<[std::time::Duration; 3]>,
-    /// Size of the first datagrams in bytes.
+    /// Initial size in bytes of the datagrams to other nodes; `None` means QUIC's default.
     pub initial_mtu: Option<u16>,
-    /// Limits on what users publish.
+    /// Limits on how fast each user may publish through this node.
     pub quota: Quota,
-    /// Rooms whose silence is reported.
+    /// Filters of the rooms for which `/metrics` reports the time since the last message.
     pub watched_rooms: Vec<SubjectFilter>,
     /// Settings of the store, without directory and timing.
     pub store: StoreConfig,
-    /// Every key of the configuration with its origin, for `GetConfig`; filled by the caller.
+    /// Every configuration key with its value and origin, for `GetConfig`. [`resolve`] leaves it empty for the caller
+    /// to fill.
     pub effective: Vec<ConfigValue>,
 }
 
@@ -67,7 +69,7 @@ impl Resolved {
     /// Opens the peer port.
     ///
     /// # Errors
-    /// When its address is in use, or not one of this host.
+    /// When the port's address is in use, or does not belong to this host.
     pub fn bind_peer_port(&self) -> Result<(QuicNet, Plan), String> {
         let plan = self.plan.clone();
         let others = plan.nodes.iter().filter(|node| node.id != self.node);
@@ -149,7 +151,7 @@ pub fn resolve(path: &Path, file: &NodeFile) -> Result<Resolved, Vec<String>> {
     if problems.0.is_empty() { resolved().ok_or(problems.0) } else { Err(problems.0) }
 }
 
-/// The format of logs that the file asks for.
+/// Parses the key `log_format` of the configuration; the default is text.
 pub fn log_format(file: &NodeFile) -> Result<LogFormat, String> {
     match file.log_format.as_deref() {
         None | Some("text") => Ok(LogFormat::Text),
@@ -158,8 +160,9 @@ pub fn log_format(file: &NodeFile) -> Result<LogFormat, String> {
     }
 }
 
-/// Checks that nobody outside this process's groups has access to the directory, which holds messages. The local socket
-/// in it checks the user of each caller. A missing directory is created with the right mode.
+/// Checks that the node can use or create the data directory, and that only this process's user and groups can access
+/// it, because it holds messages. The local socket in it additionally checks each caller's user. A missing directory is
+/// later created with the right mode.
 fn check_data_dir(written: &Path, path: &Path) -> Result<(), String> {
     if written.starts_with("~") && !path.exists() {
         return Err(format!(
@@ -169,7 +172,7 @@ fn check_data_dir(written: &Path, path: &Path) -> Result<(), String> {
     }
     match fs::metadata(path) {
         Ok(found) if !found.is_dir() => Err(format!("data_dir: {} is not a directory", path.display())),
-        Ok(found) if is_shared(&found) => {
+        Ok(found) if is_open_to_others(&found) => {
             let mode = found.permissions().mode() & 0o777;
             Err(format!(
                 "data_dir: mode of {path} is {mode:o}, expected access only for the node's user and group, because the \
@@ -185,12 +188,12 @@ fn check_data_dir(written: &Path, path: &Path) -> Result<(), String> {
             SOCKET_PATH_MAX - SOCKET_NAME.len() - 1
         )),
         Ok(_) => check_usable(path),
-        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Err(not_ours(path)),
-        Err(_) => check_makeable(path),
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Err(wrong_owner_error(path)),
+        Err(_) => check_creatable(path),
     }
 }
 
-fn is_shared(dir: &fs::Metadata) -> bool {
+fn is_open_to_others(dir: &fs::Metadata) -> bool {
     let strangers = if is_own_group(dir.gid()) { 0o007 } else { 0o077 };
     dir.permissions().mode() & strangers != 0
 }
@@ -200,10 +203,10 @@ fn check_usable(path: &Path) -> Result<(), String> {
     let lock = path.join(LOCK);
     let is_writable = rustix::fs::access(path, Access::WRITE_OK | Access::EXEC_OK).is_ok();
     let is_lockable = !lock.exists() || fs::File::options().write(true).open(&lock).is_ok();
-    if is_writable && is_lockable { Ok(()) } else { Err(not_ours(if is_writable { &lock } else { path })) }
+    if is_writable && is_lockable { Ok(()) } else { Err(wrong_owner_error(if is_writable { &lock } else { path })) }
 }
 
-fn not_ours(path: &Path) -> String {
+fn wrong_owner_error(path: &Path) -> String {
     let user = rustix::process::geteuid().as_raw();
     let owner = fs::metadata(path).map_or_else(|_| "another one".into(), |found| format!("user {}", found.uid()));
     let dir = if path.ends_with(LOCK) { path.parent().unwrap_or(path) } else { path };
@@ -215,7 +218,7 @@ fn not_ours(path: &Path) -> String {
 }
 
 /// Checks that the node or systemd can create the directory.
-fn check_makeable(path: &Path) -> Result<(), String> {
+fn check_creatable(path: &Path) -> Result<(), String> {
     let there = path.ancestors().skip(1).find(|above| above.exists()).unwrap_or(Path::new("."));
     if path.starts_with(STATE_ROOT) || rustix::fs::access(there, Access::WRITE_OK | Access::EXEC_OK).is_ok() {
         return Ok(());
@@ -238,7 +241,7 @@ fn check_sign_key(plan: &Plan, node: u64, key: &SigningKey) -> Result<(), String
         .into())
 }
 
-/// The problems of a configuration as a list, below the name of the file.
+/// Formats the problems of a configuration as one error message: the file's path, followed by a list.
 pub fn listed(path: &Path, problems: &[String]) -> String {
     let all: Vec<String> = problems.iter().map(|problem| format!("\n  - {problem}")).collect();
     format!("{} would keep the node from working:{}", path.display(), all.concat())

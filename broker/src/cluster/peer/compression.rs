@@ -6,35 +6,37 @@ use lz4_flex::block::{compress_with_dict, decompress_with_dict};
 use prost::encoding::{decode_varint, encode_varint};
 use unibus_raft_store::env::NetError;
 
-/// The frame follows as it is.
-pub(super) const PLAIN: u8 = 0;
-/// The frame's length follows as a varint, then an LZ4 block whose dictionary is the stream's previous such frame.
-const LZ4: u8 = 1;
-/// Largest frame that is compressed: LZ4 refers back no further.
+/// Encoding byte of an uncompressed frame.
+pub(super) const ENCODING_PLAIN: u8 = 0;
+/// Encoding byte of a compressed frame. The frame's length follows as a varint, and then an LZ4 block whose dictionary
+/// is the stream's previous compressed frame.
+const ENCODING_LZ4: u8 = 1;
+/// Maximum size of a frame that is compressed. LZ4 cannot refer back further than this.
 const COMPRESSED_BYTES_MAX: usize = 64 << 10;
 
-/// The last compressed frame of one direction of a stream.
+/// The LZ4 dictionary of one direction of a stream: the content of the last frame that was compressed.
 #[derive(Default)]
 pub(super) struct Dictionary(Bytes);
 
 impl Dictionary {
-    /// Encodes a frame; `None` if it is too large, and must be sent as [`PLAIN`].
+    /// Compresses a frame and makes it the new dictionary. Returns `None` if the frame is too large, and must be sent
+    /// as [`ENCODING_PLAIN`].
     pub fn compress(&mut self, frame: &Bytes) -> Option<Bytes> {
         if frame.len() > COMPRESSED_BYTES_MAX {
             return None;
         }
-        let mut encoded = vec![LZ4];
+        let mut encoded = vec![ENCODING_LZ4];
         encode_varint(frame.len() as u64, &mut encoded);
         encoded.extend(compress_with_dict(frame, &self.0));
         self.0 = frame.clone();
         Some(encoded.into())
     }
 
-    /// Decodes a frame of either encoding.
+    /// Decodes a plain or compressed frame. A compressed frame becomes the new dictionary.
     pub fn decode(&mut self, mut encoded: Bytes) -> Result<Bytes, NetError> {
         match encoded.try_get_u8() {
-            Ok(PLAIN) => return Ok(encoded),
-            Ok(LZ4) => {}
+            Ok(ENCODING_PLAIN) => return Ok(encoded),
+            Ok(ENCODING_LZ4) => {}
             _ => return Err(NetError::Malformed("unknown encoding".into())),
         }
         let length = decode_varint(&mut encoded).ok().filter(|length| *length <= COMPRESSED_BYTES_MAX as u64);

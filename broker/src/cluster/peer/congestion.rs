@@ -1,8 +1,8 @@
-//! Congestion control between distant nodes: quinn's Cubic, which is not told of stray losses.
+//! Congestion control between distant nodes: quinn's Cubic, with random packet losses hidden from it.
 //!
-//! Cubic takes every loss for congestion. With 1 % of random loss its window stays near ten packets, and shrinks to
-//! two while the cluster is idle. quinn's BBR does not mind such losses, but overruns thin links, where it sends most
-//! bytes several times. Here a loss counts as congestion if a queue has built up, or if losses are frequent.
+//! Cubic treats every loss as congestion. With 1 % of random loss its window stays near ten packets, and shrinks to two
+//! while the cluster is idle. quinn's BBR tolerates such losses, but overloads slow links, where it sends most bytes
+//! several times. Here a loss counts as congestion only if a queue has built up, or if losses are frequent.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -12,75 +12,79 @@ use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 use unibus_raft_store::distance::extra_depth;
 
-/// Share of lost packets from which losses are congestion even without a queue, as behind a rate limiter.
-const LOSS_SHARE_MAX: f64 = 0.025;
-/// Number of packets over which that share is averaged.
-const LOSS_PACKETS: f64 = 400.0;
-/// A queue has built up when the round trip exceeds its minimum by a sixteenth plus this jitter.
-const JITTER: Duration = Duration::from_millis(2);
-/// Time after which a minimum is replaced, since routes change. The last two such periods count.
-const MINIMUM_PERIOD: Duration = Duration::from_secs(10);
+/// At or above this packet loss rate, losses count as congestion even without a queue, as behind a rate limiter.
+const RANDOM_LOSS_RATE_MAX: f64 = 0.025;
+/// Number of packets over which the loss rate is averaged.
+const LOSS_WINDOW_PACKETS: f64 = 400.0;
+/// Allowed jitter of the round-trip time. A queue has built up if the round trip exceeds its minimum by more than a
+/// sixteenth plus this jitter.
+const ROUND_TRIP_JITTER: Duration = Duration::from_millis(2);
+/// Length of a period over which the minimum round-trip time is tracked. Only the last two periods count, because
+/// routes change.
+const MIN_ROUND_TRIP_PERIOD: Duration = Duration::from_secs(10);
 
-/// Creates the controller of each connection.
-pub(super) struct LossTolerance(pub Arc<CubicConfig>);
+/// A factory of congestion controllers that tolerate random losses, one for each connection.
+pub(super) struct TolerantCubicFactory(pub Arc<CubicConfig>);
 
-impl ControllerFactory for LossTolerance {
+impl ControllerFactory for TolerantCubicFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(TolerantCubic { cubic: self.0.clone().build(now, mtu), signs: Signs::new(now), mtu })
+        Box::new(TolerantCubic { cubic: self.0.clone().build(now, mtu), signals: CongestionSignals::new(now), mtu })
     }
 }
 
 struct TolerantCubic {
     cubic: Box<dyn Controller>,
-    signs: Signs,
+    signals: CongestionSignals,
     mtu: u16,
 }
 
-/// The signs of congestion on a path.
+/// The measurements that tell congestion from random loss on a path: round-trip times and the loss rate.
 #[derive(Clone, Copy)]
-struct Signs {
+struct CongestionSignals {
     round_trip: Duration,
     /// The shortest round trips of the current period and of the last one.
-    minima: [Duration; 2],
+    min_round_trips: [Duration; 2],
     period_began: Instant,
-    loss_share: f64,
+    loss_rate: f64,
 }
 
-impl Signs {
+impl CongestionSignals {
     fn new(now: Instant) -> Self {
-        Self { round_trip: Duration::ZERO, minima: [Duration::MAX; 2], period_began: now, loss_share: 0.0 }
+        Self { round_trip: Duration::ZERO, min_round_trips: [Duration::MAX; 2], period_began: now, loss_rate: 0.0 }
     }
 
-    /// Records a packet that was acknowledged after `took`, and the smoothed `round_trip`.
-    fn acknowledged(&mut self, now: Instant, took: Duration, round_trip: Duration) {
-        if now.saturating_duration_since(self.period_began) >= MINIMUM_PERIOD {
-            self.minima = [took, self.minima[0]];
+    /// Records a packet whose acknowledgement arrived after `took`, and the connection's smoothed `round_trip`.
+    fn record_ack(&mut self, now: Instant, took: Duration, round_trip: Duration) {
+        if now.saturating_duration_since(self.period_began) >= MIN_ROUND_TRIP_PERIOD {
+            self.min_round_trips = [took, self.min_round_trips[0]];
             self.period_began = now;
         }
-        self.minima[0] = self.minima[0].min(took);
+        self.min_round_trips[0] = self.min_round_trips[0].min(took);
         self.round_trip = round_trip;
-        self.loss_share *= 1.0 - 1.0 / LOSS_PACKETS;
+        self.loss_rate *= 1.0 - 1.0 / LOSS_WINDOW_PACKETS;
     }
 
-    /// Records lost packets; returns true if they are stray losses.
-    fn lost(&mut self, packets: u64) -> bool {
-        self.loss_share = (self.loss_share + packets as f64 / LOSS_PACKETS).min(1.0);
-        let minimum = self.minima[0].min(self.minima[1]).min(self.round_trip);
+    /// Records lost packets. Returns true if they look like random losses and not like congestion.
+    fn record_loss(&mut self, packets: u64) -> bool {
+        self.loss_rate = (self.loss_rate + packets as f64 / LOSS_WINDOW_PACKETS).min(1.0);
+        let minimum = self.min_round_trips[0].min(self.min_round_trips[1]).min(self.round_trip);
         // Queues on a local network are too short to measure, and Cubic recovers quickly there.
         let is_distant = extra_depth(minimum) > 0;
-        is_distant && self.loss_share < LOSS_SHARE_MAX && self.round_trip <= minimum + minimum / 16 + JITTER
+        is_distant
+            && self.loss_rate < RANDOM_LOSS_RATE_MAX
+            && self.round_trip <= minimum + minimum / 16 + ROUND_TRIP_JITTER
     }
 }
 
 impl Controller for TolerantCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        self.signs.acknowledged(now, now.saturating_duration_since(sent), rtt.get());
+        self.signals.record_ack(now, now.saturating_duration_since(sent), rtt.get());
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         // An event without lost bytes is a router's explicit notification.
-        let is_stray = lost_bytes > 0 && self.signs.lost(lost_bytes.div_ceil(self.mtu.into()));
+        let is_stray = lost_bytes > 0 && self.signals.record_loss(lost_bytes.div_ceil(self.mtu.into()));
         if is_persistent || !is_stray {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
@@ -113,18 +117,18 @@ impl Controller for TolerantCubic {
 mod tests {
     use super::*;
 
-    /// Judges the last loss on a path that loses one packet in `period`.
+    /// Returns whether the last loss counts as random, on a path that loses one packet in every `period`.
     fn is_stray(distance_ms: u64, queue_ms: u64, period: u64) -> bool {
         let now = Instant::now();
         let distance = Duration::from_millis(distance_ms);
         let round_trip = distance + Duration::from_millis(queue_ms);
-        let mut signs = Signs::new(now);
-        signs.acknowledged(now, distance, distance);
+        let mut signals = CongestionSignals::new(now);
+        signals.record_ack(now, distance, distance);
         for _ in 0..50 {
-            signs.lost(1);
-            (1..period).for_each(|_| signs.acknowledged(now, round_trip, round_trip));
+            signals.record_loss(1);
+            (1..period).for_each(|_| signals.record_ack(now, round_trip, round_trip));
         }
-        signs.lost(1)
+        signals.record_loss(1)
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! Tokio for quinn, with connections that combine what many streams wrote at the same moment.
+//! A tokio runtime for quinn, in which a connection combines the simultaneous writes of many streams into few
+//! datagrams.
 //!
-//! A write to a stream wakes its connection, which tokio would run next, before other tasks that are ready to write:
-//! each heartbeat of each group would leave in a datagram of its own. Here a woken connection lets the other ready
+//! A write to a stream wakes the connection's task. Tokio would run that task next, before other tasks that are ready
+//! to write, so each group's heartbeat would leave in a separate datagram. Here a woken connection lets the other ready
 //! tasks run first.
 
 use std::future::Future;
@@ -12,17 +13,17 @@ use std::time::Instant;
 
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 
-/// Tokio's runtime with connections that yield to other ready tasks; see the module.
+/// A quinn runtime on tokio whose connection tasks yield once before each poll, so that writes are batched.
 #[derive(Debug)]
-pub(super) struct GatheringRuntime;
+pub(super) struct BatchingRuntime;
 
-impl Runtime for GatheringRuntime {
+impl Runtime for BatchingRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
         TokioRuntime.new_timer(at)
     }
 
     fn spawn(&self, driver: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        TokioRuntime.spawn(Box::pin(LastOfAll { driver, has_waited: false }));
+        TokioRuntime.spawn(Box::pin(YieldBeforePoll { driver, has_yielded: false }));
     }
 
     fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> std::io::Result<Arc<dyn AsyncUdpSocket>> {
@@ -34,18 +35,18 @@ impl Runtime for GatheringRuntime {
     }
 }
 
-/// A task that goes to the end of the queue each time it is woken.
-struct LastOfAll {
+/// Wraps a quinn task so that it moves to the end of tokio's run queue each time it is woken.
+struct YieldBeforePoll {
     driver: Pin<Box<dyn Future<Output = ()> + Send>>,
-    has_waited: bool,
+    has_yielded: bool,
 }
 
-impl Future for LastOfAll {
+impl Future for YieldBeforePoll {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        self.has_waited = !self.has_waited;
-        if self.has_waited {
+        self.has_yielded = !self.has_yielded;
+        if self.has_yielded {
             // A task that wakes itself while it runs is queued behind the others.
             context.waker().wake_by_ref();
             return Poll::Pending;

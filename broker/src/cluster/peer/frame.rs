@@ -8,17 +8,17 @@ use unibus_proto::limits::PEER_FRAME_BYTES_MAX;
 /// Size of the length prefix.
 pub const PREFIX_BYTES: usize = 4;
 
-/// A length above the limit: the rest of the stream cannot be read.
+/// The error for a frame that exceeds the size limit. The rest of its stream cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "another node sent a frame of {found} bytes, but frames between nodes are limited to {PEER_FRAME_BYTES_MAX} bytes"
 )]
 pub struct FrameTooLong {
-    /// The length found.
+    /// Length of the frame in bytes.
     pub found: usize,
 }
 
-/// The length prefix of a frame made of `parts`.
+/// Returns the length prefix of a frame that consists of `parts`.
 pub fn prefix(parts: &[Bytes]) -> Result<Bytes, FrameTooLong> {
     let found = parts.iter().map(Bytes::len).sum();
     match u32::try_from(found) {
@@ -27,22 +27,22 @@ pub fn prefix(parts: &[Bytes]) -> Result<Bytes, FrameTooLong> {
     }
 }
 
-/// Puts frames together from the chunks of a stream. Each byte is copied once, into an allocation of its frame's size.
+/// Reassembles frames from the chunks of a stream. Each byte is copied once, into an allocation of its frame's size.
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
     complete: VecDeque<Bytes>,
-    /// The received parts of the incomplete frame.
+    /// The bytes received so far of the incomplete frame's length prefix.
     prefix: Vec<u8>,
     body: Vec<u8>,
 }
 
 impl FrameDecoder {
-    /// Adds the next chunk of the stream. Everything after a length above the limit is dropped.
+    /// Adds the next chunk of the stream. If a frame's length exceeds the limit, all further bytes are discarded.
     pub fn push(&mut self, mut chunk: &[u8]) {
         while !chunk.is_empty() {
-            chunk = fill(&mut self.prefix, PREFIX_BYTES, chunk);
+            chunk = fill_up_to(&mut self.prefix, PREFIX_BYTES, chunk);
             let Ok(Some(length)) = self.length() else { return };
-            chunk = fill(&mut self.body, length, chunk);
+            chunk = fill_up_to(&mut self.body, length, chunk);
             if self.body.len() == length {
                 self.complete.push_back(std::mem::take(&mut self.body).into());
                 self.prefix.clear();
@@ -50,7 +50,7 @@ impl FrameDecoder {
         }
     }
 
-    /// The length of the incomplete frame, once its prefix has arrived.
+    /// Returns the length of the incomplete frame, or `None` until its whole prefix has arrived.
     fn length(&self) -> Result<Option<usize>, FrameTooLong> {
         match self.prefix.first_chunk::<PREFIX_BYTES>().map(|prefix| u32::from_be_bytes(*prefix) as usize) {
             Some(found) if found > PEER_FRAME_BYTES_MAX => Err(FrameTooLong { found }),
@@ -66,14 +66,14 @@ impl FrameDecoder {
         Ok(self.complete.pop_front())
     }
 
-    /// Returns true if the stream may end here: no frame is incomplete.
+    /// Returns true if the decoder holds no complete or partial frame, so that the stream may end here.
     pub fn is_empty(&self) -> bool {
         self.complete.is_empty() && self.prefix.is_empty()
     }
 }
 
 /// Extends `buffer` from `chunk` to at most `length` bytes, and returns the rest of the chunk.
-fn fill<'a>(buffer: &mut Vec<u8>, length: usize, chunk: &'a [u8]) -> &'a [u8] {
+fn fill_up_to<'a>(buffer: &mut Vec<u8>, length: usize, chunk: &'a [u8]) -> &'a [u8] {
     let missing = length - buffer.len();
     let (taken, rest) = chunk.split_at(missing.min(chunk.len()));
     buffer.reserve_exact(missing);

@@ -1,37 +1,38 @@
-//! The connections that other nodes opened: members, and a few guests.
+//! Tracks the connections that other nodes have opened to this node: those of cluster members, and of a few guests.
 //!
-//! A guest has a certificate of the cluster but is not a member: it may ask to be admitted, or learn why it is
-//! refused, on a few streams. The acceptor of its streams ensures that it does nothing else.
+//! A guest is a node that has a certificate of the cluster but is not a member. It gets a few streams, on which it may
+//! ask to be admitted or learn why it is refused. The code that accepts its streams ensures that it does nothing else.
 
 use parking_lot::RwLock;
 use quinn::Connection;
 use unibus_proto::id::NodeId;
 
-use super::quic::CLOSED_REFUSED;
+use super::quic::CLOSE_CODE_REFUSED;
 
-/// Most connections of guests.
+/// Maximum number of connections from guests, which are nodes with a valid certificate that are not members.
 const GUESTS_MAX: usize = 16;
-/// Most concurrent streams of a guest.
+/// Maximum number of concurrent streams on the connection of a node that is not a member.
 pub(super) const GUEST_STREAMS_MAX: u32 = 4;
 
-pub(super) const LEFT: &[u8] = b"no longer a member";
-const JOINED: &[u8] = b"now a member: connect again";
+pub(super) const REASON_LEFT_CLUSTER: &[u8] = b"no longer a member";
+const REASON_BECAME_MEMBER: &[u8] = b"now a member: connect again";
 
-/// The open connections, and whether each was opened by a member.
-pub(super) struct Incoming {
+/// The open incoming connections, each with its node's id and whether that node was a member when it connected.
+pub(super) struct IncomingConnections {
     open: RwLock<Vec<(NodeId, bool, Connection)>>,
     member_streams: u32,
     member_window: u32,
 }
 
-impl Incoming {
-    /// Creates an empty set of connections; a member may open `member_streams` concurrent streams, with
-    /// `member_window` unread bytes in all.
+impl IncomingConnections {
+    /// Creates an empty set of connections. A member's connection may have `member_streams` concurrent streams, and
+    /// `member_window` unread bytes in total.
     pub fn new(member_streams: u32, member_window: u32) -> Self {
         Self { open: RwLock::default(), member_streams, member_window }
     }
 
-    /// Adds a connection; returns false when there are too many guests.
+    /// Adds a connection, and raises its limits if `peer` is a member. Returns false if `peer` is a guest and too many
+    /// guests are connected.
     pub fn admit(&self, peer: NodeId, connection: &Connection, is_member: impl FnOnce(NodeId) -> bool) -> bool {
         let mut open = self.open.write();
         // Checked under the lock: otherwise a node that is removed meanwhile would stay connected.
@@ -52,18 +53,20 @@ impl Incoming {
     }
 
     /// Removes a connection that has ended.
-    pub fn forget(&self, connection: &Connection) {
+    pub fn remove_connection(&self, connection: &Connection) {
         let mut open = self.open.write();
         open.retain(|(_, _, other)| other.stable_id() != connection.stable_id());
     }
 
-    /// Closes the connections of members that have left, and of guests that have become members: these connect again.
-    pub fn cut(&self, is_member: impl Fn(NodeId) -> bool) {
+    /// Closes the connections of members that have left the cluster. Also closes those of guests that have become
+    /// members, so that they reconnect with a member's limits.
+    pub fn close_if_membership_changed(&self, is_member: impl Fn(NodeId) -> bool) {
         let mut open = self.open.write();
         open.retain(|(peer, was_member, connection)| {
             let stays = *was_member == is_member(*peer);
             if !stays {
-                connection.close(CLOSED_REFUSED, if *was_member { LEFT } else { JOINED });
+                connection
+                    .close(CLOSE_CODE_REFUSED, if *was_member { REASON_LEFT_CLUSTER } else { REASON_BECAME_MEMBER });
             }
             stays
         });

@@ -10,27 +10,29 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use unibus_raft_store::obstacle::LOOK_UP_FAILED;
 
-/// Time for which a dial waits for a new result if it has an earlier one. A working name server answers within it.
+/// Time that a connection attempt waits for a fresh DNS result before it uses the cached one. A working name server
+/// answers within this time.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The addresses of a name, or the reason why it has none.
-type Resolution = Result<Vec<SocketAddr>, String>;
+/// The result of a DNS look-up: the addresses of a name, or the reason why it has none.
+type LookupResult = Result<Vec<SocketAddr>, String>;
 
-/// The look-ups of all peers, by `host:port`.
+/// A cache of the peers' DNS look-ups, keyed by `host:port`.
 #[derive(Default)]
-pub(super) struct Names(Mutex<BTreeMap<String, watch::Sender<Name>>>);
+pub(super) struct DnsCache(Mutex<BTreeMap<String, watch::Sender<DnsEntry>>>);
 
 #[derive(Default)]
-struct Name {
-    /// The last addresses that were found, or else the last failure; `None` until the first look-up ends.
-    resolution: Option<Resolution>,
+struct DnsEntry {
+    /// The addresses from the last successful look-up or, if there was none, the last error. `None` until the first
+    /// look-up ends.
+    resolution: Option<LookupResult>,
     /// True while a look-up runs. Each one occupies a thread, so all callers share it.
     is_pending: bool,
 }
 
-impl Names {
+impl DnsCache {
     /// Looks up `host:port`. If that is slow or fails, returns the last addresses that were found. Cancel safe.
-    pub async fn resolve(&self, address: &str) -> Resolution {
+    pub async fn resolve(&self, address: &str) -> LookupResult {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
         }
@@ -53,8 +55,8 @@ impl Names {
     }
 }
 
-async fn look_up(address: String, name: watch::Sender<Name>) {
-    let found: Resolution = match tokio::net::lookup_host(&address).await {
+async fn look_up(address: String, name: watch::Sender<DnsEntry>) {
+    let found: LookupResult = match tokio::net::lookup_host(&address).await {
         Ok(addresses) => Ok(addresses.collect()),
         Err(error) => Err(format!("{LOOK_UP_FAILED}: {error}; check DNS or /etc/hosts")),
     };

@@ -1,4 +1,5 @@
-//! Measures the path to each peer from the statistics of the connections that this node has opened.
+//! Measures the round-trip time, packet loss and send rate to each peer, from the statistics of this node's outgoing
+//! connections.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,19 +13,21 @@ use super::stream::is_legacy;
 
 /// Interval at which the connections are sampled.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Samples whose minimum is the round trip. A link that suddenly jams must time out before its limits grow.
+/// Number of recent samples whose minimum is reported as the round-trip time. A link that suddenly becomes congested
+/// must hit its timeouts before a longer round trip extends them.
 const ROUND_TRIP_SAMPLES: usize = 4;
-/// The weight that packets keep per sample. About two minutes count, in which an idle link carries 1,000 packets.
+/// Factor by which the packet counts decay with each sample. The loss rate thus covers about two minutes, in which an
+/// idle link carries 1,000 packets.
 const LOSS_DECAY: f64 = 0.99;
-/// Number of packets by which losses are divided at least, so that the first lost one is not an alarming share.
+/// Minimum denominator of the loss rate, in packets, so that the first lost packet does not produce an alarming rate.
 const LOSS_PACKETS_MIN: f64 = 200.0;
 
-/// The paths to the peers.
+/// The measurements of the network path to each peer.
 #[derive(Default)]
-pub(super) struct Paths(RwLock<BTreeMap<NodeId, Path>>);
+pub(super) struct PeerPaths(RwLock<BTreeMap<NodeId, PathMeasurements>>);
 
 #[derive(Default)]
-struct Path {
+struct PathMeasurements {
     /// The open connections, each with its last sample.
     connections: Vec<(Connection, ConnectionStats)>,
     round_trips: VecDeque<Duration>,
@@ -34,24 +37,24 @@ struct Path {
     is_legacy: bool,
 }
 
-impl Paths {
+impl PeerPaths {
     /// Begins to measure a connection whose handshake has just ended.
     pub fn add(&self, peer: NodeId, connection: &Connection) {
         let mut paths = self.0.write();
         let path = paths.entry(peer).or_default();
-        path.note_round_trip(connection.rtt());
+        path.record_round_trip(connection.rtt());
         path.is_legacy = is_legacy(connection);
         path.connections.push((connection.clone(), connection.stats()));
     }
 
-    /// Records the round trip of a handshake that is not confirmed yet.
-    pub fn note_handshake(&self, peer: NodeId, round_trip: Duration) {
-        self.0.write().entry(peer).or_default().note_round_trip(round_trip);
+    /// Records the round-trip time of a handshake that the peer has not confirmed yet.
+    pub fn record_handshake(&self, peer: NodeId, round_trip: Duration) {
+        self.0.write().entry(peer).or_default().record_round_trip(round_trip);
     }
 
     /// Samples all connections; call it once per [`SAMPLE_INTERVAL`].
     pub fn sample(&self) {
-        self.0.write().values_mut().for_each(Path::sample);
+        self.0.write().values_mut().for_each(PathMeasurements::sample);
     }
 
     /// Forgets the nodes that are no longer peers.
@@ -59,13 +62,13 @@ impl Paths {
         self.0.write().retain(|node, _| is_peer(*node));
     }
 
-    /// The open connections.
+    /// Returns the outgoing connections to all peers.
     pub fn connections(&self) -> Vec<Connection> {
         let paths = self.0.read();
         paths.values().flat_map(|path| &path.connections).map(|(connection, _)| connection.clone()).collect()
     }
 
-    /// The latest measurements, which outlast the connections.
+    /// Returns the latest measurements of the path to `peer`. They stay available after its connections have closed.
     pub fn stats(&self, peer: NodeId) -> Option<PathStats> {
         let paths = self.0.read();
         let path = paths.get(&peer)?;
@@ -73,13 +76,13 @@ impl Paths {
         Some(PathStats::new(*path.round_trips.iter().min()?, loss, path.send_rate))
     }
 
-    /// True if the newest connection speaks only "unibus-peer/1".
+    /// Returns true if the newest connection to `peer` uses the old protocol "unibus-peer/1".
     pub fn is_legacy(&self, peer: NodeId) -> bool {
         self.0.read().get(&peer).is_some_and(|path| path.is_legacy)
     }
 }
 
-impl Path {
+impl PathMeasurements {
     fn sample(&mut self) {
         self.connections.retain(|(connection, _)| connection.close_reason().is_none());
         self.sent_packets *= LOSS_DECAY;
@@ -93,11 +96,11 @@ impl Path {
         }
         // The connection for snapshots is mostly idle, and slow to notice that the path has become longer.
         if let Some(round_trip) = self.connections.iter().map(|(_, last)| last.path.rtt).max() {
-            self.note_round_trip(round_trip);
+            self.record_round_trip(round_trip);
         }
     }
 
-    fn note_round_trip(&mut self, round_trip: Duration) {
+    fn record_round_trip(&mut self, round_trip: Duration) {
         if self.round_trips.len() == ROUND_TRIP_SAMPLES {
             self.round_trips.pop_front();
         }

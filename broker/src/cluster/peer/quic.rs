@@ -1,8 +1,9 @@
-//! The network over QUIC: mutual TLS from the peer authority, one connection per peer and direction
-//! for all groups and a second one for bulk, streams with a priority by lane.
+//! The network between the nodes, over QUIC with mutual TLS from the peer certificate authority. For each peer and
+//! direction, all Raft groups share one connection, and bulk transfers use a second one. A stream's lane sets its
+//! priority.
 //!
-//! A connection's node id is the one in its certificate. It is compared with the plan before any byte of a stream is
-//! read.
+//! The node id of a connection comes from the peer's certificate. That id is compared with the plan before any stream
+//! is read.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // Production only: tokio's tasks and time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,108 +24,111 @@ use unibus_proto::id::{ClusterId, NodeId};
 use unibus_raft_store::distance::{ALLOWANCE_MAX, allowance};
 use unibus_raft_store::env::{Duplex, Lane, Net, NetError, PathStats};
 
-use super::driver::GatheringRuntime;
-use super::incoming::{Incoming, LEFT};
-use super::names::Names;
-use super::paths::{Paths, SAMPLE_INTERVAL};
-use super::refusals::Refusals;
-use super::screen::{Screen, ScreenedSocket};
+use super::driver::BatchingRuntime;
+use super::incoming::{IncomingConnections, REASON_LEFT_CLUSTER};
+use super::names::DnsCache;
+use super::paths::{PeerPaths, SAMPLE_INTERVAL};
+use super::refusals::RefusalLog;
+use super::screen::{DatagramFilter, FilteredSocket};
 use super::stream::{QuicRx, QuicTx, duplex};
 pub use super::transport::{QuicError, QuicSettings};
-use super::transport::{configs, endpoint, member_streams, member_window, socket, transport};
+use super::transport::{connection_configs, endpoint, member_streams, member_window, socket, transport};
 use crate::setup::certs;
 use crate::setup::tls::Material;
 
-/// Number of concurrent handshakes above which an address must first be validated.
-const UNVALIDATED_MAX: usize = 32;
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(5);
-/// Time after which a handshake is started again: the peer may have started after the first packet was sent.
-const DIAL_PATIENCE: Duration = Duration::from_secs(2);
-/// Interval at which a new connection is looked at until its peer has confirmed it: about a round trip on a LAN.
-const CONFIRMED_EVERY: Duration = Duration::from_millis(1);
-/// Delay between attempts at the addresses of one host: many times the length of a handshake.
-const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
-/// Interval at which a closed port is tried until it is free.
-const RELEASED_EVERY: Duration = Duration::from_millis(20);
-/// Most streams that peers opened and that wait to be accepted.
-const ACCEPTED_MAX: usize = 256;
-/// Interval at which the screen learns the addresses of the connections while it drops datagrams: far below any timeout.
-const SCREEN_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
+/// Once this many handshakes are in progress, a new peer must first prove its address with a QUIC Retry.
+const UNVALIDATED_HANDSHAKES_MAX: usize = 32;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for one connection attempt. The next attempt starts a new handshake, because the peer may have started
+/// only after the first packet was sent.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which a new connection is polled until the peer has confirmed the handshake: about one round trip on a
+/// LAN.
+const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Delay before the next address of the same host is tried. It is many times the duration of a handshake.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
+/// Interval between attempts to bind a closed port again, until the port is free.
+const REBIND_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of incoming streams that wait to be accepted.
+const ACCEPT_QUEUE_MAX: usize = 256;
+/// Minimum interval between updates of the datagram filter's known addresses while it drops datagrams. It is far below
+/// any timeout.
+const FILTER_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 
-const CLOSED_DONE: VarInt = VarInt::from_u32(0);
-pub(super) const CLOSED_REFUSED: VarInt = VarInt::from_u32(1);
+const CLOSE_CODE_NORMAL: VarInt = VarInt::from_u32(0);
+pub(super) const CLOSE_CODE_REFUSED: VarInt = VarInt::from_u32(1);
 
-/// The network of a real node.
+/// The production implementation of [`Net`]: a node's QUIC endpoint and its connections to the other nodes.
 #[derive(Clone)]
 pub struct QuicNet {
-    inner: Arc<Inner>,
+    inner: Arc<QuicNetState>,
 }
 
-type Accepted = (NodeId, (QuicTx, QuicRx));
-type Slot = Arc<Mutex<Option<Connection>>>;
+type AcceptedStream = (NodeId, (QuicTx, QuicRx));
+type ConnectionSlot = Arc<Mutex<Option<Connection>>>;
 
-struct Inner {
+struct QuicNetState {
     endpoint: Endpoint,
-    /// Configuration of new connections; replaced with the certificates.
+    /// The TLS and transport settings of new outgoing connections. They are replaced when the certificates are renewed.
     client: RwLock<quinn::ClientConfig>,
     transport: Arc<quinn::TransportConfig>,
     cluster: ClusterId,
     node: NodeId,
     peers: RwLock<BTreeMap<NodeId, String>>,
-    /// Second addresses of peers, which are dialled if the first ones do not answer.
-    fallbacks: RwLock<BTreeMap<NodeId, String>>,
-    names: Names,
-    slots: RwLock<BTreeMap<(NodeId, bool), Slot>>,
-    accepted: Mutex<mpsc::Receiver<Accepted>>,
+    /// Fallback addresses of peers, which are dialled if the addresses in `peers` do not answer.
+    fallback_addresses: RwLock<BTreeMap<NodeId, String>>,
+    names: DnsCache,
+    slots: RwLock<BTreeMap<(NodeId, bool), ConnectionSlot>>,
+    accepted: Mutex<mpsc::Receiver<AcceptedStream>>,
     handshakes: AtomicUsize,
-    incoming: Incoming,
-    paths: Paths,
-    screen: Arc<Screen>,
-    refusals: Refusals,
+    incoming: IncomingConnections,
+    paths: PeerPaths,
+    datagram_filter: Arc<DatagramFilter>,
+    refusals: RefusalLog,
 }
 
 impl QuicNet {
     /// Opens the peer port. Must be called within the runtime.
     pub fn bind(settings: QuicSettings) -> Result<Self, QuicError> {
         let transport = Arc::new(transport(&settings)?);
-        let (server, client) = configs(&settings.tls, &transport)?;
+        let (server, client) = connection_configs(&settings.tls, &transport)?;
         let failed = |cause| QuicError::Bind { address: settings.listen, cause };
-        let runtime = Arc::new(GatheringRuntime);
-        let screen = Arc::new(Screen::default());
+        let runtime = Arc::new(BatchingRuntime);
+        let datagram_filter = Arc::new(DatagramFilter::default());
         let socket = socket(settings.listen).and_then(|socket| runtime.wrap_udp_socket(socket)).map_err(failed)?;
-        let socket = Arc::new(ScreenedSocket { socket, screen: screen.clone() });
+        let socket = Arc::new(FilteredSocket { socket, datagram_filter: datagram_filter.clone() });
         let endpoint =
             Endpoint::new_with_abstract_socket(endpoint(&settings)?, Some(server), socket, runtime).map_err(failed)?;
 
-        let (sender, accepted) = mpsc::channel(ACCEPTED_MAX);
-        let inner = Arc::new(Inner {
+        let (sender, accepted) = mpsc::channel(ACCEPT_QUEUE_MAX);
+        let inner = Arc::new(QuicNetState {
             endpoint,
             client: RwLock::new(client),
             transport,
             cluster: settings.cluster,
             node: settings.node,
             peers: RwLock::new(settings.peers),
-            fallbacks: RwLock::default(),
-            names: Names::default(),
+            fallback_addresses: RwLock::default(),
+            names: DnsCache::default(),
             slots: RwLock::default(),
             accepted: Mutex::new(accepted),
             handshakes: AtomicUsize::new(0),
-            incoming: Incoming::new(member_streams(settings.groups), member_window(settings.groups)),
-            paths: Paths::default(),
-            screen,
-            refusals: Refusals::default(),
+            incoming: IncomingConnections::new(member_streams(settings.groups), member_window(settings.groups)),
+            paths: PeerPaths::default(),
+            datagram_filter,
+            refusals: RefusalLog::default(),
         });
         let port = inner.clone();
         tokio::spawn(async move {
-            tokio::select! { () = listen(&port, sender) => {}, () = follow_addresses(&port) => {} }
+            tokio::select! { () = accept_connections(&port, sender) => {}, () = refresh_filter_on_drops(&port) => {} }
         });
-        tokio::spawn(measure(Arc::downgrade(&inner)));
+        tokio::spawn(sample_paths(Arc::downgrade(&inner)));
         Ok(Self { inner })
     }
 
     /// Uses these certificates for all new connections. Open connections stay.
     pub fn renew(&self, tls: &Material) -> Result<(), QuicError> {
-        let (server, client) = configs(tls, &self.inner.transport)?;
+        let (server, client) = connection_configs(tls, &self.inner.transport)?;
         self.inner.endpoint.set_server_config(Some(server));
         *self.inner.client.write() = client;
         Ok(())
@@ -133,14 +137,15 @@ impl QuicNet {
     /// Closes all connections, so that each peer has to show its certificate again.
     pub fn reconnect(&self) {
         for connection in [self.inner.incoming.connections(), self.inner.paths.connections()].concat() {
-            connection.close(CLOSED_DONE, b"a certificate authority was retired: connect again");
+            connection.close(CLOSE_CODE_NORMAL, b"a certificate authority was retired: connect again");
         }
     }
 
-    /// Keeps dialling the current addresses of the peers, as a second choice, after `set_peers` has replaced them. Nodes
-    /// that have moved together find each other this way, before they have the quorum to record their new addresses.
+    /// Remembers the peers' current addresses as fallbacks, which are still dialled after `set_peers` has replaced
+    /// them. Nodes that have all moved at once find each other this way, before they have the quorum to record their
+    /// new addresses.
     pub fn keep_peers_as_fallbacks(&self) {
-        *self.inner.fallbacks.write() = self.inner.peers.read().clone();
+        *self.inner.fallback_addresses.write() = self.inner.peers.read().clone();
     }
 
     /// Looks up the names of all peers, so that a slow name server does not count against the time limits of the next
@@ -162,12 +167,13 @@ impl QuicNet {
 
     /// Closes all connections and the port.
     pub async fn close(&self) {
-        self.inner.endpoint.close(CLOSED_DONE, b"the node is shutting down");
+        self.inner.endpoint.close(CLOSE_CODE_NORMAL, b"the node is shutting down");
         // Peers learn of it at once if the last packets arrive; otherwise they time out.
         drop(tokio::time::timeout(Duration::from_millis(500), self.inner.endpoint.wait_idle()).await);
     }
 
-    /// Closes the port, and waits until it can be bound again under another id. All clones must have been dropped.
+    /// Closes the port, and waits until its address can be bound again, for example under another node id. All clones
+    /// of this value must have been dropped.
     pub async fn release(self) {
         let address = self.local_addr();
         self.close().await;
@@ -175,16 +181,16 @@ impl QuicNet {
         let Ok(address) = address else { return };
         let freed = async {
             while socket(address).is_err() {
-                tokio::time::sleep(RELEASED_EVERY).await;
+                tokio::time::sleep(REBIND_INTERVAL).await;
             }
         };
         // The socket lives as long as the last handshake. After the timeout, binding reports the error.
-        drop(tokio::time::timeout(2 * HANDSHAKE_PATIENCE, freed).await);
+        drop(tokio::time::timeout(2 * HANDSHAKE_TIMEOUT, freed).await);
     }
 }
 
-/// Samples the paths for as long as the network exists.
-async fn measure(inner: Weak<Inner>) {
+/// Samples the statistics of the outgoing connections periodically, until the network is dropped.
+async fn sample_paths(inner: Weak<QuicNetState>) {
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let Some(inner) = inner.upgrade() else { return };
@@ -192,18 +198,19 @@ async fn measure(inner: Weak<Inner>) {
     }
 }
 
-/// Updates the screen whenever it drops datagrams: they may come from a peer whose address has changed.
-async fn follow_addresses(inner: &Inner) {
+/// Refreshes the datagram filter's known addresses whenever it drops datagrams, which may come from a peer whose
+/// address has changed.
+async fn refresh_filter_on_drops(inner: &QuicNetState) {
     loop {
-        inner.screen.dropped().await;
-        inner.update_screen();
-        tokio::time::sleep(SCREEN_UPDATE_INTERVAL).await;
+        inner.datagram_filter.wait_for_drop().await;
+        inner.update_filter();
+        tokio::time::sleep(FILTER_UPDATE_INTERVAL).await;
     }
 }
 
-async fn listen(inner: &Arc<Inner>, accepted: mpsc::Sender<Accepted>) {
+async fn accept_connections(inner: &Arc<QuicNetState>, accepted: mpsc::Sender<AcceptedStream>) {
     while let Some(incoming) = inner.endpoint.accept().await {
-        let busy = inner.handshakes.load(Ordering::Relaxed) >= UNVALIDATED_MAX;
+        let busy = inner.handshakes.load(Ordering::Relaxed) >= UNVALIDATED_HANDSHAKES_MAX;
         if busy && !incoming.remote_address_validated() && incoming.may_retry() {
             drop(incoming.retry());
             continue;
@@ -212,52 +219,53 @@ async fn listen(inner: &Arc<Inner>, accepted: mpsc::Sender<Accepted>) {
         let (inner, accepted) = (inner.clone(), accepted.clone());
         tokio::spawn(async move {
             let from = incoming.remote_address();
-            let handshake = tokio::time::timeout(HANDSHAKE_PATIENCE, async { incoming.accept()?.await }).await;
+            let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, async { incoming.accept()?.await }).await;
             inner.handshakes.fetch_sub(1, Ordering::Relaxed);
             match handshake {
-                Ok(Ok(connection)) => serve(&inner, connection, accepted).await,
+                Ok(Ok(connection)) => accept_streams(&inner, connection, accepted).await,
                 Ok(Err(error)) => inner.refusals.log(from, error),
-                Err(_) => inner.refusals.log(from, format_args!("it took longer than {HANDSHAKE_PATIENCE:?}")),
+                Err(_) => inner.refusals.log(from, format_args!("it took longer than {HANDSHAKE_TIMEOUT:?}")),
             }
         });
     }
 }
 
-async fn serve(inner: &Inner, connection: Connection, accepted: mpsc::Sender<Accepted>) {
+async fn accept_streams(inner: &QuicNetState, connection: Connection, accepted: mpsc::Sender<AcceptedStream>) {
     let from = connection.remote_address();
     let peer = match inner.authenticate(&connection) {
         Ok(peer) => peer,
         Err(why) => {
             tracing::warn!(%from, %why, "peer refused");
-            return connection.close(CLOSED_REFUSED, why.as_bytes());
+            return connection.close(CLOSE_CODE_REFUSED, why.as_bytes());
         }
     };
-    if !inner.incoming.admit(peer, &connection, |peer| inner.knows(peer)) {
+    if !inner.incoming.admit(peer, &connection, |peer| inner.is_member(peer)) {
         tracing::warn!(%from, %peer, "peer refused: too many nodes that are not members are connected");
-        return connection.close(CLOSED_REFUSED, b"too many nodes that are not members");
+        return connection.close(CLOSE_CODE_REFUSED, b"too many nodes that are not members");
     }
-    inner.update_screen();
+    inner.update_filter();
     tracing::debug!(%peer, %from, "peer connected");
     while let Ok((send, receive)) = connection.accept_bi().await {
         if accepted.send((peer, duplex(&connection, send, receive))).await.is_err() {
             break;
         }
     }
-    inner.incoming.forget(&connection);
-    inner.update_screen();
+    inner.incoming.remove_connection(&connection);
+    inner.update_filter();
 }
 
-impl Inner {
-    fn knows(&self, peer: NodeId) -> bool {
+impl QuicNetState {
+    fn is_member(&self, peer: NodeId) -> bool {
         self.peers.read().contains_key(&peer)
     }
 
-    fn update_screen(&self) {
+    fn update_filter(&self) {
         let connections = [self.incoming.connections(), self.paths.connections()].concat();
-        self.screen.set_connected(connections.iter().map(Connection::remote_address).collect());
+        self.datagram_filter.set_connected(connections.iter().map(Connection::remote_address).collect());
     }
 
-    /// Returns the node at the other end, as its certificate proves it.
+    /// Returns the id of the node at the other end, from its certificate. Fails if the certificate belongs to another
+    /// cluster or to this node.
     fn authenticate(&self, connection: &Connection) -> Result<NodeId, String> {
         let identity = connection.peer_identity().ok_or("no certificate")?;
         let chain = identity.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| "no X.509 certificate")?;
@@ -279,7 +287,7 @@ impl Inner {
         Ok(name.node)
     }
 
-    fn slot(&self, peer: NodeId, bulk: bool) -> Slot {
+    fn slot(&self, peer: NodeId, bulk: bool) -> ConnectionSlot {
         self.slots.write().entry((peer, bulk)).or_default().clone()
     }
 
@@ -300,21 +308,21 @@ impl Inner {
         dial.await.unwrap_or_else(|_| Err(NetError::Unreachable("the connection attempt was cancelled".into())))
     }
 
-    /// Connects to the first of a host's addresses that answers (RFC 8305): the host may have an address of a family
-    /// without a route.
+    /// Connects to whichever of a host's addresses answers first (RFC 8305), because some of them may be in an IP
+    /// family to which there is no route.
     async fn dial_any(&self, peer: NodeId, addresses: Vec<SocketAddr>) -> Result<Connection, String> {
-        self.screen.set_dialled(peer, &addresses);
+        self.datagram_filter.set_dialled(peer, &addresses);
         let name = certs::peer_server_name(self.cluster, peer);
         let client = self.client.read().clone();
         let attempts = addresses.into_iter().enumerate().map(|(at, to)| {
             let (client, name) = (client.clone(), &name);
             async move {
-                tokio::time::sleep(stagger(at)).await;
+                tokio::time::sleep(dial_delay(at)).await;
                 let why = |error: &dyn std::fmt::Display| format!("{to}: {error}");
                 let connecting = self.endpoint.connect_with(client, to, name).map_err(|error| why(&error))?;
                 let connection = connecting.await.map_err(|error| why(&error))?;
-                self.paths.note_handshake(peer, connection.rtt());
-                confirmed(&connection).await.map_err(|error| why(&error))?;
+                self.paths.record_handshake(peer, connection.rtt());
+                wait_until_confirmed(&connection).await.map_err(|error| why(&error))?;
                 Ok::<_, String>(connection)
             }
         });
@@ -333,9 +341,10 @@ impl Inner {
         })
     }
 
-    /// The socket addresses of a peer's `address` and of its fallback, as far as the port can reach their family.
+    /// Resolves a peer's `address` and its fallback address. IPv6 results are left out if this node's port is IPv4
+    /// only.
     async fn resolve(&self, peer: NodeId, address: &str) -> Result<Vec<SocketAddr>, String> {
-        let fallback = self.fallbacks.read().get(&peer).filter(|fallback| *fallback != address).cloned();
+        let fallback = self.fallback_addresses.read().get(&peer).filter(|fallback| *fallback != address).cloned();
         let second = async {
             let Some(fallback) = &fallback else { return Vec::new() };
             self.names.resolve(fallback).await.unwrap_or_default()
@@ -356,10 +365,10 @@ impl Inner {
         let addresses = self.resolve(peer, &address).await.map_err(unreachable)?;
 
         let round_trip = self.paths.stats(peer).unwrap_or_default().round_trip;
-        let patience = DIAL_PATIENCE + allowance(round_trip).min(ALLOWANCE_MAX);
+        let patience = DIAL_TIMEOUT + allowance(round_trip).min(ALLOWANCE_MAX);
         let connection = tokio::time::timeout(patience, self.dial_any(peer, addresses))
             .await
-            .unwrap_or_else(|_| Err(format!("no answer within {DIAL_PATIENCE:?} on UDP")))
+            .unwrap_or_else(|_| Err(format!("no answer within {DIAL_TIMEOUT:?} on UDP")))
             .map_err(unreachable)?;
         match self.authenticate(&connection) {
             Ok(node) if node == peer => Ok(connection),
@@ -372,26 +381,28 @@ impl Inner {
     }
 }
 
-/// Waits until the peer has confirmed the handshake (HANDSHAKE_DONE, RFC 9001, section 4.1.2). Until then this node
-/// repeats handshake packets only, and a peer that was killed and started again meanwhile ignores them instead of
-/// resetting the connection, which would stay useless until the idle timeout.
-async fn confirmed(connection: &Connection) -> Result<(), ConnectionError> {
+/// Waits until the peer has confirmed the handshake (HANDSHAKE_DONE, RFC 9001, section 4.1.2).
+///
+/// Before the confirmation, this node retransmits only handshake packets. A peer that has restarted in the meantime
+/// ignores those packets instead of resetting the connection, so the connection would be useless until its idle
+/// timeout.
+async fn wait_until_confirmed(connection: &Connection) -> Result<(), ConnectionError> {
     while connection.stats().frame_rx.handshake_done == 0 {
         if let Some(error) = connection.close_reason() {
             return Err(error);
         }
-        tokio::time::sleep(CONFIRMED_EVERY).await;
+        tokio::time::sleep(CONFIRMATION_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// The delay before the `at`th address of a host is tried, counted from 0.
-fn stagger(at: usize) -> Duration {
-    NEXT_ADDRESS_AFTER * u32::try_from(at).unwrap_or(u32::MAX)
+/// Returns the delay before the address with the index `at` is tried, when a host has several addresses.
+fn dial_delay(at: usize) -> Duration {
+    NEXT_ADDRESS_DELAY * u32::try_from(at).unwrap_or(u32::MAX)
 }
 
 fn refuse(connection: &Connection, why: &str) -> NetError {
-    connection.close(CLOSED_REFUSED, why.as_bytes());
+    connection.close(CLOSE_CODE_REFUSED, why.as_bytes());
     NetError::Unreachable(why.into())
 }
 
@@ -421,13 +432,13 @@ impl Net for QuicNet {
                 && let Ok(slot) = slot.try_lock()
                 && let Some(connection) = &*slot
             {
-                connection.close(CLOSED_REFUSED, LEFT);
+                connection.close(CLOSE_CODE_REFUSED, REASON_LEFT_CLUSTER);
             }
             known.contains(node)
         });
-        self.inner.incoming.cut(|peer| self.inner.knows(peer));
+        self.inner.incoming.close_if_membership_changed(|peer| self.inner.is_member(peer));
         self.inner.paths.retain(|peer| known.contains(&peer));
-        self.inner.screen.retain(|peer| known.contains(&peer));
+        self.inner.datagram_filter.retain(|peer| known.contains(&peer));
     }
 
     fn path(&self, peer: NodeId) -> Option<PathStats> {

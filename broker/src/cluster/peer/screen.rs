@@ -1,7 +1,8 @@
 //! Limits the datagrams that the peer port accepts from unknown addresses.
 //!
 //! All connections share one socket. quinn derives keys for every datagram that begins a connection, and reads few
-//! datagrams at a time. Unscreened, a flood would fill the socket's buffer, and the kernel would drop Raft's heartbeats.
+//! datagrams at a time. Without this filter, a flood would fill the socket's buffer, and the kernel would drop Raft's
+//! heartbeats.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // Production only: sockets and the system's time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,28 +21,30 @@ use unibus_proto::id::NodeId;
 
 use crate::api::connection::source;
 
-/// Time after which the budgets are renewed.
-const PERIOD: Duration = Duration::from_secs(1);
-/// Cost of a datagram of a handshake. Other datagrams cost 1, since quinn rejects them without cryptography.
+/// Interval at which the datagram budgets of unknown addresses are reset.
+const BUDGET_PERIOD: Duration = Duration::from_secs(1);
+/// Amount that a handshake datagram takes from its source's budget. Other datagrams cost 1, since quinn rejects them
+/// without cryptography.
 const HANDSHAKE_COST: usize = 8;
-/// Budget of one source per period: about thirty handshakes, where a node needs two.
+/// Budget of one unknown source address per [`BUDGET_PERIOD`]: about thirty handshakes, whereas a node needs two.
 const SOURCE_BUDGET: usize = 128 * HANDSHAKE_COST;
-/// Budget of all sources together. It also bounds the number of sources that are remembered.
+/// Budget of all unknown source addresses together per [`BUDGET_PERIOD`]. It also bounds the number of addresses that
+/// are remembered.
 const TOTAL_BUDGET: usize = 8 * SOURCE_BUDGET;
 /// Minimum time between two warnings about dropped datagrams.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The bit of a packet's first byte that is set during the handshake (RFC 9000, section 17.2).
-const LONG_HEADER: u8 = 0x80;
+const LONG_HEADER_BIT: u8 = 0x80;
 
-/// The known addresses, and the budgets of all others.
+/// A rate limiter for incoming datagrams. Addresses of peers pass freely, and every other address has a budget.
 #[derive(Debug, Default)]
-pub(super) struct Screen {
-    state: Mutex<State>,
+pub(super) struct DatagramFilter {
+    state: Mutex<FilterState>,
     dropped: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct FilterState {
     dialled: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     connected: BTreeSet<SocketAddr>,
     period_ends: Option<Instant>,
@@ -50,7 +53,7 @@ struct State {
     warned_at: Option<Instant>,
 }
 
-impl Screen {
+impl DatagramFilter {
     /// Replaces the addresses at which this node dials `peer`.
     pub fn set_dialled(&self, peer: NodeId, addresses: &[SocketAddr]) {
         self.state.lock().dialled.insert(peer, addresses.iter().copied().map(canonical).collect());
@@ -67,11 +70,12 @@ impl Screen {
     }
 
     /// Waits until a datagram has been dropped since the last call returned.
-    pub async fn dropped(&self) {
+    pub async fn wait_for_drop(&self) {
         self.dropped.notified().await;
     }
 
-    /// Moves the admitted datagrams to the front, in order, and returns their number.
+    /// Moves the datagrams that pass the filter to the front of `buffers` and `metas`, in order, and returns their
+    /// number.
     fn keep_admitted(&self, buffers: &mut [IoSliceMut<'_>], metas: &mut [RecvMeta]) -> usize {
         let now = Instant::now();
         let mut state = self.state.lock();
@@ -80,7 +84,7 @@ impl Screen {
             let meta = metas[at];
             let (earlier, rest) = buffers.split_at_mut(at);
             let bytes = &rest[0][..meta.len];
-            if !state.knows(meta.addr) && !state.spend(now, meta.addr.ip(), cost(bytes, meta.stride)) {
+            if !state.is_peer_address(meta.addr) && !state.spend(now, meta.addr.ip(), cost(bytes, meta.stride)) {
                 state.warn(now, canonical(meta.addr));
                 continue;
             }
@@ -94,8 +98,8 @@ impl Screen {
     }
 }
 
-impl State {
-    fn knows(&self, address: SocketAddr) -> bool {
+impl FilterState {
+    fn is_peer_address(&self, address: SocketAddr) -> bool {
         let address = canonical(address);
         self.connected.contains(&address) || self.dialled.values().any(|dialled| dialled.contains(&address))
     }
@@ -103,7 +107,7 @@ impl State {
     /// Charges `cost` to the source of `address`; returns false, and charges nothing, if a budget does not cover it.
     fn spend(&mut self, now: Instant, address: IpAddr, cost: usize) -> bool {
         if self.period_ends.is_none_or(|end| now >= end) {
-            self.period_ends = Some(now + PERIOD);
+            self.period_ends = Some(now + BUDGET_PERIOD);
             self.spent.clear();
             self.total_spent = 0;
         }
@@ -131,26 +135,28 @@ impl State {
     }
 }
 
-/// The cost of a buffer, in which the kernel may have joined several datagrams of `stride` bytes. Never zero.
+/// Returns the budget cost of a received buffer, which is never zero. The kernel may have joined several datagrams of
+/// `stride` bytes in the buffer.
 fn cost(bytes: &[u8], stride: usize) -> usize {
     let first_bytes = bytes.iter().step_by(stride.max(1));
-    first_bytes.map(|first| if first & LONG_HEADER == 0 { 1 } else { HANDSHAKE_COST }).sum::<usize>().max(1)
+    first_bytes.map(|first| if first & LONG_HEADER_BIT == 0 { 1 } else { HANDSHAKE_COST }).sum::<usize>().max(1)
 }
 
-/// Gives an address one form: a socket for both families reports IPv4 addresses as IPv6.
+/// Converts an IPv4-mapped IPv6 address to IPv4. A dual-stack socket reports IPv4 addresses in the mapped form.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// A socket that hands quinn only the datagrams that its [`Screen`] admits.
+/// A socket that hands quinn only the datagrams that its [`DatagramFilter`] admits.
 #[derive(Debug)]
-pub(super) struct ScreenedSocket {
+pub(super) struct FilteredSocket {
     pub socket: Arc<dyn AsyncUdpSocket>,
-    pub screen: Arc<Screen>,
+    pub datagram_filter: Arc<DatagramFilter>,
 }
 
-impl AsyncUdpSocket for ScreenedSocket {
-    /// Reads on for as long as it drops datagrams. Tokio's budget for a task ends the loop if the flood does not.
+impl AsyncUdpSocket for FilteredSocket {
+    /// Receives datagrams, and keeps reading for as long as some are dropped. During an endless flood, tokio's
+    /// cooperative budget ends the loop.
     fn poll_recv(
         &self,
         context: &mut Context<'_>,
@@ -164,12 +170,12 @@ impl AsyncUdpSocket for ScreenedSocket {
                 Poll::Pending if kept > 0 => return Poll::Ready(Ok(kept)),
                 other => return other,
             };
-            let admitted = self.screen.keep_admitted(&mut buffers[kept..], &mut metas[kept..kept + received]);
+            let admitted = self.datagram_filter.keep_admitted(&mut buffers[kept..], &mut metas[kept..kept + received]);
             kept += admitted;
             if admitted == received {
                 return Poll::Ready(Ok(kept));
             }
-            self.screen.dropped.notify_one();
+            self.datagram_filter.dropped.notify_one();
         }
     }
 
@@ -204,13 +210,13 @@ mod tests {
 
     #[test]
     fn each_source_has_a_budget_and_all_share_a_larger_one() {
-        let mut state = State::default();
+        let mut state = FilterState::default();
         let now = Instant::now();
         let mut admitted =
             |at, host: u8| (0..1_000).filter(|_| state.spend(at, [192, 0, 2, host].into(), HANDSHAKE_COST)).count();
         let by_host: Vec<_> = (1..=9).map(|host| admitted(now, host)).collect();
         assert_eq!(by_host, [128, 128, 128, 128, 128, 128, 128, 128, 0]);
-        assert_eq!(admitted(now + PERIOD, 9), 128);
+        assert_eq!(admitted(now + BUDGET_PERIOD, 9), 128);
         assert_eq!(state.spent.len(), 1);
     }
 
@@ -222,18 +228,18 @@ mod tests {
 
     #[test]
     fn datagrams_of_peers_pass_in_order_when_the_budget_is_spent() {
-        let screen = Screen::default();
-        screen.set_dialled(NodeId(2), &["192.0.2.2:7401".parse().unwrap()]);
-        screen.set_connected(vec!["[::ffff:192.0.2.3]:50000".parse().unwrap()]);
-        screen.state.lock().period_ends = Some(Instant::now() + 3_600 * PERIOD);
-        screen.state.lock().total_spent = TOTAL_BUDGET;
+        let datagram_filter = DatagramFilter::default();
+        datagram_filter.set_dialled(NodeId(2), &["192.0.2.2:7401".parse().unwrap()]);
+        datagram_filter.set_connected(vec!["[::ffff:192.0.2.3]:50000".parse().unwrap()]);
+        datagram_filter.state.lock().period_ends = Some(Instant::now() + 3_600 * BUDGET_PERIOD);
+        datagram_filter.state.lock().total_spent = TOTAL_BUDGET;
         let senders = ["192.0.2.2:9", "[::ffff:192.0.2.2]:7401", "192.0.2.9:7401", "192.0.2.3:50000"];
         let mut metas =
             senders.map(|from| RecvMeta { addr: from.parse().unwrap(), len: 1, stride: 1, ..RecvMeta::default() });
         let mut bytes = *b"abcd";
         let mut buffers: Vec<_> = bytes.chunks_mut(1).map(IoSliceMut::new).collect();
 
-        assert_eq!(screen.keep_admitted(&mut buffers, &mut metas), 2);
+        assert_eq!(datagram_filter.keep_admitted(&mut buffers, &mut metas), 2);
         assert_eq!(&bytes[..2], b"bd");
         assert_eq!([metas[0].addr.port(), metas[1].addr.port()], [7401, 50000]);
     }

@@ -1,21 +1,21 @@
-//! The two halves of a QUIC stream as streams of frames.
+//! Sends and receives frames on the two halves of a QUIC stream.
 
 use bytes::Bytes;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, VarInt};
 use unibus_raft_store::env::{FrameRx, FrameTx, NetError, Received};
 
-use super::compression::{Dictionary, PLAIN};
+use super::compression::{Dictionary, ENCODING_PLAIN};
 use super::frame::{self, FrameDecoder};
 use crate::setup::tls::PEER_ALPN_2;
 
-/// True if a connection speaks only "unibus-peer/1".
+/// Returns true if a connection uses the old protocol "unibus-peer/1", which has no compression.
 pub(super) fn is_legacy(connection: &Connection) -> bool {
     let handshake = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     handshake.is_none_or(|handshake| handshake.protocol.as_deref() != Some(PEER_ALPN_2))
 }
 
-/// Wraps the halves of a stream of `connection`.
+/// Wraps the two halves of a stream of `connection` as a sender and a receiver of frames.
 pub(super) fn duplex(connection: &Connection, send: quinn::SendStream, receive: quinn::RecvStream) -> (QuicTx, QuicRx) {
     let compresses = !is_legacy(connection);
     let tx = QuicTx { stream: send, broken: false, finished: false, dictionary: compresses.then(Dictionary::default) };
@@ -27,10 +27,10 @@ pub(super) fn duplex(connection: &Connection, send: quinn::SendStream, receive: 
 /// The sending half of a stream.
 pub struct QuicTx {
     stream: quinn::SendStream,
-    /// Set when the future of a send was dropped within a frame: nothing may follow it.
+    /// True if a send failed or was cancelled in the middle of a frame. No further frame may be sent.
     broken: bool,
     finished: bool,
-    /// `None` for a legacy peer.
+    /// The compression dictionary; `None` if the peer uses "unibus-peer/1", which has no compression.
     dictionary: Option<Dictionary>,
 }
 
@@ -60,7 +60,7 @@ impl Drop for QuicTx {
 impl FrameTx for QuicTx {
     async fn send(&mut self, mut parts: Vec<Bytes>) -> Result<(), NetError> {
         if self.dictionary.is_some() {
-            parts.insert(0, Bytes::from_static(&[PLAIN]));
+            parts.insert(0, Bytes::from_static(&[ENCODING_PLAIN]));
         }
         self.write(parts).await
     }
@@ -86,7 +86,7 @@ impl FrameTx for QuicTx {
 pub struct QuicRx {
     stream: quinn::RecvStream,
     decoder: FrameDecoder,
-    /// `None` for a legacy peer.
+    /// The decompression dictionary; `None` if the peer uses "unibus-peer/1", which has no compression.
     dictionary: Option<Dictionary>,
 }
 

@@ -15,10 +15,10 @@ use crate::env::{SystemClock, SystemRng};
 const HANDLE: &str = "admin";
 const PROFILE: &str = "dev";
 const IDENTITY_FILE: &str = "admin.identity";
-/// Most `dev` clusters that one user can have profiles for.
+/// Maximum number of `dev` profiles per system user, named `dev`, `dev-2` and so on.
 const PROFILES_MAX: usize = 1_000;
 
-/// The first admin.
+/// The admin user of a `dev` cluster, and the `unibusctl` profile that signs in as that user.
 pub(super) struct Admin {
     pub handle: String,
     /// The identity file that the profile names.
@@ -27,14 +27,14 @@ pub(super) struct Admin {
     pub ca: PathBuf,
     pub profile_name: String,
     pub profile_path: PathBuf,
-    /// True if commands use the profile by default.
+    /// True if `unibusctl` uses this profile when no `--profile` is given.
     pub is_default: bool,
-    /// The reason why the identity in the folder cannot sign in, if there is one.
+    /// A warning to print if the identity file in the cluster's directory can no longer sign in.
     pub note: Option<String>,
 }
 
-/// Creates the admin if it is missing, and writes the profile. An existing admin is not changed, even if it has more
-/// devices or another key than the identity in the folder.
+/// Creates the admin user if it does not exist, and writes its profile. An existing admin is not changed, even if it
+/// has more devices or a different key than the identity file in `dir`.
 pub(super) async fn ensure(dir: &Path, children: &[&Child]) -> Result<Admin, String> {
     let first = children.first().ok_or("no nodes")?;
     let path = dir.join(IDENTITY_FILE);
@@ -49,13 +49,13 @@ pub(super) async fn ensure(dir: &Path, children: &[&Child]) -> Result<Admin, Str
             add(first, &path, handle.clone()).await?;
             None
         }
-        Some(user) => stale(&path, &user.user_key),
+        Some(user) => stale_identity_warning(&path, &user.user_key),
     };
 
     let nodes = children.iter().map(|child| child.file.listen.client.clone()).collect();
     let ca = first.folder.join(&first.file.tls.client_ca);
     let config = files::config_dir().ok_or("write the profile \"dev\": neither XDG_CONFIG_HOME nor HOME is set")?;
-    let (profile_name, old) = choose(&config, dir)
+    let (profile_name, old) = choose_profile(&config, dir)
         .ok_or("write a profile: too many profiles with names that begin with \"dev\" exist already; remove some")?;
     // The user may have replaced the admin's identity there.
     let identity = old.map(|old| old.identity).filter(|path| known.is_some() && path.exists()).unwrap_or(path);
@@ -68,12 +68,12 @@ pub(super) async fn ensure(dir: &Path, children: &[&Child]) -> Result<Admin, Str
 }
 
 async fn add(node: &Child, path: &Path, handle: Handle) -> Result<(), String> {
-    let identity = identity(path, handle)?;
+    let identity = load_or_create_identity(path, handle)?;
     let cluster: ClusterId = node.file.cluster.id.parse().map_err(|error| format!("cluster.id: {error}"))?;
     admin_add::add(&node.socket(), &identity.public_card(), identity.device_list(cluster)).await.map(drop)
 }
 
-fn identity(path: &Path, handle: Handle) -> Result<Identity, String> {
+fn load_or_create_identity(path: &Path, handle: Handle) -> Result<Identity, String> {
     if path.exists() {
         return Identity::load(path).map_err(|error| error.to_string());
     }
@@ -83,8 +83,9 @@ fn identity(path: &Path, handle: Handle) -> Result<Identity, String> {
     Ok(identity)
 }
 
-/// The reason why the identity at `path` cannot sign in as the user with this key. A sealed identity is not opened.
-fn stale(path: &Path, user_key: &[u8]) -> Option<String> {
+/// Returns a warning if the identity file at `path` is missing or no longer holds `user_key`. A file with a passphrase
+/// is not checked.
+fn stale_identity_warning(path: &Path, user_key: &[u8]) -> Option<String> {
     let why = match Identity::load(path) {
         Ok(identity) if identity.user_key.as_bytes() != user_key => "holds a user key that has since been replaced",
         Err(FileError::Io { .. }) => "no longer exists",
@@ -97,9 +98,9 @@ fn stale(path: &Path, user_key: &[u8]) -> Option<String> {
     ))
 }
 
-/// The name of the profile for the cluster in `dir`, and that profile if it exists. Profiles of other folders are
-/// kept.
-fn choose(config: &Path, dir: &Path) -> Option<(String, Option<Profile>)> {
+/// Chooses the profile name for the cluster in `dir`, and also returns the profile if it already exists. Never chooses
+/// the profile of another cluster that still exists.
+fn choose_profile(config: &Path, dir: &Path) -> Option<(String, Option<Profile>)> {
     let names = || (1..=PROFILES_MAX).map(|at| if at == 1 { PROFILE.into() } else { format!("{PROFILE}-{at}") });
     let load = |name: &String| Profile::load(&files::profile_path(config, name)).ok();
     let own =
@@ -119,7 +120,7 @@ mod tests {
     fn each_folder_has_a_profile_of_its_own() {
         let root = tempfile::tempdir().unwrap();
         let [one, two, config] = ["one", "two", "config"].map(|name| root.path().join(name));
-        let name = |dir: &Path| choose(&config, dir).map(|(name, old)| (name, old.is_some())).unwrap();
+        let name = |dir: &Path| choose_profile(&config, dir).map(|(name, old)| (name, old.is_some())).unwrap();
         let save = |dir: &Path, name: &str| {
             fs::create_dir_all(dir).unwrap();
             fs::write(dir.join("ca"), "").unwrap();

@@ -1,5 +1,5 @@
-//! A node as a child process. Its standard input is a pipe from this process, so the node ends whenever this process
-//! ends, in any way.
+//! Runs a node of `dev` as a child process. The node's standard input is a pipe from this process, so the node exits
+//! whenever this process ends, even if it is killed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -17,18 +17,18 @@ use crate::commands::{admin_add, probe};
 use crate::env::listen::SOCKET_NAME;
 use crate::setup::config::{ENV_PREFIX, NodeFile};
 
-/// Pause before a restart: long enough to watch the other nodes go on.
+/// Pause before a node that has exited is restarted: long enough to observe that the other nodes keep working.
 const RESTART_PAUSE: Duration = Duration::from_secs(5);
-/// Time limit for a shutdown, in which a node first hands its leaderships over.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
-const WATCH_EVERY: Duration = Duration::from_millis(100);
-const LOG_LINES: usize = 5;
+/// Time limit for a node's shutdown, during which the node first transfers the leadership of its Raft groups.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const LOG_TAIL_LINES: usize = 5;
 
-/// A node of `dev`.
+/// A node that `dev` runs as a child process.
 pub(super) struct Child {
-    /// The folder of its configuration.
+    /// The node's folder, which holds its configuration, log and pid file.
     pub folder: PathBuf,
-    /// Its configuration.
+    /// The node's parsed `node.toml`.
     pub file: NodeFile,
     process: Process,
     restart_at: Option<tokio::time::Instant>,
@@ -59,25 +59,26 @@ impl Child {
         self.folder.join("log").display().to_string()
     }
 
-    /// The exit status of the process, if it has ended.
-    pub fn try_ended(&mut self) -> Option<String> {
-        self.process.try_wait().ok().flatten().map(explain)
+    /// Returns a description of the exit status if the process has ended, without waiting.
+    pub fn try_exit_status(&mut self) -> Option<String> {
+        self.process.try_wait().ok().flatten().map(describe_exit)
     }
 
-    /// The last lines of its log.
+    /// Returns the last lines of the node's log file.
     pub fn last_log_lines(&self) -> String {
         let text = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
+        lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
 
-    /// Its local socket.
+    /// Returns the path of the node's local socket.
     pub fn socket(&self) -> PathBuf {
         self.folder.join(&self.file.data_dir).join(SOCKET_NAME)
     }
 
-    /// Returns the members of the cluster, once the node is ready, knows that all members run by `dev` are too, and
-    /// has enabled the features that all members support. The error is the reason why not.
+    /// Checks that this node is ready, that it sees all members named in `of_dev` as ready, and that it has enabled the
+    /// features that all members support. Returns the names of the cluster's members, or the reason why a condition is
+    /// not met.
     pub async fn ready(&self, of_dev: &[String]) -> Result<Vec<String>, String> {
         probe::ready(&self.file, &self.folder).await?;
         let nodes = admin_add::status(&self.socket()).await?.nodes;
@@ -85,7 +86,7 @@ impl Child {
         if let Some(node) = expected.find(|node| !node.reachable || !node.not_ready.is_empty()) {
             return Err(format!("the cluster does not yet report {} as ready", node.name));
         }
-        probe::settle_level(&self.file, &self.folder).await?;
+        probe::apply_feature_level(&self.file, &self.folder).await?;
         Ok(nodes.into_iter().map(|node| node.name).collect())
     }
 
@@ -104,12 +105,16 @@ impl Child {
         Ok(())
     }
 
-    fn watch(&mut self) -> io::Result<()> {
+    fn restart_if_exited(&mut self) -> io::Result<()> {
         match self.restart_at {
             None => {
                 if let Some(ended) = self.process.try_wait()? {
                     let name = self.name();
-                    eprintln!("{name} ended ({}); it starts again in {} s", explain(ended), RESTART_PAUSE.as_secs());
+                    eprintln!(
+                        "{name} ended ({}); it starts again in {} s",
+                        describe_exit(ended),
+                        RESTART_PAUSE.as_secs()
+                    );
                     self.restart_at = Some(tokio::time::Instant::now() + RESTART_PAUSE);
                 }
             }
@@ -127,9 +132,9 @@ impl Child {
 pub(super) async fn supervise(children: &mut [Child]) -> Result<(), String> {
     loop {
         for child in children.iter_mut().filter(|child| !child.stopped) {
-            child.watch().map_err(|error| format!("start {} again: {error}", child.name()))?;
+            child.restart_if_exited().map_err(|error| format!("start {} again: {error}", child.name()))?;
         }
-        tokio::time::sleep(WATCH_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -139,19 +144,20 @@ pub(super) async fn stop(mut children: Vec<&mut Child>) {
         drop(child.process.stdin.take());
     }
     for child in children {
-        if tokio::time::timeout(STOP_PATIENCE, child.process.wait()).await.is_err() {
-            eprintln!("{} did not stop within {} s and is killed", child.name(), STOP_PATIENCE.as_secs());
+        if tokio::time::timeout(STOP_TIMEOUT, child.process.wait()).await.is_err() {
+            eprintln!("{} did not stop within {} s and is killed", child.name(), STOP_TIMEOUT.as_secs());
         }
         child.kill().await;
     }
 }
 
-/// Waits until the node of an earlier, killed `dev` has ended. It ends by itself, and holds its ports until then.
+/// Waits until a node left over from an earlier `dev` process has exited. Such a node stops by itself, but holds its
+/// ports until then.
 pub(super) async fn wait_for_previous(folder: &Path, file: &NodeFile) -> Result<(), String> {
     let Ok(lock) = File::open(folder.join(&file.data_dir).join(LOCK)) else { return Ok(()) };
     let begun = tokio::time::Instant::now();
     while rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-        if begun.elapsed() > STOP_PATIENCE {
+        if begun.elapsed() > STOP_TIMEOUT {
             let pid = fs::read_to_string(folder.join("pid")).unwrap_or_default();
             return Err(format!(
                 "{} is still running, although the `dev` command that started it has ended; stop it with: kill {}",
@@ -159,7 +165,7 @@ pub(super) async fn wait_for_previous(folder: &Path, file: &NodeFile) -> Result<
                 pid.trim()
             ));
         }
-        tokio::time::sleep(WATCH_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -183,7 +189,7 @@ fn spawn(folder: &Path, file: &NodeFile) -> io::Result<Process> {
     Ok(process)
 }
 
-fn explain(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),
         (None, Some(signal)) => format!("signal {signal}"),

@@ -1,4 +1,4 @@
-//! A user's first commands: `demo` runs some, and both `demo` and `dev` print the next ones.
+//! The first `unibusctl` commands for a new user: `demo` runs a few, and both `demo` and `dev` print suggestions.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -12,15 +12,15 @@ use super::admin::Admin;
 
 const PROGRAM: &str = "unibusctl";
 const ROOM: &str = "hello";
-const READ_ALL: [&str; 5] = ["sub", ROOM, "--from", "earliest", "--until-end"];
+const READ_ALL_ARGS: [&str; 5] = ["sub", ROOM, "--from", "earliest", "--until-end"];
 
-/// The program `unibusctl` on this machine.
+/// The path of the `unibusctl` executable on this machine.
 pub(super) struct Unibusctl(PathBuf);
 
 impl Unibusctl {
-    /// Finds the program beside this one, or else on the `PATH`. An error names `step`.
+    /// Finds `unibusctl` beside this executable, or else on the `PATH`. The error message begins with `step`.
     pub fn find(step: &str) -> Result<Self, String> {
-        beside().or_else(on_path).map(Self).ok_or_else(|| {
+        find_beside_executable().or_else(find_on_path).map(Self).ok_or_else(|| {
             format!(
                 "{step}: found no {PROGRAM} beside this program or on the PATH; build both with \
                  `cargo programs` in a clone of the repository, or run `unibus-node dev`"
@@ -28,7 +28,8 @@ impl Unibusctl {
         })
     }
 
-    /// Creates the cluster's root, with its bundle in `dir`, unless the admin has a root.
+    /// Runs `unibusctl trust init` to create the root of trust, unless the admin already has a root. The root's
+    /// credential bundle is written to `dir`.
     pub async fn ensure_root(&self, admin: &Admin, dir: &Path) -> Result<(), String> {
         if root_path(&admin.identity).exists() {
             return Ok(());
@@ -47,15 +48,15 @@ impl Unibusctl {
         let mut look = self.command(admin, &["room", "info", ROOM]);
         let has_room = look.stdout(Stdio::null()).stderr(Stdio::null()).status().await.is_ok_and(|it| it.success());
         if !has_room {
-            self.show(admin, &["room", "create", ROOM]).await?;
+            self.run_and_show(admin, &["room", "create", ROOM]).await?;
         }
-        self.show(admin, &["pub", ROOM, "a first message"]).await?;
-        self.show(admin, &READ_ALL).await?;
+        self.run_and_show(admin, &["pub", ROOM, "a first message"]).await?;
+        self.run_and_show(admin, &READ_ALL_ARGS).await?;
         println!();
         Ok(())
     }
 
-    async fn show(&self, admin: &Admin, arguments: &[&str]) -> Result<(), String> {
+    async fn run_and_show(&self, admin: &Admin, arguments: &[&str]) -> Result<(), String> {
         let line = command_line(admin, arguments);
         println!("$ {line}");
         match self.command(admin, arguments).status().await {
@@ -72,10 +73,10 @@ impl Unibusctl {
     }
 }
 
-/// Prints commands that work when they are pasted into another terminal.
+/// Prints suggested next commands, ready to paste into another terminal.
 pub(super) fn print_next(admin: &Admin, has_room: bool, node_pid: Option<u32>) {
     println!("From another terminal:");
-    if let Some(program) = beside().filter(|program| on_path().as_ref() != Some(program)) {
+    if let Some(program) = find_beside_executable().filter(|program| find_on_path().as_ref() != Some(program)) {
         let folder = program.parent().unwrap_or(Path::new("/"));
         println!("  export PATH={}:\"$PATH\"", shell_word(&folder.to_string_lossy()));
     }
@@ -88,7 +89,7 @@ pub(super) fn print_next(admin: &Admin, has_room: bool, node_pid: Option<u32>) {
     if let Some(pid) = node_pid {
         println!("  kill -9 {pid}");
     }
-    print(&READ_ALL);
+    print(&READ_ALL_ARGS);
     println!("\nTo see the cluster in a browser:");
     print(&["console"]);
     println!(
@@ -104,10 +105,10 @@ fn command_line(admin: &Admin, arguments: &[&str]) -> String {
     words.into_iter().map(shell_word).collect::<Vec<_>>().join(" ")
 }
 
-fn beside() -> Option<PathBuf> {
+fn find_beside_executable() -> Option<PathBuf> {
     env::current_exe().ok().map(|own| own.with_file_name(PROGRAM)).filter(|path| path.is_file())
 }
 
-fn on_path() -> Option<PathBuf> {
+fn find_on_path() -> Option<PathBuf> {
     env::split_paths(&env::var_os("PATH")?).map(|folder| folder.join(PROGRAM)).find(|path| path.is_file())
 }

@@ -1,4 +1,5 @@
-//! Nodes on loopback: free ports for them, and what their admin listeners answer.
+//! Helpers for running nodes on the loopback interface: finding free ports, sharing the CPU cores, and checking
+//! readiness.
 
 use std::io;
 use std::net::{TcpListener, UdpSocket};
@@ -13,27 +14,27 @@ use unibus_raft_store::env::Rng;
 use crate::commands::probe;
 use crate::env::SystemRng;
 
-/// The host of all `dev` nodes.
+/// The IP address on which all `dev` nodes listen.
 pub const LOOPBACK: &str = "127.0.0.1";
-/// The ports for nodes. They lie below those that Linux and macOS give to outgoing connections, which would take the
-/// port of a node that is not running.
-const PORTS: Range<u16> = 10_000..30_000;
-/// A node's three ports, and one that marks them as taken.
-const BLOCK_PORTS: u16 = 4;
-/// Enough to find a free block when nine of ten are in use.
+/// The range from which the nodes' ports are chosen. It lies below the ephemeral ports of Linux and macOS, because an
+/// outgoing connection could otherwise take the port of a stopped node.
+const PORT_RANGE: Range<u16> = 10_000..30_000;
+/// Number of consecutive ports reserved per node: the node's three ports, and one that marks the block as taken.
+const PORTS_PER_BLOCK: u16 = 4;
+/// Number of random port blocks to try: enough to find a free block when nine of ten are in use.
 const CLAIM_ATTEMPTS: usize = 200;
-/// Variable from which tokio reads the number of its threads.
+/// The environment variable that sets the number of tokio's worker threads.
 const WORKERS_ENV: &str = "TOKIO_WORKER_THREADS";
-const PROBE_PATIENCE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The ports of one node.
 #[derive(Clone, Copy, Debug)]
 pub struct Ports {
-    /// QUIC, between nodes.
+    /// UDP port for QUIC between the nodes.
     pub peer: u16,
-    /// gRPC, for clients.
+    /// TCP port for gRPC clients.
     pub client: u16,
-    /// HTTP, for monitoring.
+    /// TCP port for health checks and metrics over HTTP.
     pub admin: u16,
 }
 
@@ -47,23 +48,24 @@ impl Ports {
     }
 
     fn claim_any() -> io::Result<Self> {
-        let blocks = (PORTS.end - PORTS.start) / BLOCK_PORTS;
+        let blocks = (PORT_RANGE.end - PORT_RANGE.start) / PORTS_PER_BLOCK;
         let rng = SystemRng::default();
         for _ in 0..CLAIM_ATTEMPTS {
             let block = (rng.next_u64() % u64::from(blocks)) as u16;
-            match Self::claim(PORTS.start + block * BLOCK_PORTS) {
+            match Self::claim(PORT_RANGE.start + block * PORTS_PER_BLOCK) {
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
                 outcome => return outcome,
             }
         }
-        let first = PORTS.start;
-        let last = PORTS.end - 1;
+        let first = PORT_RANGE.start;
+        let last = PORT_RANGE.end - 1;
         let why = format!("nearly all ports from {first} to {last} are in use; stop the programs that hold them");
         Err(io::Error::new(io::ErrorKind::AddrInUse, why))
     }
 
-    /// Claims the block of ports that begins at `first`. A node binds its ports later, and releases them while it
-    /// restarts; so the block's first port stays bound, as a sign to others that the block is taken.
+    /// Reserves the block of ports that begins at `first`. The node binds its own ports only later, and releases them
+    /// while it restarts. The block's first port therefore stays bound, to show other processes that the block is
+    /// taken.
     fn claim(first: u16) -> io::Result<Self> {
         let claim = UdpSocket::bind((LOOPBACK, first))?;
         let ports = Self { peer: first + 1, client: first + 2, admin: first + 3 };
@@ -75,8 +77,8 @@ impl Ports {
     }
 }
 
-/// Gives one of `nodes` its share of this machine's cores: more threads than cores would only wake each other.
-/// A number of threads that is already set stays.
+/// Limits the worker threads of a node's `command` to an equal share of this machine's cores among `nodes` nodes. More
+/// threads than cores would only wake each other. Does nothing if `TOKIO_WORKER_THREADS` is already set.
 pub fn share_machine(command: &mut Command, nodes: usize) {
     if std::env::var_os(WORKERS_ENV).is_none() {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -87,10 +89,10 @@ pub fn share_machine(command: &mut Command, nodes: usize) {
 /// Asks the node whose admin listener is at `admin` whether it is ready.
 ///
 /// # Errors
-/// The reason why it is not ready, in the node's own words if it answers.
+/// The reason why the node is not ready: its own response, or the connection error.
 pub async fn ready(admin: &str) -> Result<(), String> {
     let probe = async { probe::get(TcpStream::connect(admin).await?, "/readyz", "").await };
-    let probe = tokio::time::timeout(PROBE_PATIENCE, probe);
+    let probe = tokio::time::timeout(PROBE_TIMEOUT, probe);
     let answer = probe.await.map_err(|_| "no answer".to_owned())?.map_err(|error| error.to_string())?;
     if answer.status == 200 { Ok(()) } else { Err(answer.body) }
 }

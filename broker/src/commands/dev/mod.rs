@@ -1,7 +1,8 @@
-//! `unibus-node dev`: real nodes as child processes on loopback, made by the same code as `plan`.
+//! `unibus-node dev`: runs real nodes as child processes on loopback. Their folders are written by the same code as
+//! those of `plan`.
 //!
 //! The directory holds the files that `plan` writes, each node's data, log and pid, and the first admin's identity.
-//! The next start resumes it.
+//! The next start resumes the cluster from that directory.
 #![allow(clippy::disallowed_methods)] // A tool on a developer's machine: processes, sockets, time.
 
 mod admin;
@@ -23,7 +24,7 @@ use tokio::time::Instant;
 use unibus_proto::limits::SHARDS_DEFAULT;
 
 use super::args::{Dev, DevOptions};
-use crate::api::admin::STARTING;
+use crate::api::admin::STARTING_REASON;
 use crate::env::SystemRng;
 use crate::os;
 use crate::setup::config::{self, NodeFile};
@@ -32,15 +33,17 @@ use child::Child;
 use first_steps::Unibusctl;
 use loopback::{LOOPBACK, Ports};
 
-/// Time limit until all nodes are ready, once they have read their data; a debug build on a busy machine is slow.
-const READY_PATIENCE: Duration = Duration::from_secs(60);
-/// Time after which the missing nodes are printed.
-const READY_USUAL: Duration = Duration::from_secs(5);
-const POLL_EVERY: Duration = Duration::from_millis(50);
-/// Size of a datagram. Most loopback interfaces carry larger ones, but the kernel takes ten of these at once.
+/// Time within which all nodes must become ready after reading their data. It is generous, because a debug build on a
+/// busy machine is slow.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which `dev` prints the nodes that it is still waiting for.
+const READY_NOTICE_DELAY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Datagram size in bytes between `dev` nodes. Most loopback interfaces allow more, but the kernel accepts ten
+/// datagrams of this size in one call.
 const LOOPBACK_MTU: u16 = 6_500;
-/// The headers of IPv4 and UDP.
-const HEADER_BYTES: u16 = 28;
+/// Combined size of the IPv4 and UDP headers.
+const IP_UDP_HEADER_BYTES: u16 = 28;
 
 /// Runs the nodes until Ctrl-C.
 pub async fn run(args: &Dev) -> Result<(), String> {
@@ -86,7 +89,7 @@ async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) 
     }
 
     let (sender, commands) = unbounded_channel();
-    let mut stop = Stop::new().map_err(|error| format!("listen for signals: {error}"))?;
+    let mut stop = StopSignals::new().map_err(|error| format!("listen for signals: {error}"))?;
     let outcome = tokio::select! {
         biased;
         () = stop.wait() => Ok(()),
@@ -98,7 +101,8 @@ async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) 
     outcome
 }
 
-/// Announces the cluster when it is ready, to a script if there are `commands`, and keeps the nodes running.
+/// Waits until the cluster is ready, sets up its admin, announces it, and then keeps the nodes running. With
+/// `commands`, the announcement is a line of JSON for a script.
 async fn serve(
     dir: &Path,
     children: &mut [Child],
@@ -108,7 +112,7 @@ async fn serve(
 ) -> Result<(), String> {
     let begun = Instant::now();
     let mut all: Vec<&mut Child> = children.iter_mut().collect();
-    let outside = wait_until_ready(async || look(&mut all).await).await?;
+    let outside = wait_until_ready(async || poll_readiness(&mut all).await).await?;
     let ready = begun.elapsed();
     let inside: Vec<&Child> = children.iter().filter(|child| !outside.contains_key(child.name())).collect();
     let admin = admin::ensure(dir, &inside).await?;
@@ -119,7 +123,7 @@ async fn serve(
         if let Some(note) = &admin.note {
             eprintln!("{note}");
         }
-        print_outside(&outside);
+        print_non_members(&outside);
         return script::serve(children, &admin, commands).await;
     }
 
@@ -130,54 +134,55 @@ async fn serve(
         None => false,
     };
     first_steps::print_next(&admin, has_room, inside.first().map(|child| child.pid()));
-    print_outside(&outside);
+    print_non_members(&outside);
     child::supervise(children).await
 }
 
-fn print_outside(outside: &BTreeMap<String, String>) {
+fn print_non_members(outside: &BTreeMap<String, String>) {
     for (name, why) in outside {
         eprintln!("\n{name} is not taking part in the cluster: {}", why.lines().next().unwrap_or_default());
     }
 }
 
-/// Waits for the nodes that take part in the cluster. Returns the others with the reason: they were removed, or no
-/// admin has admitted them yet.
+/// Waits until all members of the cluster are ready. Returns the nodes that are not members, each with the reason: it
+/// was removed, or no admin has admitted it yet.
 async fn wait_until_ready(
-    mut look: impl AsyncFnMut() -> Result<Looked, String>,
+    mut poll_readiness: impl AsyncFnMut() -> Result<Readiness, String>,
 ) -> Result<BTreeMap<String, String>, String> {
     let begun = Instant::now();
     let mut last_reading = begun;
     let mut told = false;
     loop {
-        let (members, waiting) = look().await?;
+        let (members, waiting) = poll_readiness().await?;
         if !members.is_empty() && !waiting.keys().any(|name| members.contains(name)) {
             return Ok(waiting);
         }
         let say = |(name, why): (&String, &String)| format!("\n  {name}: {}", why.trim().replace('\n', "; "));
         let missing: String = waiting.iter().map(say).collect();
         // Reading takes as long as the data is large.
-        if waiting.values().any(|why| why.contains(STARTING)) {
+        if waiting.values().any(|why| why.contains(STARTING_REASON)) {
             last_reading = Instant::now();
         }
-        if last_reading.elapsed() > READY_PATIENCE {
+        if last_reading.elapsed() > READY_TIMEOUT {
             return Err(format!("not ready after {} s:{missing}", begun.elapsed().as_secs()));
         }
-        if begun.elapsed() > READY_USUAL && !told {
+        if begun.elapsed() > READY_NOTICE_DELAY && !told {
             told = true;
             eprintln!("still waiting:{missing}");
         }
-        tokio::time::sleep(POLL_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The nodes that take part according to those that are ready, and the reasons why the others are not ready.
-type Looked = (BTreeSet<String>, BTreeMap<String, String>);
+/// The result of one readiness poll: the cluster's members as reported by the ready nodes, and the reason why each
+/// other node is not ready.
+type Readiness = (BTreeSet<String>, BTreeMap<String, String>);
 
-async fn look(children: &mut [&mut Child]) -> Result<Looked, String> {
+async fn poll_readiness(children: &mut [&mut Child]) -> Result<Readiness, String> {
     let names: Vec<String> = children.iter().map(|child| child.name().to_owned()).collect();
     let (mut members, mut waiting) = (BTreeSet::new(), BTreeMap::new());
     for child in children {
-        if let Some(ended) = child.try_ended() {
+        if let Some(ended) = child.try_exit_status() {
             let (name, log) = (child.name(), child.log_path());
             return Err(format!("{name} exited during startup ({ended}); {log} says:\n{}", child.last_log_lines()));
         }
@@ -189,7 +194,7 @@ async fn look(children: &mut [&mut Child]) -> Result<Looked, String> {
     Ok((members, waiting))
 }
 
-/// Deletes a directory that `dev` made; refuses any other.
+/// Deletes a cluster directory that `dev` created, and refuses to delete any other directory.
 fn wipe(dir: &Path) -> Result<(), String> {
     if !dir.exists() {
         return Ok(());
@@ -206,7 +211,7 @@ fn wipe(dir: &Path) -> Result<(), String> {
 
 fn create(dir: &Path, nodes: u8, shards: u32) -> Result<(), String> {
     let cluster = cluster_file(nodes, shards).map_err(|error| format!("find free ports: {error}"))?;
-    let fits = os::loopback_mtu().is_none_or(|mtu| mtu >= u32::from(LOOPBACK_MTU + HEADER_BYTES));
+    let fits = os::loopback_mtu().is_none_or(|mtu| mtu >= u32::from(LOOPBACK_MTU + IP_UDP_HEADER_BYTES));
     let tuning = Tuning { initial_mtu: fits.then_some(LOOPBACK_MTU), ..Tuning::default() };
     plan::write(&cluster, dir, &SystemRng::default(), &tuning).map(drop).map_err(|error| error.to_string())
 }
@@ -282,12 +287,12 @@ fn print_table(children: &[&Child], admin: &admin::Admin, ready: Duration) {
     }
 }
 
-struct Stop {
+struct StopSignals {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
 }
 
-impl Stop {
+impl StopSignals {
     fn new() -> io::Result<Self> {
         Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
     }
@@ -308,11 +313,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_time_limit_begins_when_the_nodes_have_read_their_data() {
         let begun = Instant::now();
-        let look = async || {
-            let why = if begun.elapsed() < Duration::from_secs(100) { STARTING } else { "no leader" };
+        let poll_readiness = async || {
+            let why = if begun.elapsed() < Duration::from_secs(100) { STARTING_REASON } else { "no leader" };
             Ok((BTreeSet::new(), BTreeMap::from([("n1".into(), why.into())])))
         };
 
-        assert_eq!(wait_until_ready(look).await, Err("not ready after 160 s:\n  n1: no leader".into()));
+        assert_eq!(wait_until_ready(poll_readiness).await, Err("not ready after 160 s:\n  n1: no leader".into()));
     }
 }

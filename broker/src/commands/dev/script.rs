@@ -1,4 +1,5 @@
-//! `dev` for scripts and tests: the cluster as a line of JSON (`--json`), and commands on standard input (`--control`).
+//! `dev` for scripts and tests: `--json` describes the cluster in one line of JSON, and `--control` reads commands from
+//! standard input.
 
 use std::io::Write;
 
@@ -9,7 +10,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use super::admin::Admin;
 use super::child::{self, Child};
 
-/// Forwards the lines of standard input, and returns when it ends.
+/// Sends each line of standard input to `commands`, and returns when the input ends.
 pub(super) async fn read_commands(commands: UnboundedSender<String>) {
     let mut lines = BufReader::new(tokio::io::stdin()).split(b'\n');
     while let Ok(Some(line)) = lines.next_segment().await {
@@ -17,7 +18,8 @@ pub(super) async fn read_commands(commands: UnboundedSender<String>) {
     }
 }
 
-/// Prints the ready line, then supervises the nodes and answers each command with one line. Returns only on a failure.
+/// Prints the cluster's description as a line of JSON, then supervises the nodes and answers each command with another
+/// line. Returns only on a failure.
 pub(super) async fn serve(
     children: &mut [Child],
     admin: &Admin,
@@ -83,12 +85,13 @@ fn select<'a>(children: &'a mut [Child], names: &[&str]) -> Result<Vec<&'a mut C
     Ok(children.iter_mut().filter(|child| names.contains(&child.name())).collect())
 }
 
-/// Starts all of the nodes before it waits for any, because a node is only ready with a quorum.
+/// Starts the given nodes and waits until they are ready. All are started first, because a node becomes ready only with
+/// a quorum.
 async fn start(mut children: Vec<&mut Child>) -> Result<(), String> {
     for child in &mut children {
-        if child.try_ended().is_some() {
+        if child.try_exit_status().is_some() {
             child.restart().map_err(|error| format!("start {}: {error}", child.name()))?;
         }
     }
-    super::wait_until_ready(async || super::look(&mut children).await).await.map(drop)
+    super::wait_until_ready(async || super::poll_readiness(&mut children).await).await.map(drop)
 }

@@ -10,7 +10,8 @@ use unibus_raft_store::RaftTiming;
 use super::keys::{NODE_KEYS, Override, read_table};
 use super::{ConfigError, NodeFile, read_text, user_connections};
 
-/// All keys of `file`, which was read from `path` with these overrides.
+/// Returns every configuration key with its value and its origin: flag, env, file or default. `file` must have been
+/// read from `path` with these overrides.
 pub fn effective(
     path: &Path,
     file: &NodeFile,
@@ -37,7 +38,8 @@ pub fn effective(
     Ok(expanded.map(|key| value(&key)).collect())
 }
 
-/// The keys of a list, one per item; any other key unchanged.
+/// Expands a list key such as `cluster.node[].id` into one key for each item in `used`. Any other key is returned
+/// unchanged.
 fn expand(key: &str, used: &BTreeMap<String, String>) -> Vec<String> {
     let Some((list, field)) = key.split_once("[].") else { return vec![key.into()] };
     let items = (0..).map(|at| format!("{list}[{at}].{field}"));
@@ -47,7 +49,7 @@ fn expand(key: &str, used: &BTreeMap<String, String>) -> Vec<String> {
 /// The datagram size with which quinn starts by default (RFC 9000, section 14).
 const QUINN_INITIAL_MTU: u16 = 1_200;
 
-/// The value of a key that is not set.
+/// Returns the default value, as text, of a key that `file` does not set.
 fn default_of(key: &str, file: &NodeFile) -> String {
     let timing = || {
         let RaftTiming { heartbeat, election_min, election_max } = RaftTiming::default();

@@ -1,5 +1,5 @@
-//! The keys of the configuration files: the known ones, those that may be set from outside, and suggestions for
-//! misspelt ones.
+//! Parses the configuration files. It lists the known keys and those that variables and flags may override, and
+//! suggests corrections for misspelt keys.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::ConfigError;
 
 /// Prefix of the environment variables that override the file.
 pub const ENV_PREFIX: &str = "UNIBUS_NODE_";
-/// Variables that stand for flags, and that the command line reads.
+/// Environment variables that replace command-line flags. clap reads them, and they override no key of the file.
 const FLAG_VARIABLES: [&str; 4] =
     ["UNIBUS_NODE_CONFIG", "UNIBUS_NODE_BUNDLE", "UNIBUS_NODE_NAME", "UNIBUS_NODE_FORM_UNTIL"];
 /// Keys of `node.toml`; `[]` marks a list of tables.
@@ -73,7 +73,7 @@ pub const CLUSTER_KEYS: &[&str] = &[
 ];
 /// Keys that the environment and flags may set: those that differ between hosts, never those that all nodes must
 /// share.
-const OVERRIDABLE: &[&str] = &[
+const OVERRIDABLE_KEYS: &[&str] = &[
     "data_dir",
     "log",
     "log_format",
@@ -98,10 +98,11 @@ const OVERRIDABLE: &[&str] = &[
     "store.disk_reserve_bytes",
 ];
 
-/// A value from a flag or variable that overrides the file: key and text.
+/// A configuration key and its value as text, from a flag or an environment variable. It overrides the file.
 pub type Override = (String, String);
 
-/// The overrides in this process's environment. Variables of other programs may hold anything.
+/// Returns the overrides that this process's `UNIBUS_NODE_*` environment variables set. Other variables are ignored,
+/// even if they are not valid UTF-8.
 ///
 /// # Errors
 /// When a variable of `unibus-node` is not valid UTF-8, or is unknown.
@@ -122,13 +123,14 @@ pub fn own_overrides() -> Result<Vec<Override>, ConfigError> {
     env_overrides(own.map(text).collect::<Result<Vec<_>, _>>()?.into_iter())
 }
 
-/// The overrides in the given variables, without those that the command line reads.
+/// Returns the overrides that the given environment variables set. Variables that replace flags are skipped, and an
+/// unknown `UNIBUS_NODE_*` variable is an error.
 pub fn env_overrides(vars: impl Iterator<Item = (String, String)>) -> Result<Vec<Override>, ConfigError> {
     let name = |key: &str| format!("{ENV_PREFIX}{}", key.replace('.', "_").to_uppercase());
-    let known: Vec<String> = OVERRIDABLE.iter().map(|key| name(key)).collect();
+    let known: Vec<String> = OVERRIDABLE_KEYS.iter().map(|key| name(key)).collect();
     let mut overrides = Vec::new();
     for (variable, value) in vars.filter(|(variable, _)| variable.starts_with(ENV_PREFIX)) {
-        match OVERRIDABLE.iter().find(|key| name(key) == variable) {
+        match OVERRIDABLE_KEYS.iter().find(|key| name(key) == variable) {
             Some(key) => overrides.push(((*key).into(), value)),
             None if FLAG_VARIABLES.contains(&variable.as_str()) => {}
             None => {
@@ -140,7 +142,7 @@ pub fn env_overrides(vars: impl Iterator<Item = (String, String)>) -> Result<Vec
     Ok(overrides)
 }
 
-/// Parses TOML whose keys must all be in `known`.
+/// Parses the TOML `text` of the file `path`, and applies the `overrides`. A key that is not in `known` is an error.
 pub fn parse<T: DeserializeOwned>(
     text: &str,
     path: &Path,
@@ -156,7 +158,7 @@ pub fn parse<T: DeserializeOwned>(
     table.try_into().map_err(|error: toml::de::Error| wrong(error.to_string()))
 }
 
-/// Parses the tables of a TOML file.
+/// Parses TOML text into an untyped table. The error never quotes credentials.
 pub(super) fn read_table(text: &str, path: &Path) -> Result<toml::Table, ConfigError> {
     let table = text::parse(text, str::parse::<toml::Table>);
     // The parser quotes the wrong line.
@@ -204,15 +206,15 @@ fn set(table: &mut toml::Table, key: &str, text: &str) {
 }
 
 fn suggest<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let nearest = known.map(|known| (distance(key, known), known)).min();
+    let nearest = known.map(|known| (edit_distance(key, known), known)).min();
     match nearest {
         Some((distance, known)) if distance <= key.len() / 3 + 1 => format!("; did you mean {known:?}?"),
         _ => String::new(),
     }
 }
 
-/// The Levenshtein distance.
-fn distance(a: &str, b: &str) -> usize {
+/// Returns the Levenshtein distance between two strings.
+fn edit_distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.bytes().enumerate() {
         let mut diagonal = row[0];

@@ -1,5 +1,5 @@
-//! Configuration: `node.toml`, then `UNIBUS_NODE_*` of the environment, then flags; the last one takes precedence. An
-//! unknown key is an error that suggests the nearest known one.
+//! A node's configuration. Flags override `UNIBUS_NODE_*` environment variables, which override `node.toml`. An unknown
+//! key is an error that suggests the most similar known key.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
@@ -30,11 +30,12 @@ pub use unibus_broker_core::service::Quota;
 pub use effective::effective;
 pub use keys::{CLUSTER_KEYS, ENV_PREFIX, NODE_KEYS, Override, env_overrides, own_overrides, parse};
 
-/// QUIC sends no smaller datagrams (RFC 9000, section 14), and UDP carries no larger ones.
+/// Minimum of `quic.initial_mtu`. QUIC sends no smaller datagrams (RFC 9000, section 14).
 const MTU_MIN: u16 = 1_200;
+/// Maximum of `quic.initial_mtu`. UDP carries no larger datagrams.
 const MTU_MAX: u16 = 65_507;
 
-/// Shortest token for the admin port: 128 bits in hexadecimal digits.
+/// Minimum length of the admin port's bearer token, which is 128 bits in hexadecimal digits.
 const TOKEN_BYTES_MIN: usize = 32;
 
 /// The reason why a configuration is refused.
@@ -43,7 +44,7 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("read {}: {cause}", path.display())]
     Read {
-        /// The file.
+        /// Path of the configuration file.
         path: PathBuf,
         /// The error of the operating system.
         cause: std::io::Error,
@@ -51,34 +52,35 @@ pub enum ConfigError {
     /// The file is not valid TOML, or a value has the wrong type.
     #[error("{}: {cause}", path.display())]
     Parse {
-        /// The file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// The place and the reason.
+        /// A description of the mistake and its place in the file.
         cause: String,
     },
     /// An unknown key or variable.
     #[error("{place}: unknown key {key:?}{suggestion}")]
     UnknownKey {
-        /// File, or "environment".
+        /// The source of the key: the path of a file, or "environment".
         place: String,
-        /// The key.
+        /// The name of the unknown key or variable.
         key: String,
-        /// "; did you mean ...?", or empty.
+        /// The end of the error message that suggests a similar key, such as `; did you mean "log"?`. Empty if no key
+        /// is similar.
         suggestion: String,
     },
     /// An invalid value.
     #[error("{key}: found {found}, expected {expected}")]
     Value {
-        /// The key.
+        /// The configuration key that has the invalid value.
         key: String,
         /// The value found.
         found: String,
-        /// The values allowed.
+        /// A description of the allowed values.
         expected: String,
     },
 }
 
-/// `node.toml`.
+/// The parsed content of a node's configuration file, `node.toml`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeFile {
@@ -89,12 +91,12 @@ pub struct NodeFile {
     /// True if the cluster already exists and this node asks to be admitted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub join: bool,
-    /// Data directory; relative to the file.
+    /// The node's data directory. A relative path is relative to the configuration file.
     pub data_dir: PathBuf,
     /// Log filter, e.g. "info" or "unibus_broker=debug".
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log: Option<String>,
-    /// "text" or "json".
+    /// Log format: "text" or "json".
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_format: Option<String>,
     /// Listening addresses.
@@ -102,41 +104,41 @@ pub struct NodeFile {
     /// Key and certificate files.
     #[serde(default)]
     pub tls: TlsFiles,
-    /// Timing of Raft.
+    /// Raft's heartbeat interval and election timeouts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timing: Option<TimingSection>,
-    /// The peer network.
+    /// Settings of the QUIC connections between the nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quic: Option<QuicSection>,
-    /// Limits on users.
+    /// Limits on how fast each user may publish through this node.
     #[serde(default, skip_serializing_if = "LimitsSection::is_default")]
     pub limits: LimitsSection,
     /// Access to the admin port from other hosts.
     #[serde(default, skip_serializing_if = "AdminSection::is_default")]
     pub admin: AdminSection,
-    /// Additions to `/metrics`.
+    /// Optional series of `/metrics`.
     #[serde(default, skip_serializing_if = "MetricsSection::is_default")]
     pub metrics: MetricsSection,
-    /// Sizes of the store.
+    /// File sizes, rate limits and free-space thresholds of the storage.
     #[serde(default, skip_serializing_if = "StoreSection::is_default")]
     pub store: StoreSection,
-    /// The plan, the same on all nodes.
+    /// The cluster's id, shards and nodes, as planned. This section is the same on all nodes.
     pub cluster: ClusterSection,
 }
 
-/// Listening addresses.
+/// The `[listen]` section of `node.toml`: the addresses on which the node listens.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Listen {
-    /// QUIC (UDP).
+    /// UDP address for QUIC connections from the other nodes.
     pub peer: String,
-    /// gRPC (TCP).
+    /// TCP address for gRPC clients.
     pub client: String,
-    /// Health and metrics (TCP, loopback only).
+    /// TCP address for health checks and metrics. It must be a loopback address, unless `[admin]` sets credentials.
     pub admin: String,
 }
 
-/// Timing of Raft.
+/// The `[timing]` section of `node.toml`: Raft's heartbeat interval and election timeouts.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs)]
@@ -149,44 +151,46 @@ pub struct TimingSection {
     pub election_max_ms: Option<u64>,
 }
 
-/// The peer network.
+/// The `[quic]` section of `node.toml`: settings of the connections between the nodes.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct QuicSection {
-    /// Size of the first datagrams in bytes, 1200 to 65000; set it only where the path is known to carry them.
+    /// Initial datagram size in bytes, from 1200 to 65507. Set it only if the path is known to carry such datagrams.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub initial_mtu: Option<u16>,
 }
 
-/// Limits on what each user publishes through this node; a missing key means no limit. The section also has the key
-/// that [`user_connections`] reads.
+/// The `[limits]` section of `node.toml`: limits on what each user publishes through this node. A missing key means no
+/// limit. The section's key `user_connections` is read separately, by [`user_connections`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct LimitsSection {
-    /// Messages per second, at least 1.
+    /// Maximum number of messages that each user may publish per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_messages_per_second: Option<NonZeroU64>,
-    /// Bytes of headers and bodies per second.
+    /// Maximum number of bytes of headers and bodies that each user may publish per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_bytes_per_second: Option<NonZeroU64>,
 }
 
-/// Credentials that callers of the admin port have to show: all that are set.
+/// The credentials that the admin port requires. If both are set, callers must present both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AdminAccess {
-    /// SHA-256 of the token. Hashes are compared, so that the time it takes tells nothing about the token.
+    /// SHA-256 of the bearer token. Hashes are compared, so that the comparison's timing reveals nothing about the
+    /// token.
     pub token: Option<[u8; 32]>,
-    /// The authorities of their certificates.
+    /// The certificate authorities that must have issued a caller's client certificate.
     pub authorities: Option<Vec<CertificateDer<'static>>>,
 }
 
-/// Access to the admin port from other hosts; files are relative to `node.toml`.
+/// The `[admin]` section of `node.toml`, which allows access to the admin port from other hosts. Paths are relative to
+/// `node.toml`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct AdminSection {
-    /// A file with the token that callers send.
+    /// File with the bearer token that callers must send.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
-    /// The authorities of the certificates that callers show.
+    /// PEM file with the certificate authorities that must have issued a caller's client certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
 }
@@ -196,7 +200,8 @@ impl AdminSection {
         self == &Self::default()
     }
 
-    /// Loads what callers have to show; `None` if they need nothing. `dir` is the folder of `node.toml`.
+    /// Loads the credentials that callers must present; `None` if the section sets none. `dir` is the folder of
+    /// `node.toml`.
     pub fn access(&self, dir: &Path) -> Result<Option<AdminAccess>, String> {
         if self.is_default() {
             return Ok(None);
@@ -221,11 +226,11 @@ fn read_token(path: &Path) -> Result<[u8; 32], String> {
     Ok(sha256(token.as_bytes()))
 }
 
-/// Additions to `/metrics`.
+/// The `[metrics]` section of `node.toml`, which adds optional series to `/metrics`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetricsSection {
-    /// Filters of the rooms whose silence is reported.
+    /// Subject filters. For each matching room, `/metrics` reports the time since its last message.
     #[serde(default)]
     pub rooms: Vec<String>,
 }
@@ -235,7 +240,7 @@ impl MetricsSection {
         self == &Self::default()
     }
 
-    /// The filters, checked.
+    /// Parses the subject filters in `metrics.rooms`.
     pub fn rooms(&self) -> Result<Vec<SubjectFilter>, ConfigError> {
         let checked = |text: &String| {
             text.parse().map_err(|error: InvalidSubject| ConfigError::Value {
@@ -253,26 +258,26 @@ impl LimitsSection {
         self == &Self::default()
     }
 
-    /// Converts the limits for the service.
+    /// Returns the limits as the [`Quota`] that the node's service enforces.
     pub fn quota(&self) -> Quota {
         let Self { user_messages_per_second: messages, user_bytes_per_second: bytes } = self;
         Quota { messages: messages.map(NonZeroU64::get), bytes: bytes.map(NonZeroU64::get) }
     }
 }
 
-/// The plan, the same on all nodes: written by `unibus-node plan`.
+/// The `[cluster]` section of `node.toml`. `unibus-node plan` writes it, and it is the same on all nodes.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSection {
     /// The cluster's id.
     pub id: String,
-    /// Shard groups.
+    /// Number of shards.
     pub shards: u32,
-    /// The nodes.
+    /// All nodes of the plan, including this one.
     pub node: Vec<NodeSection>,
 }
 
-/// A node of the plan.
+/// One `[[cluster.node]]` entry of `node.toml`: a node's id, name, addresses and public signing key.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs)]
@@ -340,7 +345,7 @@ impl NodeFile {
         format!("# unibus node {} ({}). Written by `unibus-node plan`.\n{body}", self.node_id, self.name)
     }
 
-    /// The plan that the file contains.
+    /// Validates the `[cluster]` section, and returns it as a [`Plan`].
     pub fn plan(&self) -> Result<Plan, ConfigError> {
         let value = |key: &str, found: String, expected: &str| ConfigError::Value {
             key: key.into(),
@@ -373,7 +378,7 @@ impl NodeFile {
         Ok(Plan { cluster, shards: self.cluster.shards, nodes })
     }
 
-    /// Parses a listening address.
+    /// Parses the listening address that `key` names: `listen.peer`, `listen.client` or `listen.admin`.
     pub fn listen_address(&self, key: &str) -> Result<SocketAddr, ConfigError> {
         let text = match key {
             "listen.peer" => &self.listen.peer,
@@ -387,7 +392,7 @@ impl NodeFile {
         })
     }
 
-    /// The size of the first datagrams in bytes, checked.
+    /// Returns `quic.initial_mtu` in bytes, or an error if it is out of range.
     pub fn initial_mtu(&self) -> Result<Option<u16>, ConfigError> {
         let found = self.quic.as_ref().and_then(|quic| quic.initial_mtu);
         match found.filter(|mtu| !(MTU_MIN..=MTU_MAX).contains(mtu)) {
@@ -400,7 +405,8 @@ impl NodeFile {
         }
     }
 
-    /// Heartbeat, least and greatest election timeout, checked.
+    /// Validates and returns the heartbeat interval and the minimum and maximum election timeouts; `None` if the file
+    /// has no `[timing]` section.
     pub fn timing(&self) -> Result<Option<[Duration; 3]>, ConfigError> {
         let Some(timing) = &self.timing else { return Ok(None) };
         let heartbeat = timing.heartbeat_ms.unwrap_or(RaftTiming::default().heartbeat.as_millis() as u64);
@@ -417,7 +423,7 @@ impl NodeFile {
     }
 }
 
-/// Converts a node of the configuration to one of the plan.
+/// Converts a `[[cluster.node]]` entry to a [`PlanNode`]. Fails if its signing key is not 64 hexadecimal digits.
 pub fn plan_node(node: &NodeSection) -> Result<PlanNode, ConfigError> {
     let mut sign_key = [0; 32];
     hex::decode_to_slice(&node.sign_key, &mut sign_key).map_err(|_| ConfigError::Value {

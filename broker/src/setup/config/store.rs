@@ -1,5 +1,5 @@
-//! `[store]`: sizes whose defaults suit almost every node. They exist for unusual disks, and for tests that need
-//! frequent checkpoints, snapshots, sealing and purges.
+//! The `[store]` section of `node.toml`. Its defaults suit almost every node. The keys exist for unusual disks, and for
+//! tests that need frequent checkpoints, snapshots, sealing and purges.
 
 use serde::{Deserialize, Serialize};
 use unibus_raft_store::StoreConfig;
@@ -8,44 +8,46 @@ use unibus_raft_store::wal::WalConfig;
 
 use super::ConfigError;
 
-/// Least size; a smaller value is a mistake in the unit.
+/// Minimum of the sizes and rates in `[store]`, in bytes. A smaller value is probably a mistake in the unit.
 const SIZE_MIN: u64 = 64 << 10;
 
-/// Size of the default reserve in files of the log: the next one, and the space that checkpoints and snapshots take
-/// before the oldest file is deleted.
-const RESERVE_FILES: u64 = 2;
-/// The default low mark as a multiple of the reserve: operators notice the shortage between the two.
-const LOW_RESERVES: u64 = 4;
+/// Minimum default of `disk_reserve_bytes`, in write-ahead log files. The reserve holds the next file, and the
+/// checkpoints and snapshots that are written before the oldest file can be deleted.
+const RESERVE_WAL_FILES: u64 = 2;
+/// Minimum default of `disk_low_bytes`, as a multiple of the reserve. The gap between the two gives operators time to
+/// notice the shortage.
+const LOW_MARK_RESERVE_FACTOR: u64 = 4;
 
-/// Sizes of the store, in bytes.
+/// The `[store]` section of `node.toml`: file sizes, rate limits and free-space thresholds, in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StoreSection {
     /// Size of a file of the write-ahead log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wal_file_bytes: Option<u64>,
-    /// Size of the log after which the tables of a group get a checkpoint.
+    /// Number of bytes that a Raft group's log grows by before its tables get a checkpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_log_bytes: Option<u64>,
-    /// Size of the log after which a group gets a snapshot.
+    /// Number of bytes that a Raft group's log grows by before the group gets a snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_log_bytes: Option<u64>,
     /// Size at which a shard's segment is sealed. It must be the same on all nodes and never change, as all replicas
     /// seal at the same entry. Nodes with different sizes refuse each other.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub segment_bytes: Option<u64>,
-    /// Free space below which the node takes no new messages as a leader and hands its leaderships over. Default: at
-    /// least four times the reserve.
+    /// Free disk space below which the node accepts no new messages as a leader, and transfers its leaderships. The
+    /// default is at least four times `disk_reserve_bytes`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_low_bytes: Option<u64>,
-    /// Free space below which the node takes no entries from other leaders either. It is kept for votes, checkpoints
-    /// and snapshots, without which the log cannot be cut. Default: at least two files of the log.
+    /// Free disk space below which the node also refuses entries from other leaders. This reserve is kept for votes,
+    /// checkpoints and snapshots, without which the log cannot be truncated. The default is at least two write-ahead
+    /// log files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_reserve_bytes: Option<u64>,
-    /// Limit for all snapshots that the node sends to other nodes together, in bytes per second.
+    /// Maximum total rate at which the node sends snapshots to other nodes, in bytes per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_bytes_per_second: Option<u64>,
-    /// Limit for all segment files that the node reads in order to rewrite them, in bytes per second.
+    /// Maximum total rate at which the node reads segment files to compact them, in bytes per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compaction_bytes_per_second: Option<u64>,
 }
@@ -55,7 +57,7 @@ impl StoreSection {
         *self == Self::default()
     }
 
-    /// The settings with which the store is opened.
+    /// Validates the section, and returns the store's settings with defaults for the keys that are not set.
     pub fn config(&self) -> Result<StoreConfig, ConfigError> {
         let sizes = [
             ("wal_file_bytes", self.wal_file_bytes),
@@ -76,7 +78,7 @@ impl StoreSection {
         }
         let defaults = StoreConfig::default();
         let wal = WalConfig { file_bytes: self.wal_file_bytes.unwrap_or(defaults.wal.file_bytes), ..defaults.wal };
-        let space = self.marks(wal.file_bytes, defaults.space)?;
+        let space = self.space_marks(wal.file_bytes, defaults.space)?;
         Ok(StoreConfig {
             space,
             wal,
@@ -91,12 +93,14 @@ impl StoreSection {
         })
     }
 
-    /// The marks for a disk that fills up. Marks that are not set follow from the others.
-    fn marks(&self, wal_file_bytes: u64, defaults: SpaceMarks) -> Result<SpaceMarks, ConfigError> {
+    /// Validates and returns the free-space thresholds. A threshold that is not set is derived from the log's file size
+    /// or from the reserve.
+    fn space_marks(&self, wal_file_bytes: u64, defaults: SpaceMarks) -> Result<SpaceMarks, ConfigError> {
         let follows = |least: u64, of: u64, times| least.max(of.saturating_mul(times));
         let reserve_bytes =
-            self.disk_reserve_bytes.unwrap_or(follows(defaults.reserve_bytes, wal_file_bytes, RESERVE_FILES));
-        let low_bytes = self.disk_low_bytes.unwrap_or(follows(defaults.low_bytes, reserve_bytes, LOW_RESERVES));
+            self.disk_reserve_bytes.unwrap_or(follows(defaults.reserve_bytes, wal_file_bytes, RESERVE_WAL_FILES));
+        let low_bytes =
+            self.disk_low_bytes.unwrap_or(follows(defaults.low_bytes, reserve_bytes, LOW_MARK_RESERVE_FACTOR));
         let wrong = |expected| {
             let (key, found) = ("store.disk_reserve_bytes".into(), reserve_bytes.to_string());
             Err(ConfigError::Value { key, found, expected })
@@ -105,7 +109,8 @@ impl StoreSection {
             return wrong(format!(
                 "at least store.wal_file_bytes, which is {wal_file_bytes}. The disk reserve must have room for one \
                  more write-ahead log file, or a node with a full disk cannot even record its vote in an election. \
-                 Raise store.disk_reserve_bytes, or omit it to reserve space for at least {RESERVE_FILES} such files"
+                 Raise store.disk_reserve_bytes, or omit it to reserve space for at least {RESERVE_WAL_FILES} such \
+                 files"
             ));
         }
         if reserve_bytes > low_bytes {
@@ -126,7 +131,7 @@ mod tests {
         assert_eq!(section.config().unwrap(), expected);
     }
 
-    fn marks(wal_file: Option<u64>, low: Option<u64>, reserve: Option<u64>) -> Result<(u64, u64), String> {
+    fn space_marks(wal_file: Option<u64>, low: Option<u64>, reserve: Option<u64>) -> Result<(u64, u64), String> {
         let section = StoreSection {
             wal_file_bytes: wal_file,
             disk_low_bytes: low,
@@ -139,20 +144,20 @@ mod tests {
 
     #[test]
     fn a_reserve_is_part_of_what_is_kept_free() {
-        assert_eq!(marks(None, Some(2 << 30), Some(1 << 30)), Ok((2 << 30, 1 << 30)));
-        let refused = marks(Some(1 << 20), Some(1 << 20), Some(2 << 20)).unwrap_err();
+        assert_eq!(space_marks(None, Some(2 << 30), Some(1 << 30)), Ok((2 << 30, 1 << 30)));
+        let refused = space_marks(Some(1 << 20), Some(1 << 20), Some(2 << 20)).unwrap_err();
         assert!(refused.contains("store.disk_reserve_bytes: found 2097152"), "{refused}");
     }
 
     #[test]
     fn a_reserve_holds_files_of_the_log_and_the_low_mark_some_reserves() {
         let defaults = SpaceMarks::default();
-        assert_eq!(marks(None, None, None), Ok((defaults.low_bytes, defaults.reserve_bytes)));
-        assert_eq!(marks(Some(1 << 20), None, None), Ok((defaults.low_bytes, defaults.reserve_bytes)));
-        assert_eq!(marks(Some(256 << 20), None, None), Ok((2 << 30, 512 << 20)));
-        assert_eq!(marks(None, None, Some(1 << 30)), Ok((4 << 30, 1 << 30)));
-        assert_eq!(marks(Some(1 << 20), Some(96 << 20), Some(1 << 20)), Ok((96 << 20, 1 << 20)));
-        let refused = marks(None, None, Some((64 << 20) - 1)).unwrap_err();
+        assert_eq!(space_marks(None, None, None), Ok((defaults.low_bytes, defaults.reserve_bytes)));
+        assert_eq!(space_marks(Some(1 << 20), None, None), Ok((defaults.low_bytes, defaults.reserve_bytes)));
+        assert_eq!(space_marks(Some(256 << 20), None, None), Ok((2 << 30, 512 << 20)));
+        assert_eq!(space_marks(None, None, Some(1 << 30)), Ok((4 << 30, 1 << 30)));
+        assert_eq!(space_marks(Some(1 << 20), Some(96 << 20), Some(1 << 20)), Ok((96 << 20, 1 << 20)));
+        let refused = space_marks(None, None, Some((64 << 20) - 1)).unwrap_err();
         assert!(
             refused.contains("found 67108863, expected at least store.wal_file_bytes, which is 67108864"),
             "{refused}"

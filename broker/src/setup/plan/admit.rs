@@ -1,5 +1,5 @@
-//! Admits a host with a join token. The host has made its keys itself, and gets everything else that a folder of the
-//! plan has.
+//! Admits a host that joins with a token. The host generates its own keys, and receives all other files of a node's
+//! folder.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -8,13 +8,13 @@ use unibus_proto::id::NodeId;
 use unibus_proto::v1::{FolderFile, NodeAdmission, NodeApplication};
 
 use super::extend::{Ledger, invalid};
-use super::folder::{NewNode, Start, certify_host};
+use super::folder::{NewNode, StartMode, certify_host};
 use super::staging::Staging;
 use super::{Host, PlanError, Tuning, plan_node, renew};
 use crate::setup::certs;
 
-/// Adds a host to the plan in `out`, in place of the node named `replaces`, if given. Without a `name` it gets the
-/// next free one of "n1", "n2" and so on.
+/// Adds a joining host to the plan in `out`, and returns the files of its folder. It replaces the node named
+/// `replaces`, if given. Without a `name`, the host gets the next free one of "n1", "n2" and so on.
 pub fn admit(
     application: &NodeApplication,
     name: Option<&str>,
@@ -22,11 +22,12 @@ pub fn admit(
     out: &Path,
     tuning: &Tuning,
 ) -> Result<NodeAdmission, PlanError> {
-    admit_among(&[], application, name, replaces, out, tuning)
+    admit_with_spares(&[], application, name, replaces, out, tuning)
 }
 
-/// Like [`admit`], for a cluster in which nodes run under the spares `healed`: the host must dial those ids.
-pub(crate) fn admit_among(
+/// Like [`admit`], for a cluster in which some nodes run under the spare identities in `healed`. The host's
+/// configuration lists those ids, because it must dial them.
+pub(crate) fn admit_with_spares(
     healed: &[u64],
     application: &NodeApplication,
     name: Option<&str>,
@@ -39,19 +40,19 @@ pub(crate) fn admit_among(
     let id = ledger.next_id();
     // Spares use up ids, but no names.
     let number = id.0 - ledger.spare.len() as u64;
-    let host = described(application, name.map_or_else(|| format!("n{number}"), String::from))?;
+    let host = host_of_application(application, name.map_or_else(|| format!("n{number}"), String::from))?;
     ledger.check_new(&host, replaces)?;
     let found = application.sign_key.len();
     let Ok(sign_key) = application.sign_key[..].try_into() else {
         return invalid("the host's signing key", format!("{found} bytes"), "32");
     };
-    let certificates = certified(application, &ledger, id, &host.host, out)?;
+    let certificates = issue_certificates(application, &ledger, id, &host.host, out)?;
     let node = plan_node(&host, id, sign_key);
-    ledger.enter(&node, &host, replaces);
+    ledger.add_node(&node, &host, replaces);
     let plan = ledger.with_healed(healed).plan(out)?;
     // The id is used up before any file that contains it exists.
     ledger.save(out)?;
-    let described = NewNode { plan: &plan, host: &host, node: &node, start: Start::Join }.files(tuning);
+    let described = NewNode { plan: &plan, host: &host, node: &node, start: StartMode::Join }.files(tuning);
     let files = certificates.into_iter().chain(described);
     Ok(NodeAdmission { node_id: id.0, name: host.name.clone(), files: files.map(file).collect(), ..Default::default() })
 }
@@ -65,12 +66,12 @@ pub fn certify(application: &NodeApplication, name: &str, out: &Path) -> Result<
         return invalid("the node", format!("{name:?}"), &format!("a node of the plan: {}", names.join(", ")));
     };
     let host = if application.host.is_empty() { host } else { &application.host };
-    let certificates = certified(application, &ledger, NodeId(id), host, out)?;
+    let certificates = issue_certificates(application, &ledger, NodeId(id), host, out)?;
     let files = certificates.into_iter().map(file).collect();
     Ok(NodeAdmission { node_id: id, name: name.into(), files, ..Default::default() })
 }
 
-fn certified(
+fn issue_certificates(
     application: &NodeApplication,
     ledger: &Ledger,
     id: NodeId,
@@ -89,7 +90,7 @@ fn file((name, text): (&str, String)) -> FolderFile {
     FolderFile { name: name.into(), content: text.into_bytes().into() }
 }
 
-fn described(application: &NodeApplication, name: String) -> Result<Host, PlanError> {
+fn host_of_application(application: &NodeApplication, name: String) -> Result<Host, PlanError> {
     let port = |what: &str, port: u32| match u16::try_from(port) {
         Ok(port @ 1..) => Ok(port),
         _ => invalid(what, port.to_string(), "1 to 65535"),

@@ -1,5 +1,5 @@
-//! Adds nodes to a plan in use, with the same authorities and cluster, and the next id that was never used. Existing
-//! files are not changed, except for the ledger of all nodes ever minted. A list of hosts that contradicts a minted
+//! Adds nodes to the plan of an existing cluster. A new node gets the same certificate authorities and the next unused
+//! id. Existing files are not changed, except for the ledger of all nodes. A list of hosts that contradicts an existing
 //! node is refused.
 
 use std::fs;
@@ -12,7 +12,7 @@ use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::input::address;
 use unibus_raft_store::env::Rng;
 
-use super::folder::{NewNode, Start, replace_file};
+use super::folder::{NewNode, StartMode, replace_file};
 use super::spares::Spare;
 use super::staging::Staging;
 use super::{ClusterFile, Host, Plan, PlanError, PlanNode, Tuning, mint_node, renew};
@@ -20,18 +20,19 @@ use crate::setup::bundle::LEDGER;
 use crate::setup::config::{self, NodeSection};
 
 const LEDGER_NAME: &str = "nodes.toml";
-const LEDGER_HEAD: &str = "# All nodes that were ever minted for this cluster: ids are never used again.\n";
+const LEDGER_HEADER: &str = "# All nodes that were ever minted for this cluster: ids are never used again.\n";
 
-/// All nodes that were ever minted for a cluster.
+/// A plan's record (`ca/nodes.toml`) of all nodes and spares that were ever created for its cluster, so that no id is
+/// used twice.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Ledger {
     cluster: String,
     shards: u32,
-    /// The generation of authorities that issues certificates.
+    /// The generation of certificate authorities that currently issues certificates.
     #[serde(default = "first_authority")]
     pub authority: u32,
-    /// Further names in the certificates of all client ports.
+    /// Additional DNS names or IP addresses for which the certificates of all client ports are valid.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also_known_as: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -39,12 +40,13 @@ pub(crate) struct Ledger {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin: Option<FirstAdmin>,
     node: Vec<LedgerNode>,
-    /// All spares, used or not. A version that does not know this key refuses the ledger, and so reuses no id.
+    /// All spare identities, used or not. A version that does not know this key refuses the whole ledger, and so cannot
+    /// reuse a spare's id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub spare: Vec<Spare>,
 }
 
-/// The user whom nodes that run from a bundle add when they form the cluster.
+/// The admin that nodes add when they form a new cluster from a bundle.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct FirstAdmin {
@@ -67,12 +69,13 @@ struct LedgerNode {
     peer: String,
     client: String,
     sign_key: String,
-    /// Not sent to other nodes; kept to detect a list of hosts that contradicts it.
+    /// The node's admin port. Other nodes never learn it; it is stored only to detect a list of hosts that contradicts
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     admin_port: Option<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     data_dir: Option<PathBuf>,
-    /// True if another node was minted in its place: new nodes need not know it.
+    /// True if another node was created to replace this one. New nodes do not need to know a replaced node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     replaced: bool,
 }
@@ -88,15 +91,16 @@ impl LedgerNode {
         Self { id, name, peer, client, sign_key, admin_port, data_dir, replaced: false }
     }
 
-    /// The first difference between a list of hosts and this node: found, expected.
-    fn differs(&self, host: &Host) -> Option<(String, String)> {
+    /// Compares this node with its entry in a list of hosts. Returns the first setting that differs, as the list's
+    /// value and the recorded value.
+    fn first_difference(&self, host: &Host) -> Option<(String, String)> {
         let text = |what: &str, value: String| format!("{what} {value}");
         let port = |port: u16| text("admin_port", port.to_string());
         let dir = |dir: &PathBuf| text("data_dir", dir.display().to_string());
         // Earlier versions stored hosts as they were written.
         let stored = |address: &str| address::host_port(address).unwrap_or_else(|_| address.into());
         let (peer, client) =
-            (address::join(host.for_peers(), host.peer_port), address::join(&host.host, host.client_port));
+            (address::join(host.peer_host_or_host(), host.peer_port), address::join(&host.host, host.client_port));
         let pairs = [
             (text("peers at", peer), Some(text("peers at", stored(&self.peer)))),
             (text("clients at", client), Some(text("clients at", stored(&self.client)))),
@@ -118,18 +122,19 @@ pub fn is_plan(out: &Path) -> bool {
     out.join(LEDGER).exists()
 }
 
-/// The folder of a node, and the host that it is for.
+/// A node's folder in a plan, and the host to which the folder belongs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Folder {
     /// The node's name.
     pub name: String,
-    /// DNS name or IP address of its host.
+    /// DNS name or IP address of the node's host.
     pub host: String,
-    /// The folder.
+    /// Path of the folder.
     pub path: PathBuf,
 }
 
-/// The folders of the plan in `out`. A host that joined with a token has made its own.
+/// Returns the node folders that exist in the plan in `out`. A host that joined with a token has no folder there,
+/// because it created its own.
 pub fn folders(out: &Path) -> Result<Vec<Folder>, PlanError> {
     let ledger = Ledger::load(out)?;
     let folder =
@@ -137,8 +142,8 @@ pub fn folders(out: &Path) -> Result<Vec<Folder>, PlanError> {
     Ok(ledger.hosts().map(folder).filter(|folder| folder.path.join("node.toml").exists()).collect())
 }
 
-/// Adds the hosts of a `cluster.toml` that the plan in `out` does not have yet; without any, nothing is changed. For
-/// the other hosts, the file must match the plan.
+/// Adds the hosts of a `cluster.toml` that the plan in `out` does not have yet, and returns the plan and the new
+/// folders. If there are no new hosts, nothing is changed. The entries of existing hosts must match the plan.
 pub fn extend(
     cluster: &ClusterFile,
     out: &Path,
@@ -150,7 +155,7 @@ pub fn extend(
     let ledger = Ledger::load(out)?;
     let is_known = |host: &&Host| ledger.node.iter().any(|known| known.name == host.name);
     let new: Vec<&Host> = cluster.node.iter().filter(|host| !is_known(host)).collect();
-    ledger.agrees_with(cluster)?;
+    ledger.check_host_list(cluster)?;
     if new.is_empty() {
         return Ok((ledger.plan(out)?, Vec::new()));
     }
@@ -173,7 +178,8 @@ pub fn add_host(
     add(&staging, ledger, out, &[host], replaces, rng, tuning)
 }
 
-/// Records the new addresses (host:port) of the node named `name`, which later certificates and nodes then get.
+/// Records the new addresses (host:port) of the node `name` in the plan in `out`. Certificates and nodes that are
+/// created later use those addresses.
 pub fn record_move(name: &str, peer: &str, client: &str, out: &Path) -> Result<(), PlanError> {
     let _staging = Staging::within(out)?;
     let mut ledger = Ledger::load(out)?;
@@ -186,7 +192,8 @@ pub fn record_move(name: &str, peer: &str, client: &str, out: &Path) -> Result<(
     ledger.save(out)
 }
 
-/// Records the further names that later certificates get; returns true if they have changed.
+/// Records the additional names (`also_known_as`) for certificates that are issued later. Returns true if the names
+/// have changed.
 pub(crate) fn set_aliases(aliases: &[String], out: &Path) -> Result<bool, PlanError> {
     let _staging = Staging::within(out)?;
     let ledger = Ledger::load(out)?;
@@ -217,12 +224,12 @@ fn add(
             return Err(PlanError::OutputExists(folder));
         }
         let (node, key) = mint_node(host, ledger.next_id(), rng);
-        ledger.enter(&node, host, replaced);
+        ledger.add_node(&node, host, replaced);
         minted.push((host, node, key));
     }
     let plan = ledger.plan(out)?;
     for (host, node, key) in &minted {
-        let new = NewNode { plan: &plan, host, node, start: Start::Join };
+        let new = NewNode { plan: &plan, host, node, start: StartMode::Join };
         new.write(staging.dir(), key, &ledger.also_known_as, &authorities, now, tuning)?;
     }
     // The id is used up before a folder that contains it can be taken away.
@@ -237,7 +244,7 @@ fn add(
 }
 
 impl Ledger {
-    /// The ledger of a plan that was just minted.
+    /// Creates the ledger of a new plan.
     pub fn of(plan: &Plan, hosts: &[Host], aliases: &[String]) -> Self {
         Self {
             cluster: plan.cluster.to_string(),
@@ -251,12 +258,12 @@ impl Ledger {
         }
     }
 
-    /// The ledger of a plan, or of a bundle.
+    /// Reads the ledger of the plan folder or bundle `out`.
     pub fn load(out: &Path) -> Result<Self, PlanError> {
         Self::read(out.join(LEDGER))
     }
 
-    /// The ledger in a folder of authorities.
+    /// Reads the ledger in a plan's `ca` folder.
     pub fn of_authorities(ca: &Path) -> Result<Self, PlanError> {
         Self::read(ca.join(LEDGER_NAME))
     }
@@ -267,23 +274,24 @@ impl Ledger {
         toml::from_str(&text).map_err(|error| unreadable(error.to_string()))
     }
 
-    /// The next id that was never used.
+    /// Returns the next node id that no node or spare has had.
     pub fn next_id(&self) -> NodeId {
         NodeId(self.identities().map(|(id, ..)| id).max().unwrap_or(0) + 1)
     }
 
-    /// Id, node name and public signing key of all nodes and spares.
+    /// Returns the id, node name and public signing key of every node and spare.
     fn identities(&self) -> impl Iterator<Item = (u64, &str, &str)> {
         let nodes = self.node.iter().map(|known| (known.id, &*known.name, &*known.sign_key));
         nodes.chain(self.spare.iter().map(|spare| (spare.id, &*spare.name, &*spare.sign_key)))
     }
 
-    /// The name of the node that has this id, or a spare with it.
+    /// Returns the name of the node to which `id` belongs, either as its own id or as that of a spare.
     pub fn name_of(&self, id: NodeId) -> Option<&str> {
         self.identities().find(|(known, ..)| *known == id.0).map(|(_, name, _)| name)
     }
 
-    /// Returns true if the id is from before the restore that made this plan. A restore begins above all earlier ids.
+    /// Returns true if `id` is lower than all ids in this plan. It then dates from before the restore that created the
+    /// plan, because a restore starts above all earlier ids.
     pub fn is_before_restore(&self, id: NodeId) -> bool {
         self.identities().all(|(known, ..)| id.0 < known)
     }
@@ -293,8 +301,8 @@ impl Ledger {
         other.identities().all(|(id, ..)| self.is_before_restore(NodeId(id)))
     }
 
-    /// Describes something that `other`, a ledger of the same cluster, has and this one lacks. A ledger only grows, so
-    /// this one is outdated then.
+    /// Describes a node or certificate authority that `other`, a ledger of the same cluster, has and this ledger lacks.
+    /// A ledger only grows, so any result means that this ledger is outdated.
     pub fn lacks(&self, other: &Self) -> Option<String> {
         let mut current = other.identities().filter(|(id, ..)| !self.is_before_restore(NodeId(*id)));
         if let Some((id, name, _)) = current.find(|identity| self.identities().all(|own| own != *identity)) {
@@ -303,7 +311,7 @@ impl Ledger {
         (self.authority < other.authority).then(|| "newer certificate authorities".into())
     }
 
-    /// A copy in which the spares `healed` have taken the places of their nodes.
+    /// Returns a copy in which each spare whose id is in `healed` has replaced the id and key of its node.
     pub(super) fn with_healed(&self, healed: &[u64]) -> Self {
         let mut ledger = self.clone();
         for spare in self.spare.iter().filter(|spare| healed.contains(&spare.id)) {
@@ -315,12 +323,13 @@ impl Ledger {
         ledger
     }
 
-    /// The spares of a node, by id.
+    /// Returns the spares of the node `name`, in the order of their ids.
     pub fn spares_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Spare> {
         self.spare.iter().filter(move |spare| spare.name == name)
     }
 
-    /// Checks that a host can be added under its name, in place of the node named `replaces`, if given.
+    /// Checks that the host's name was never used in this plan, and that `replaces`, if given, names a node of the
+    /// plan.
     pub fn check_new(&self, host: &Host, replaces: Option<&str>) -> Result<(), PlanError> {
         let known = |name: &str| self.node.iter().any(|known| known.name == name);
         if known(&host.name) {
@@ -343,7 +352,7 @@ impl Ledger {
 
     /// Checks that no other remaining node has the host's address.
     fn check_address(&self, host: &Host, replaces: Option<&str>) -> Result<(), PlanError> {
-        let peer = address::join(host.for_peers(), host.peer_port);
+        let peer = address::join(host.peer_host_or_host(), host.peer_port);
         let client = address::join(&host.host, host.client_port);
         let mut present = self.node.iter().filter(|known| !known.replaced && replaces != Some(&known.name));
         let Some(known) = present.find(|known| known.peer == peer || known.client == client) else { return Ok(()) };
@@ -356,23 +365,23 @@ impl Ledger {
     }
 
     /// Records a new node, in place of the one named `replaced`, if given.
-    pub fn enter(&mut self, node: &PlanNode, host: &Host, replaced: Option<&str>) {
+    pub fn add_node(&mut self, node: &PlanNode, host: &Host, replaced: Option<&str>) {
         for known in self.node.iter_mut().filter(|known| replaced == Some(&known.name)) {
             known.replaced = true;
         }
         self.node.push(LedgerNode::new(node, host));
     }
 
-    /// Checks that a list of hosts matches the minted nodes: each host runs with the folder that it was given, so the
-    /// list cannot change it.
-    fn agrees_with(&self, cluster: &ClusterFile) -> Result<(), PlanError> {
+    /// Checks that a list of hosts matches the nodes in the ledger. Each host runs with the folder that it was given,
+    /// so editing the list cannot change an existing node.
+    fn check_host_list(&self, cluster: &ClusterFile) -> Result<(), PlanError> {
         if cluster.shards != self.shards {
             let expected = format!("{}, because the number of shards can never change", self.shards);
             return invalid("shards", cluster.shards.to_string(), &expected);
         }
         for known in &self.node {
             let (name, listed) = (&known.name, cluster.node.iter().find(|host| host.name == known.name));
-            match listed.map(|host| known.differs(host)) {
+            match listed.map(|host| known.first_difference(host)) {
                 Some(_) if known.replaced => {
                     return invalid(
                         "[[node]]",
@@ -406,10 +415,10 @@ impl Ledger {
     /// Saves the ledger atomically.
     pub fn save(&self, out: &Path) -> Result<(), PlanError> {
         let text = toml::to_string(self).expect("plain tables of strings and numbers");
-        replace_file(&out.join(LEDGER), format!("{LEDGER_HEAD}{text}").as_bytes())
+        replace_file(&out.join(LEDGER), format!("{LEDGER_HEADER}{text}").as_bytes())
     }
 
-    /// Name, id and host of each node that was not replaced.
+    /// Returns the name, id and host of each node that was not replaced.
     pub fn hosts(&self) -> impl Iterator<Item = (&str, u64, &str)> {
         let present = self.node.iter().filter(|known| !known.replaced);
         present.map(|it| (&*it.name, it.id, address::split(&it.client).map_or(&*it.client, |(host, _)| host)))
@@ -420,7 +429,7 @@ impl Ledger {
         self.cluster.parse().map_err(unreadable)
     }
 
-    /// The plan with the nodes that were not replaced.
+    /// Returns the plan with all nodes that were not replaced. `out` is used only in error messages.
     pub fn plan(&self, out: &Path) -> Result<Plan, PlanError> {
         let unreadable = |what: &str| PlanError::Ledger { path: out.join(LEDGER), cause: what.into() };
         let mut nodes = Vec::new();

@@ -1,4 +1,4 @@
-//! The folder of a host: configuration, certificates, keys, unit file, and instructions to install them.
+//! Writes a node's folder: its configuration, certificates, keys, systemd unit, and installation instructions.
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::Write;
@@ -18,43 +18,45 @@ use super::{Host, Plan, PlanError, PlanNode, Tuning, default_data_dir};
 use crate::setup::certs::{self, Authority, Validity};
 use crate::setup::config::{self, ClusterSection, Listen, NodeFile, NodeSection, TlsFiles};
 
-/// The place of a folder on its host.
-const INSTALLED: &str = "/etc/unibus";
+/// The path at which a node's folder is installed on its host.
+const INSTALL_DIR: &str = "/etc/unibus";
 /// The directory in which systemd creates the state directories of services.
 pub(crate) const STATE_ROOT: &str = "/var/lib";
-/// The data directory in the folder of a restored node whose configuration names a place outside the folder.
-pub(crate) const RESTORED: &str = "restored";
-/// All addresses of a host, of both families.
-const ANY: &str = "::";
-const UNIT: &str = include_str!("../../../../deploy/unibus-node.service");
+/// Name of the subfolder that holds a restored node's data until the operator moves it. It is used if the node's
+/// `data_dir` is outside its folder.
+pub(crate) const RESTORED_DIR: &str = "restored";
+/// The wildcard address that listens on all IPv4 and IPv6 addresses of a host.
+const WILDCARD_ADDRESS: &str = "::";
+const SYSTEMD_UNIT_TEMPLATE: &str = include_str!("../../../../deploy/unibus-node.service");
 
 /// A node whose folder is to be written.
 pub(super) struct NewNode<'a> {
     pub plan: &'a Plan,
     pub host: &'a Host,
     pub node: &'a PlanNode,
-    /// Its way into the cluster.
-    pub start: Start,
+    /// The way in which the node becomes part of its cluster.
+    pub start: StartMode,
 }
 
 /// The way in which a new node becomes part of its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Start {
+pub(super) enum StartMode {
     /// The nodes of the plan form the cluster together.
     Form,
-    /// The cluster exists, and takes the node in.
+    /// The cluster already exists, and the node asks to join it.
     Join,
     /// The nodes continue from a backup, which each of them has in its data directory.
     Restore,
 }
 
-/// The place in `folder` where the data of a restored host is written.
+/// Returns the directory inside a node's `folder` to which `restore` writes that node's data.
 pub(crate) fn restored_dir(folder: &Path, host: &Host) -> PathBuf {
-    folder.join(if host.data_dir.is_absolute() { Path::new(RESTORED) } else { &host.data_dir })
+    folder.join(if host.data_dir.is_absolute() { Path::new(RESTORED_DIR) } else { &host.data_dir })
 }
 
 impl NewNode<'_> {
-    /// Writes the folder, with the new node's keys, into `out`; it must not exist.
+    /// Creates the node's folder in `out`, with new keys and certificates, and returns its path. The folder must not
+    /// exist yet.
     pub fn write(
         &self,
         out: &Path,
@@ -77,11 +79,11 @@ impl NewNode<'_> {
         Ok(folder)
     }
 
-    /// Name and content of the files that are neither secrets nor certificates. The configuration comes last, as it
-    /// completes the folder.
+    /// Returns the name and content of the files that are neither secrets nor certificates. `node.toml` comes last,
+    /// because its presence marks the folder as complete.
     pub fn files(&self, tuning: &Tuning) -> [(&'static str, String); 3] {
         [
-            ("unibus-node.service", unit(&self.host.name, &self.host.data_dir)),
+            ("unibus-node.service", systemd_unit(&self.host.name, &self.host.data_dir)),
             ("README.txt", self.readme()),
             ("node.toml", self.node_file(tuning).to_toml()),
         ]
@@ -90,15 +92,15 @@ impl NewNode<'_> {
     fn node_file(&self, tuning: &Tuning) -> NodeFile {
         let host = self.host;
         // If peers have an address of their own, that for clients may be one that a router forwards.
-        let client = if host.peer_host.is_some() { ANY.into() } else { listened(&host.host) };
+        let client = if host.peer_host.is_some() { WILDCARD_ADDRESS.into() } else { listen_ip(&host.host) };
         // An address on a private network is on an interface, and keeps the peer port off the other networks.
         let private = host.peer_host.clone().filter(|peer_host| peer_host.parse::<IpAddr>().is_ok());
-        let peer = private.unwrap_or_else(|| listened(host.for_peers()));
+        let peer = private.unwrap_or_else(|| listen_ip(host.peer_host_or_host()));
         NodeFile {
             node_id: self.node.id.0,
             name: host.name.clone(),
             // A restored node without its data must wait, and not form an empty cluster.
-            join: self.start != Start::Form,
+            join: self.start != StartMode::Form,
             data_dir: host.data_dir.clone(),
             log: None,
             log_format: None,
@@ -124,55 +126,55 @@ impl NewNode<'_> {
 
     fn readme(&self) -> String {
         let Host { name, admin_port, data_dir, .. } = self.host;
-        let installed = Path::new(INSTALLED).join(data_dir);
+        let installed = Path::new(INSTALL_DIR).join(data_dir);
         let moved = match self.start {
-            Start::Restore if data_dir.is_absolute() => {
-                format!("mv -T {INSTALLED}/{RESTORED} {0} && chown -R unibus {0}\n  ", data_dir.display())
+            StartMode::Restore if data_dir.is_absolute() => {
+                format!("mv -T {INSTALL_DIR}/{RESTORED_DIR} {0} && chown -R unibus {0}\n  ", data_dir.display())
             }
-            Start::Restore => format!("chown -R unibus {}\n  ", installed.display()),
-            Start::Form | Start::Join => String::new(),
+            StartMode::Restore => format!("chown -R unibus {}\n  ", installed.display()),
+            StartMode::Form | StartMode::Join => String::new(),
         };
         let then = match self.start {
-            Start::Join => format!(
+            StartMode::Join => format!(
                 "The node asks to join the cluster, and waits until an admin runs one of:\n  \
                  unibusctl node add {name}                   to add it to the existing nodes\n  \
                  unibusctl node replace OLD --with {name}    to replace an existing node\n"
             ),
-            Start::Restore => {
+            StartMode::Restore => {
                 "The cluster resumes once a majority of its nodes is running, with the users and admins from the \
                  backup.\n"
                     .into()
             }
-            Start::Form => "The cluster forms once all its nodes run. Then add the first admin on one of them:\n  \
+            StartMode::Form => "The cluster forms once all its nodes run. Then add the first admin on one of them:\n  \
                             unibus-node admin add --config /etc/unibus/node.toml --key HANDLE.pub\n"
                 .into(),
         };
         // The package's own unit lets the node write below the default directory alone.
         let own_unit = match self.host.data_dir.starts_with(default_data_dir()) {
             true => String::new(),
-            false => format!("install -m 644 {INSTALLED}/unibus-node.service /etc/systemd/system/\n  "),
+            false => format!("install -m 644 {INSTALL_DIR}/unibus-node.service /etc/systemd/system/\n  "),
         };
         format!(
             "unibus node {name} of cluster {}. This folder holds private keys.\n\
-             \nOn its host, as root, with the package unibus installed and this folder as {INSTALLED}:\n  \
+             \nOn its host, as root, with the package unibus installed and this folder as {INSTALL_DIR}:\n  \
              {moved}{own_unit}systemctl enable --now unibus-node\n\
              \nWithout the package, with unibus-node in /usr/local/bin:\n  \
-             useradd --system --home-dir {INSTALLED} --shell /usr/sbin/nologin unibus\n  \
-             chown -R root:unibus {INSTALLED} && chmod 1770 {INSTALLED} && chmod 640 {INSTALLED}/node.toml\n  \
-             chown unibus {INSTALLED}/*.crt {INSTALLED}/*.key\n  \
-             {moved}unibus-node check-config {INSTALLED}/node.toml\n  \
-             install -m 644 {INSTALLED}/unibus-node.service /etc/systemd/system/\n  \
+             useradd --system --home-dir {INSTALL_DIR} --shell /usr/sbin/nologin unibus\n  \
+             chown -R root:unibus {INSTALL_DIR} && chmod 1770 {INSTALL_DIR} && chmod 640 {INSTALL_DIR}/node.toml\n  \
+             chown unibus {INSTALL_DIR}/*.crt {INSTALL_DIR}/*.key\n  \
+             {moved}unibus-node check-config {INSTALL_DIR}/node.toml\n  \
+             install -m 644 {INSTALL_DIR}/unibus-node.service /etc/systemd/system/\n  \
              systemctl enable --now unibus-node\n\
              \nThe folder belongs to root. The node can change only its certificates and its data.\n\
              curl -s http://127.0.0.1:{admin_port}/readyz says \"ready\", or what the node waits for.\n\
              \n{}\n{then}",
             self.plan.cluster,
-            self.firewall()
+            self.firewall_instructions()
         )
     }
 
-    /// The part of the instructions about ports.
-    fn firewall(&self) -> String {
+    /// Returns the section of the node's README.txt about ports and firewall rules.
+    fn firewall_instructions(&self) -> String {
         let Host { peer_port, client_port, admin_port, .. } = self.host;
         let others = self.plan.nodes.iter().filter(|node| node.id != self.node.id);
         let rule = |node: &PlanNode| {
@@ -193,14 +195,14 @@ impl NewNode<'_> {
     }
 }
 
-/// The listening address of a host that is reached under this name or address. Behind 1:1 NAT that address is
-/// on no interface, and the plan cannot tell, so the node listens on all of them.
-fn listened(host: &str) -> String {
+/// Returns the IP address on which a node listens if it is reached as `host`. Except on loopback, this is a wildcard
+/// address: behind 1:1 NAT, `host` is on no interface, and the plan cannot detect that.
+fn listen_ip(host: &str) -> String {
     match host.parse::<IpAddr>() {
         Ok(address) if address.is_loopback() => address.to_string(),
         Ok(IpAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.to_string(),
         Err(_) if host == "localhost" => "127.0.0.1".into(),
-        _ => ANY.into(),
+        _ => WILDCARD_ADDRESS.into(),
     }
 }
 
@@ -208,13 +210,14 @@ fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// The unit file. systemd creates a data directory below `/var/lib`; any other is left to the operator.
-fn unit(name: &str, data_dir: &Path) -> String {
+/// Returns the text of the node's systemd unit. systemd creates a data directory below `/var/lib`; the operator must
+/// create any other.
+fn systemd_unit(name: &str, data_dir: &Path) -> String {
     let data = match data_dir.strip_prefix(STATE_ROOT) {
         Ok(state) => format!("StateDirectory={}\nStateDirectoryMode=0700", state.display()),
-        Err(_) => format!("ReadWritePaths={}", Path::new(INSTALLED).join(data_dir).display()),
+        Err(_) => format!("ReadWritePaths={}", Path::new(INSTALL_DIR).join(data_dir).display()),
     };
-    UNIT.replace("@NAME@", name).replace("@DATA@", &data)
+    SYSTEMD_UNIT_TEMPLATE.replace("@NAME@", name).replace("@DATA@", &data)
 }
 
 /// Creates a directory that only its owner may enter.
@@ -226,7 +229,7 @@ pub(crate) fn create_dir(path: &Path) -> Result<(), PlanError> {
         .map_err(|cause| PlanError::Write { path: path.into(), cause })
 }
 
-/// Name and content of a private file.
+/// The name and content of a file that only its owner may read.
 type PrivateFile = (&'static str, Zeroizing<Vec<u8>>);
 
 /// Encodes a node's signing key for its file.
@@ -234,7 +237,8 @@ pub(crate) fn encode_sign_key(key: &SigningKey) -> Zeroizing<String> {
     Zeroizing::new(format!("{}\n", hex::encode(key.as_bytes())))
 }
 
-/// Makes new keys for a host, and returns the files with them and their certificates.
+/// Generates the keys of a node's peer port and client port, and returns the files with those keys and their
+/// certificates.
 pub(super) fn host_certificates(
     cluster: ClusterId,
     node: NodeId,
@@ -250,7 +254,8 @@ pub(super) fn host_certificates(
     Ok(certificates.into_iter().chain(keys).map(private).collect())
 }
 
-/// Returns the certificate files of a host, for the keys of its peer port and its client port.
+/// Issues certificates for the keys of a node's peer port and client port. Returns their files, and those of the
+/// trusted authorities.
 pub(super) fn certify_host(
     cluster: ClusterId,
     node: NodeId,

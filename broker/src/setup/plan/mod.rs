@@ -1,8 +1,8 @@
 //! Makes a cluster from a list of hosts: `unibus-node plan`, and the first half of `unibus-node dev`.
 //!
-//! A plan is minted once: cluster id, node ids, two authorities, and a folder per node with all that its host needs
-//! (`folder.rs`). The folder of the authorities stays with the operator. With it, nodes can be added later
-//! (`extend.rs`), including hosts that have made their own keys (`admit.rs`).
+//! A plan is created once. It has the cluster id, the node ids, two certificate authorities, and one folder per node
+//! with everything that its host needs (`folder.rs`). The operator keeps the folder of the authorities, which is needed
+//! to add nodes later (`extend.rs`), including hosts that have generated their own keys (`admit.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,14 +29,14 @@ mod renew;
 mod spares;
 mod staging;
 
-pub(crate) use admit::admit_among;
+pub(crate) use admit::admit_with_spares;
 pub use admit::{admit, certify};
 pub(crate) use editions::has_unknown_edition;
 pub use extend::{Folder, add_host, extend, folders, is_plan, record_move};
 pub(crate) use extend::{Ledger, set_aliases};
-use folder::{NewNode, Start};
-pub(crate) use folder::{RESTORED, STATE_ROOT, create_dir, encode_sign_key, replace_file, restored_dir};
-pub(crate) use pack::{Packing, pack};
+use folder::{NewNode, StartMode};
+pub(crate) use folder::{RESTORED_DIR, STATE_ROOT, create_dir, encode_sign_key, replace_file, restored_dir};
+pub(crate) use pack::{PackOptions, pack};
 pub use renew::{Renewal, renew};
 use staging::Staging;
 pub use unibus_broker_core::cluster::plan::{Plan, PlanNode};
@@ -45,26 +45,27 @@ const PEER_PORT: u16 = 7401;
 const CLIENT_PORT: u16 = 7400;
 const ADMIN_PORT: u16 = 7402;
 
-/// `cluster.toml`, without its key `also_known_as`.
+/// The parsed list of hosts, `cluster.toml`. Its key `also_known_as` is read separately.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterFile {
-    /// Number of shard groups, fixed for the cluster's life.
+    /// Number of shards, which can never change once the cluster exists.
     #[serde(default = "default_shards")]
     pub shards: u32,
-    /// The hosts.
+    /// The `[[node]]` entries, one for each host.
     pub node: Vec<Host>,
 }
 
-/// A host of `cluster.toml`.
+/// One `[[node]]` entry of `cluster.toml`: a node's name, addresses, ports and data directory.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Host {
-    /// Short unique name, e.g. "n1".
+    /// The node's short, unique name, such as "n1".
     pub name: String,
-    /// DNS name or IP address under which clients reach it, and peers unless they have another one.
+    /// DNS name or IP address at which clients reach the node. The other nodes use it too, unless `peer_host` is set.
     pub host: String,
-    /// DNS name or IP address under which peers reach it, if it has another one on a private network.
+    /// DNS name or IP address at which the other nodes reach this node, if it differs from `host`, as in a private
+    /// network.
     #[serde(default)]
     pub peer_host: Option<String>,
     /// UDP port of the QUIC listener.
@@ -76,7 +77,7 @@ pub struct Host {
     /// TCP port of the admin listener, on loopback.
     #[serde(default = "default_admin_port")]
     pub admin_port: u16,
-    /// Its data directory; relative paths are relative to its configuration file.
+    /// The node's data directory. A relative path is relative to its `node.toml`.
     #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
 }
@@ -97,36 +98,36 @@ fn default_data_dir() -> PathBuf {
     "/var/lib/unibus".into()
 }
 
-/// The reason why a plan was not made.
+/// The reason why a plan could not be created or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
     /// `cluster.toml` has an invalid value.
     #[error("{what}: {why}")]
     Invalid {
-        /// The key.
+        /// The key or option that has the invalid value.
         what: String,
         /// The value found, and the one expected.
         why: String,
     },
-    /// The output exists. A plan is never overwritten, as its keys may be in use.
+    /// The output folder already exists. A plan is never overwritten, because its keys may be in use.
     #[error(
         "{} exists already, and is never overwritten because it may hold keys that are in use; choose another folder \
          with --out, or remove the existing one", .0.display())]
     OutputExists(PathBuf),
-    /// The folder of the authorities is incomplete.
+    /// A file in the plan's `ca` folder is missing or cannot be read.
     #[error(
         "read {}: {cause}; this command needs the `ca` folder that `unibus-node plan` created for the cluster, which \
          holds the certificate authorities and the list of nodes", path.display())]
     Ledger {
-        /// The file.
+        /// Path of the file that could not be read.
         path: PathBuf,
-        /// The reason.
+        /// The reason why the file could not be read.
         cause: String,
     },
     /// A file could not be written.
     #[error("write {}: {cause}", path.display())]
     Write {
-        /// The file.
+        /// Path of the file that could not be written.
         path: PathBuf,
         /// The error of the operating system.
         cause: io::Error,
@@ -137,7 +138,7 @@ pub enum PlanError {
 }
 
 impl Host {
-    /// A host with the default ports.
+    /// Creates the entry of the node `name` at the address `host`, with the default ports and data directory.
     pub fn new(name: &str, host: &str) -> Self {
         Self {
             name: name.into(),
@@ -150,20 +151,20 @@ impl Host {
         }
     }
 
-    /// Returns a checked copy with hosts in canonical form: in lower case, without brackets.
+    /// Validates the entry, and returns a copy with its addresses in canonical form: in lower case, without brackets.
     fn checked(&self) -> Result<Self, PlanError> {
         self.canonical().map_err(Into::into)
     }
 
-    fn canonical(&self) -> Result<Self, Problem> {
-        let invalid = |key, found: String, expected: &str| Err(Problem::new(key, found, expected));
+    fn canonical(&self) -> Result<Self, HostListError> {
+        let invalid = |key, found: String, expected: &str| Err(HostListError::new(key, found, expected));
         let word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         let has_letter = self.name.chars().any(|c| c.is_ascii_lowercase());
         if !has_letter || self.name.len() > 32 || !self.name.chars().all(word) || self.name == "ca" {
             let expected = "1 to 32 characters from a-z 0-9 -, including at least one letter, and not \"ca\"";
             return invalid("name", format!("{:?}", self.name), expected);
         }
-        let host = |key, text: &str| address::host(text).map_err(|why| Problem { key, node: None, why });
+        let host = |key, text: &str| address::host(text).map_err(|why| HostListError { key, node: None, why });
         for (key, port) in
             [("peer_port", self.peer_port), ("client_port", self.client_port), ("admin_port", self.admin_port)]
         {
@@ -179,22 +180,22 @@ impl Host {
         Ok(Self { host: host("host", &self.host)?, peer_host, ..self.clone() })
     }
 
-    /// The name or address that peers use.
-    fn for_peers(&self) -> &str {
+    /// Returns the DNS name or IP address at which the other nodes reach this node.
+    fn peer_host_or_host(&self) -> &str {
         self.peer_host.as_deref().unwrap_or(&self.host)
     }
 }
 
-/// A mistake in a list of hosts, and its place.
-struct Problem {
-    /// The key; one of `[[node]]` if a node is set.
+/// An invalid value in `cluster.toml`, and where it is.
+struct HostListError {
+    /// The key with the invalid value. If `node` is set, it is a key of that `[[node]]` entry.
     key: &'static str,
-    /// The index of the node.
+    /// Index of the `[[node]]` entry; `None` for a top-level key.
     node: Option<usize>,
     why: String,
 }
 
-impl Problem {
+impl HostListError {
     fn new(key: &'static str, found: String, expected: &str) -> Self {
         Self { key, node: None, why: format!("found {found}, expected {expected}") }
     }
@@ -203,15 +204,15 @@ impl Problem {
         Self { node: Some(node), ..self }
     }
 
-    /// The line of the file with the mistake.
+    /// Returns the number of the line in the file's `text` that has the invalid value.
     fn line(&self, text: &str) -> Option<usize> {
         #[derive(Deserialize)]
-        struct Places {
+        struct ValueSpans {
             shards: Option<Spanned<toml::Value>>,
             #[serde(default)]
             node: Vec<BTreeMap<String, Spanned<toml::Value>>>,
         }
-        let places: Places = toml::from_str(text).ok()?;
+        let places: ValueSpans = toml::from_str(text).ok()?;
         let place = match self.node {
             None => places.shards.filter(|_| self.key == "shards")?.span(),
             // A missing key has its default; the line of the node's name stands for it.
@@ -221,8 +222,8 @@ impl Problem {
     }
 }
 
-impl From<Problem> for PlanError {
-    fn from(Problem { key, node, why }: Problem) -> Self {
+impl From<HostListError> for PlanError {
+    fn from(HostListError { key, node, why }: HostListError) -> Self {
         Self::Invalid { what: if node.is_some() { format!("node.{key}") } else { key.into() }, why }
     }
 }
@@ -233,18 +234,18 @@ impl ClusterFile {
         self.checked().map(drop)
     }
 
-    /// Returns a checked copy with hosts in canonical form.
+    /// Validates the list, and returns a copy with its addresses in canonical form.
     fn checked(&self) -> Result<Self, PlanError> {
         self.canonical().map_err(Into::into)
     }
 
-    fn canonical(&self) -> Result<Self, Problem> {
+    fn canonical(&self) -> Result<Self, HostListError> {
         if !(1..=SHARDS_MAX).contains(&self.shards) {
-            return Err(Problem::new("shards", self.shards.to_string(), &format!("1 to {SHARDS_MAX}")));
+            return Err(HostListError::new("shards", self.shards.to_string(), &format!("1 to {SHARDS_MAX}")));
         }
         if self.node.is_empty() || self.node.len() > NODES_MAX {
             let expected = format!("1 to {NODES_MAX}");
-            return Err(Problem::new("[[node]]", format!("{} nodes", self.node.len()), &expected));
+            return Err(HostListError::new("[[node]]", format!("{} nodes", self.node.len()), &expected));
         }
         let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
         let mut node = Vec::new();
@@ -252,18 +253,20 @@ impl ClusterFile {
             let host = host.canonical().map_err(|problem| problem.of(at))?;
             if !names.insert(host.name.clone()) {
                 let found = format!("{:?} twice", host.name);
-                return Err(Problem::new("name", found, "a unique name for each node").of(at));
+                return Err(HostListError::new("name", found, "a unique name for each node").of(at));
             }
             // Peers use UDP; the TCP listeners of a host share its ports.
             let places = [
-                ("peer_port", "UDP", host.for_peers(), host.peer_port),
+                ("peer_port", "UDP", host.peer_host_or_host(), host.peer_port),
                 ("client_port", "TCP", &host.host, host.client_port),
                 ("admin_port", "admin", &host.host, host.admin_port),
             ];
             for (key, protocol, address, port) in places {
                 if !ports.insert((protocol, address.to_owned(), port)) {
                     let found = format!("port {port} of {address} twice");
-                    return Err(Problem::new(key, found, "a different port for each listener on the same host").of(at));
+                    return Err(
+                        HostListError::new(key, found, "a different port for each listener on the same host").of(at)
+                    );
                 }
             }
             node.push(host);
@@ -271,7 +274,8 @@ impl ClusterFile {
         Ok(Self { node, ..self.clone() })
     }
 
-    /// Warnings about lists that are valid but rarely intended.
+    /// Returns warnings about a list that is valid but rarely intended: one with a single node, or an even number of
+    /// nodes.
     pub fn warnings(&self) -> Vec<String> {
         let survives = self.node.len().saturating_sub(1) / 2;
         match self.node.len() {
@@ -292,31 +296,33 @@ impl ClusterFile {
     }
 }
 
-/// Settings of a plan's nodes that differ from the defaults; `dev` uses them.
+/// Non-default settings that are written into the `node.toml` of each new node. `dev` and `restore` use them.
 #[derive(Clone, Debug, Default)]
 pub struct Tuning {
-    /// Largest datagram that the path is known to carry.
+    /// Size in bytes of the largest datagram that the path between the nodes is known to carry.
     pub initial_mtu: Option<u16>,
-    /// Size at which segments are sealed.
+    /// Size in bytes at which a segment file is sealed.
     pub segment_bytes: Option<u64>,
 }
 
-/// The cluster that a plan continues from a backup.
+/// The lost cluster that a plan for a restore continues.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin<'a> {
-    /// Its id, which stays: signatures of users, devices and rooms name it.
+    /// The cluster's id. A restore keeps it, because the signatures of users, devices and rooms include it.
     pub cluster: ClusterId,
-    /// The first id that no node has had.
+    /// The first node id that the lost cluster has never used.
     pub next: NodeId,
-    /// The `ca` folder of its plan, if it is left. Clients go on trusting the authority in it.
+    /// The `ca` folder of the lost cluster's plan, if it still exists. Clients then keep trusting the same certificate
+    /// authority.
     pub authorities: Option<&'a Path>,
 }
 
-/// A plan whose folders are written, and not in their place yet. Dropping it deletes them.
+/// A new plan whose folders are written to a staging directory, but not yet moved to the output folder. Dropping it
+/// deletes them.
 pub struct Draft {
-    /// The plan.
+    /// The cluster's id, number of shards and nodes.
     pub plan: Plan,
-    /// The authority that its clients trust.
+    /// The certificate authority that the cluster's clients trust.
     pub client_authority: super::certs::Authority,
     hosts: Vec<Host>,
     staging: Staging,
@@ -324,26 +330,27 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// The data directory of each node, for a plan that continues from a backup.
+    /// Returns each node's id and the staged directory to which a restore writes that node's data.
     pub fn data_dirs(&self) -> impl Iterator<Item = (NodeId, PathBuf)> + '_ {
         let dir = |host: &Host| restored_dir(&self.staging.dir().join(&host.name), host);
         self.plan.nodes.iter().zip(&self.hosts).map(move |(node, host)| (node.id, dir(host)))
     }
 
-    /// Moves the folders to their place.
+    /// Moves the staged folders to the output folder, and returns the plan.
     pub fn finish(self) -> Result<Plan, PlanError> {
         self.staging.become_plan(&self.out)?;
         Ok(self.plan)
     }
 }
 
-/// Mints a plan and writes it to `out`, which must not exist.
+/// Creates a plan for a new cluster, and writes it to `out`, which must not exist.
 pub fn write(cluster: &ClusterFile, out: &Path, rng: &impl Rng, tuning: &Tuning) -> Result<Plan, PlanError> {
     draft(cluster, out, rng, tuning, None)?.finish()
 }
 
-/// Mints a plan that will be in `out`, which must not exist. With an `origin` it continues that cluster, with new ids
-/// and a new authority for peers: its nodes and those of the origin refuse each other.
+/// Creates a plan in a staging directory; [`Draft::finish`] moves it to `out`, which must not exist. With an `origin`,
+/// the plan continues that cluster, with new node ids and a new peer authority, so the old and the new nodes refuse
+/// each other.
 pub fn draft(
     cluster: &ClusterFile,
     out: &Path,
@@ -351,12 +358,12 @@ pub fn draft(
     tuning: &Tuning,
     origin: Option<Origin<'_>>,
 ) -> Result<Draft, PlanError> {
-    draft_marked(cluster, out, rng, tuning, origin, &[], &[])
+    draft_with_restores(cluster, out, rng, tuning, origin, &[], &[])
 }
 
-/// Like [`draft`]. A new authority is marked with `restores`: the histories of the backup's restores and of this one.
-/// The certificates of all client ports are also valid for `aliases`.
-pub(crate) fn draft_marked(
+/// Like [`draft`], with two additions. A new certificate authority records `restores`, which are the history ids of
+/// this restore and of the cluster's earlier ones. The certificates of all client ports are also valid for `aliases`.
+pub(crate) fn draft_with_restores(
     cluster: &ClusterFile,
     out: &Path,
     rng: &impl Rng,
@@ -382,9 +389,9 @@ pub(crate) fn draft_marked(
     let now = SystemTime::now();
     let staging = Staging::beside(out)?;
     let earlier = earlier.map(|(ca, ledger)| (ca, ledger.authority));
-    let authorities = renew::found(plan.cluster, &staging.dir().join("ca"), now, earlier, restores)?;
+    let authorities = renew::create_first_authorities(plan.cluster, &staging.dir().join("ca"), now, earlier, restores)?;
     Ledger::of(&plan, &cluster.node, aliases).save(staging.dir())?;
-    let start = if origin.is_some() { Start::Restore } else { Start::Form };
+    let start = if origin.is_some() { StartMode::Restore } else { StartMode::Form };
     for ((host, node), key) in cluster.node.iter().zip(&plan.nodes).zip(&keys) {
         NewNode { plan: &plan, host, node, start }.write(staging.dir(), key, aliases, &authorities, now, tuning)?;
     }
@@ -419,7 +426,7 @@ fn plan_node(host: &Host, id: NodeId, sign_key: [u8; 32]) -> PlanNode {
     PlanNode {
         id,
         name: host.name.clone(),
-        peer_address: address::join(host.for_peers(), host.peer_port),
+        peer_address: address::join(host.peer_host_or_host(), host.peer_port),
         client_address: address::join(&host.host, host.client_port),
         sign_key,
     }
@@ -433,7 +440,7 @@ pub fn read_cluster_file(path: &Path) -> Result<ClusterFile, config::ConfigError
 /// Like [`read_cluster_file`], and also returns `also_known_as`: further names under which clients reach any node.
 pub(crate) fn read_with_aliases(path: &Path) -> Result<(ClusterFile, Vec<String>), config::ConfigError> {
     #[derive(Deserialize)]
-    struct Listed {
+    struct ClusterFileWithAliases {
         #[serde(default)]
         also_known_as: Vec<String>,
         #[serde(default = "default_shards")]
@@ -442,7 +449,7 @@ pub(crate) fn read_with_aliases(path: &Path) -> Result<(ClusterFile, Vec<String>
     }
 
     let text = config::read_text(path)?;
-    let Listed { also_known_as, shards, node } = config::parse(&text, path, config::CLUSTER_KEYS, &[])?;
+    let ClusterFileWithAliases { also_known_as, shards, node } = config::parse(&text, path, config::CLUSTER_KEYS, &[])?;
     let aliases: Result<Vec<String>, String> = also_known_as.iter().map(|alias| address::host(alias)).collect();
     let aliases = aliases
         .map_err(|why| config::ConfigError::Parse { path: path.into(), cause: format!("also_known_as: {why}") })?;

@@ -17,21 +17,23 @@ use crate::setup::config::{self, NodeFile};
 use crate::setup::renewal::CertificateSource;
 use crate::setup::tls;
 
-/// Spares per node, unless another number is asked for: one is left even if a disk is lost while it heals.
+/// Default number of spare identities per node. With three, one is left even if a node loses its disk again while it
+/// heals.
 const SPARES_DEFAULT: u8 = 3;
 
-/// The choices for a bundle. The plan remembers the admin and the number of spares.
+/// The options for writing a node bundle. The plan remembers the admin and the number of spares for later bundles.
 #[derive(Default)]
-pub(crate) struct Packing {
+pub(crate) struct PackOptions {
     pub admin: Option<PublicCard>,
-    /// Total number of spares per node. None is ever dropped, as a node may be running under it.
+    /// Total number of spares per node. A lower number removes no existing spare, because a node may be running under
+    /// it.
     pub spares: Option<u8>,
-    /// The only node whose folder is packed.
+    /// If set, the bundle contains only the folder of the node with this name.
     pub only: Option<String>,
 }
 
-/// Mints the missing spares of the plan in `out`, and returns its bundle.
-pub(crate) fn pack(out: &Path, packing: &Packing, rng: &impl Rng) -> Result<Bundle, PlanError> {
+/// Creates the spares that the plan in `out` still lacks, and returns the plan's node bundle.
+pub(crate) fn pack(out: &Path, packing: &PackOptions, rng: &impl Rng) -> Result<Bundle, PlanError> {
     let staging = Staging::within(out)?;
     let mut ledger = Ledger::load(out)?;
     let cluster = ledger.cluster_id(out)?;
@@ -58,19 +60,19 @@ pub(crate) fn pack(out: &Path, packing: &Packing, rng: &impl Rng) -> Result<Bund
     }
     let mut bundle = Bundle::default();
     for path in paths {
-        let content = config::read_text(&out.join(&path)).map_err(unusable)?;
+        let content = config::read_text(&out.join(&path)).map_err(bundle_error)?;
         bundle.insert(path, &content);
     }
     editions::record(&mut bundle, out)?;
     Ok(bundle)
 }
 
-/// Loads the configuration in a folder, and checks its certificates: `cert rotate` and `node move` have renewed only
-/// those on the host.
+/// Loads the configuration in a node's folder, and checks that the folder's certificates are still usable. They may be
+/// stale, because `cert rotate` and `node move` renew only the certificates on the host.
 fn checked_config(cluster: ClusterId, folder: &Folder, out: &Path) -> Result<NodeFile, PlanError> {
-    let file = config::load(&folder.path.join("node.toml"), &[]).map_err(unusable)?;
+    let file = config::load(&folder.path.join("node.toml"), &[]).map_err(bundle_error)?;
     let stale = |why: String| {
-        unusable(format!(
+        bundle_error(format!(
             "{}: {why}. To issue new certificates, run `unibus-node plan --out {} --renew certificates --bundle FILE`",
             folder.path.display(),
             out.display()
@@ -82,7 +84,7 @@ fn checked_config(cluster: ClusterId, folder: &Folder, out: &Path) -> Result<Nod
     }
     let source = CertificateSource { dir: folder.path.clone(), files: file.tls.clone(), node: NodeId(file.node_id) };
     source.load(Some(cluster)).map_err(|problems| stale(problems.join("; ")))?;
-    let chain = tls::load_chain(&folder.path.join(&file.tls.client_cert)).map_err(unusable)?;
+    let chain = tls::load_chain(&folder.path.join(&file.tls.client_cert)).map_err(bundle_error)?;
     if !tls::is_valid_for(&chain[0], &folder.host) {
         return Err(stale(format!("the certificate of the client port is not valid for {}", folder.host)));
     }
@@ -115,7 +117,7 @@ fn mint_spares(
     staging.move_files(name, out).map(drop)
 }
 
-/// The files that a node and its spares read from their folder.
+/// Returns the relative paths of the files that a node and its spares read from their folder.
 fn files_of<'a>(file: &NodeFile, spares: impl Iterator<Item = &'a Spare>) -> Vec<PathBuf> {
     let mut paths = vec![PathBuf::from("node.toml")];
     paths.extend(file.tls.all());
@@ -127,6 +129,6 @@ fn files_of<'a>(file: &NodeFile, spares: impl Iterator<Item = &'a Spare>) -> Vec
     paths
 }
 
-fn unusable(why: impl ToString) -> PlanError {
+fn bundle_error(why: impl ToString) -> PlanError {
     PlanError::Invalid { what: "--bundle".into(), why: why.to_string() }
 }

@@ -1,8 +1,9 @@
-//! Renews the certificates of a plan in use, and replaces its authorities, in steps; after each one the files are
-//! copied to the hosts. Nodes load them while they run (`renewal.rs`).
+//! Renews the certificates of an existing plan, and replaces its certificate authorities in three steps. After each
+//! step the files are copied to the hosts, and the running nodes reload them (`renewal.rs`).
 //!
-//! Authorities have generations. The folders trust all existing generations, and their certificates come from the one
-//! that the ledger names: so a new authority is trusted everywhere before it issues anything.
+//! Each replacement creates a new generation of authorities. The nodes' folders trust all existing generations, and
+//! their certificates come from the generation that the ledger names. A new authority is therefore trusted everywhere
+//! before it issues anything.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,10 +20,10 @@ use super::{PlanError, staging};
 use crate::setup::certs::Authority;
 use crate::setup::{config, tls};
 
-/// The purposes of the two authorities.
-const PURPOSES: [&str; 2] = ["peer", "client"];
+/// The names of a cluster's two certificate authorities: one for the peer ports, and one for the client ports.
+const AUTHORITY_NAMES: [&str; 2] = ["peer", "client"];
 
-/// A step of a renewal.
+/// The action of `plan --renew`: issue new certificates, or take one step in replacing the certificate authorities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Renewal {
     /// Issue new certificates for all nodes. After `--renew authorities`, the new certificate authorities sign them;
@@ -36,7 +37,7 @@ pub enum Renewal {
     Retire,
 }
 
-/// Carries out a step; returns the folders whose files must be copied to their hosts.
+/// Carries out one renewal step on the plan in `out`. Returns the folders whose files must be copied to their hosts.
 pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
     let staging = Staging::within(out)?;
     let mut ledger = Ledger::load(out)?;
@@ -93,7 +94,7 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
     Ok(folders)
 }
 
-/// Copies the folder of the authorities; returns the path of the copy.
+/// Copies the `ca` folder of the plan in `out` into `to`, and returns the path of the copy.
 fn copy_authorities(out: &Path, to: &Path) -> Result<PathBuf, PlanError> {
     let (from, to) = (out.join("ca"), to.join("ca"));
     create_dir(&to)?;
@@ -106,14 +107,14 @@ fn copy_authorities(out: &Path, to: &Path) -> Result<PathBuf, PlanError> {
     Ok(to)
 }
 
-fn file(ca: &Path, purpose: &str, generation: u32, ending: &str) -> PathBuf {
+fn authority_file(ca: &Path, purpose: &str, generation: u32, ending: &str) -> PathBuf {
     match generation {
         1 => ca.join(format!("{purpose}-ca.{ending}")),
         _ => ca.join(format!("{purpose}-ca.{generation}.{ending}")),
     }
 }
 
-/// The existing generations, ascending.
+/// Returns the generations of certificate authorities that exist in the folder `ca`, in ascending order.
 fn generations(ca: &Path) -> Vec<u32> {
     let names = fs::read_dir(ca).into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let of = |name: String| match name.strip_prefix("client-ca.")?.strip_suffix("crt")? {
@@ -125,8 +126,8 @@ fn generations(ca: &Path) -> Vec<u32> {
     found
 }
 
-/// Mints both authorities of a generation. The client authority comes last, as its certificate marks the generation
-/// as complete.
+/// Creates both certificate authorities of a generation in the folder `ca`. The client authority is written last,
+/// because its certificate marks the generation as complete.
 pub(super) fn mint(
     cluster: ClusterId,
     ca: &Path,
@@ -134,28 +135,29 @@ pub(super) fn mint(
     now: SystemTime,
     restores: &[u64],
 ) -> Result<(), PlanError> {
-    for purpose in PURPOSES {
+    for purpose in AUTHORITY_NAMES {
         let issued = Authority::mint_marked(cluster, purpose, now, restores)?.issued();
-        replace_file(&file(ca, purpose, generation, "key"), issued.key_pem.as_bytes())?;
-        replace_file(&file(ca, purpose, generation, "crt"), issued.cert_pem.as_bytes())?;
+        replace_file(&authority_file(ca, purpose, generation, "key"), issued.key_pem.as_bytes())?;
+        replace_file(&authority_file(ca, purpose, generation, "crt"), issued.cert_pem.as_bytes())?;
     }
     Ok(())
 }
 
 fn remove(ca: &Path, generation: u32) -> Result<(), PlanError> {
-    for purpose in PURPOSES.into_iter().rev() {
+    for purpose in AUTHORITY_NAMES.into_iter().rev() {
         for ending in ["crt", "key"] {
-            let path = file(ca, purpose, generation, ending);
+            let path = authority_file(ca, purpose, generation, ending);
             fs::remove_file(&path).map_err(|cause| PlanError::Write { path, cause })?;
         }
     }
     Ok(())
 }
 
-/// Loads both authorities of a generation, with the certificates of all trusted ones.
+/// Loads the peer authority and the client authority of `generation`. Each also carries the certificates of all
+/// generations that are still trusted.
 pub(super) fn load(cluster: ClusterId, ca: &Path, generation: u32) -> Result<[Authority; 2], PlanError> {
     let load = |purpose| -> Result<Authority, PlanError> {
-        let [cert, key] = ["crt", "key"].map(|ending| file(ca, purpose, generation, ending));
+        let [cert, key] = ["crt", "key"].map(|ending| authority_file(ca, purpose, generation, ending));
         let unreadable = |path: &Path, cause: String| PlanError::Ledger { path: path.into(), cause };
         let read = |path: &Path| match config::read_text(path) {
             Ok(text) => Ok(text::pem(&text).to_string()),
@@ -163,16 +165,18 @@ pub(super) fn load(cluster: ClusterId, ca: &Path, generation: u32) -> Result<[Au
         };
         let key_pem = tls::read_private_text(&key).map_err(|error| unreadable(&key, error.to_string()))?;
         let authority = Authority::from_pem(cluster, purpose, read(&cert)?, &text::pem(&key_pem))?;
-        let trusted = generations(ca).into_iter().map(|generation| read(&file(ca, purpose, generation, "crt")));
+        let trusted =
+            generations(ca).into_iter().map(|generation| read(&authority_file(ca, purpose, generation, "crt")));
         Ok(authority.trusted_with(trusted.collect::<Result<Vec<_>, PlanError>>()?.concat()))
     };
-    let [peer, client] = PURPOSES;
+    let [peer, client] = AUTHORITY_NAMES;
     Ok([load(peer)?, load(client)?])
 }
 
-/// Creates the authorities of a new plan: the first generation. The one for clients is taken from `earlier`, if that is
-/// given: a folder of authorities, and the generation that issues certificates. New ones are marked with `restores`.
-pub(super) fn found(
+/// Creates the first generation of certificate authorities for a new plan. If `earlier` gives an older `ca` folder and
+/// its current generation, the client authority is copied from there. New authorities record the history ids in
+/// `restores`.
+pub(super) fn create_first_authorities(
     cluster: ClusterId,
     ca: &Path,
     now: SystemTime,
@@ -185,10 +189,10 @@ pub(super) fn found(
         // Loading them first shows whether they are whole, and of this cluster.
         load(cluster, earlier, generation)?;
         for ending in ["key", "crt"] {
-            let path = file(earlier, PURPOSES[1], generation, ending);
+            let path = authority_file(earlier, AUTHORITY_NAMES[1], generation, ending);
             let read = fs::read(&path).map(zeroize::Zeroizing::new);
             let bytes = read.map_err(|error| PlanError::Ledger { path, cause: error.to_string() })?;
-            replace_file(&file(ca, PURPOSES[1], 1, ending), &bytes)?;
+            replace_file(&authority_file(ca, AUTHORITY_NAMES[1], 1, ending), &bytes)?;
         }
     }
     load(cluster, ca, 1)

@@ -13,19 +13,19 @@ use super::{PlanError, new_sign_key};
 use crate::setup::certs::{Authority, Validity};
 use crate::setup::config::TlsFiles;
 
-/// The public part of a spare.
+/// The ledger's record of a spare identity, under which a node rejoins after losing its disk. It holds no secrets.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Spare {
     pub id: u64,
-    /// The name of its node.
+    /// Name of the node that may use this spare.
     pub name: String,
-    /// Public half of its token countersigning key, in hexadecimal.
+    /// The spare's public key for countersigning sign-in tokens, in hexadecimal.
     pub sign_key: String,
 }
 
 impl Spare {
-    /// Makes a spare, and writes its signing key into `folder`.
+    /// Creates a spare with `id` for the node `name`, and writes its signing key into `folder`.
     pub(super) fn mint(id: NodeId, name: &str, folder: &Path, rng: &impl Rng) -> Result<Self, PlanError> {
         let key = new_sign_key(rng);
         let spare = Self { id: id.0, name: name.into(), sign_key: hex::encode(key.verifying_key().as_bytes()) };
@@ -47,7 +47,8 @@ impl Spare {
         write_file(&folder.join(files.peer_key), issued.key_pem.as_bytes())
     }
 
-    /// The files of the spare, given those of its node.
+    /// Returns the key and certificate paths of this spare: those of its `node`, with the spare's own peer certificate,
+    /// peer key and signing key.
     pub fn files(&self, node: TlsFiles) -> TlsFiles {
         let file = |ending: &str| format!("spare-{}.{ending}", self.id).into();
         TlsFiles { peer_cert: file("crt"), peer_key: file("key"), sign_key: file("sign.key"), ..node }

@@ -12,9 +12,9 @@ use unibus_proto::files::inherit_access;
 use super::PlanError;
 use super::folder::create_dir;
 
-const NAME: &str = ".new";
+const STAGING_NAME: &str = ".new";
 
-/// A folder for files that are not in their places yet; deleted on drop.
+/// A temporary folder for a plan's new files until all of them are written. It is deleted on drop.
 pub(super) struct Staging {
     dir: PathBuf,
     _lock: Option<File>,
@@ -28,22 +28,22 @@ impl Drop for Staging {
 }
 
 impl Staging {
-    /// Creates the folder for a new plan in `out`, which must not exist yet.
+    /// Creates the staging folder for a new plan, beside `out`, which must not exist yet.
     pub fn beside(out: &Path) -> Result<Self, PlanError> {
         let mut name = out.file_name().unwrap_or_default().to_owned();
-        name.push(NAME);
+        name.push(STAGING_NAME);
         Self::make(out.with_file_name(name), None)
     }
 
-    /// Creates the folder for a change of the plan in `out`. Another command that changes the plan waits until this
-    /// one has ended.
+    /// Creates the staging folder inside the existing plan `out`, and locks the plan. Other commands that change the
+    /// plan wait until this value is dropped.
     pub fn within(out: &Path) -> Result<Self, PlanError> {
         let locked = File::open(out).and_then(|dir| {
             rustix::fs::flock(&dir, FlockOperation::LockExclusive)?;
             Ok(dir)
         });
         let lock = locked.map_err(|error| PlanError::Ledger { path: out.into(), cause: error.to_string() })?;
-        Self::make(out.join(NAME), Some(lock))
+        Self::make(out.join(STAGING_NAME), Some(lock))
     }
 
     fn make(dir: PathBuf, lock: Option<File>) -> Result<Self, PlanError> {
@@ -55,17 +55,17 @@ impl Staging {
         Ok(Self { dir, _lock: lock })
     }
 
-    /// The folder.
+    /// Returns the path of the staging folder.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Moves the whole folder to `out`.
+    /// Renames the whole staging folder to `out`.
     pub fn become_plan(self, out: &Path) -> Result<(), PlanError> {
         rename(&self.dir, out)
     }
 
-    /// Moves the folder `name` into the plan in `out`.
+    /// Moves the staged subfolder `name` into the plan in `out`, and returns its new path.
     pub fn move_folder(&self, name: &str, out: &Path) -> Result<PathBuf, PlanError> {
         let folder = out.join(name);
         let staged = self.dir.join(name);
@@ -77,7 +77,8 @@ impl Staging {
         Ok(folder)
     }
 
-    /// Moves the files of the folder `name` into that of the plan in `out`, and replaces files of the same name.
+    /// Moves the files of the staged subfolder `name` into the plan's subfolder with the same name, replacing existing
+    /// files. Returns the path of that subfolder.
     pub fn move_files(&self, name: &str, out: &Path) -> Result<PathBuf, PlanError> {
         let (from, to) = (self.dir.join(name), out.join(name));
         if !to.exists() {
@@ -95,7 +96,7 @@ impl Staging {
     }
 }
 
-/// The names of the files in a folder, sorted.
+/// Returns the sorted names of the files in `dir`.
 pub(super) fn names(dir: &Path) -> Result<Vec<PathBuf>, PlanError> {
     let read = || fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().into())).collect::<io::Result<Vec<_>>>();
     let mut names = read().map_err(|cause| PlanError::Write { path: dir.into(), cause })?;
@@ -103,7 +104,7 @@ pub(super) fn names(dir: &Path) -> Result<Vec<PathBuf>, PlanError> {
     Ok(names)
 }
 
-/// Gives a new file to the owner of `folder`, if root has written it.
+/// Changes the owner of the new file `path` to the owner of `folder`, if this process is root.
 fn give_to_owner_of(folder: &Path, path: &Path) -> Result<(), PlanError> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
