@@ -1,5 +1,5 @@
-//! The C functions that wait for their answers. `unibus.h` documents each one; this file converts pointers into values,
-//! and answers into JSON.
+//! The blocking C functions. `unibus.h` documents each one; this file converts their pointer arguments into values, and
+//! their results into JSON.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char};
@@ -15,11 +15,12 @@ use tokio::sync::Mutex;
 use unibus_client::{Credentials, Error, ErrorCode, Item, Message, Messages, RoomPublisher, Unibus};
 use unibus_proto::files::Identity;
 
-/// A signed-in client.
+/// A signed-in client of the blocking C interface, with the runtime on which its calls run.
 pub struct UnibusClient {
     runtime: Arc<Runtime>,
     bus: Unibus,
-    /// One publisher for each room, as order and retries belong to it.
+    /// The open publishers, by room. Each room has one, because a publisher keeps its messages in order and retries
+    /// them.
     publishers: Mutex<BTreeMap<String, Arc<RoomPublisher>>>,
 }
 
@@ -89,7 +90,7 @@ impl UnibusClient {
 }
 
 impl UnibusSubscription {
-    /// The next message; `None` if none arrives within `wait`.
+    /// Returns the next message or the `caught_up` marker as JSON; `None` if nothing arrives within `wait`.
     async fn next(&mut self, wait: Duration) -> Result<Option<Value>, Error> {
         let mut end = std::pin::pin!(sleep(wait));
         loop {
@@ -123,20 +124,22 @@ impl UnibusSubscription {
     }
 }
 
-fn to_c(value: &Value) -> *mut c_char {
+fn to_c_string(value: &Value) -> *mut c_char {
     // JSON escapes zero bytes.
     CString::new(value.to_string()).unwrap_or_default().into_raw()
 }
 
-fn answer(result: Result<Value, Error>) -> *mut c_char {
-    to_c(&result.unwrap_or_else(|error| json!({ "error": { "code": error.code.as_str(), "message": error.message } })))
+fn result_to_c_string(result: Result<Value, Error>) -> *mut c_char {
+    to_c_string(
+        &result.unwrap_or_else(|error| json!({ "error": { "code": error.code.as_str(), "message": error.message } })),
+    )
 }
 
-/// The text at a pointer of the caller.
+/// Converts a C string from the caller to `&str`. Fails if the pointer is null or the text is not UTF-8.
 ///
 /// # Safety
 /// `text` is null, or points to bytes that end with a zero.
-unsafe fn text<'a>(text: *const c_char) -> Result<&'a str, Error> {
+unsafe fn c_str<'a>(text: *const c_char) -> Result<&'a str, Error> {
     if text.is_null() {
         return Err(invalid("found NULL, expected text"));
     }
@@ -144,27 +147,28 @@ unsafe fn text<'a>(text: *const c_char) -> Result<&'a str, Error> {
     unsafe { CStr::from_ptr(text) }.to_str().map_err(|_| invalid("text: expected UTF-8"))
 }
 
-/// Returns a value to the caller, or stores its error in `error`.
+/// Boxes a value and returns its pointer to the C caller. On an error, stores the error's JSON in `error` and returns
+/// null.
 ///
 /// # Safety
 /// `error` is null, or can be written to.
-unsafe fn hand_over<T>(made: Result<T, Error>, error: *mut *mut c_char) -> *mut T {
+unsafe fn into_raw_or_error<T>(made: Result<T, Error>, error: *mut *mut c_char) -> *mut T {
     match made {
         Ok(made) => Box::into_raw(Box::new(made)),
         Err(why) => {
             if !error.is_null() {
                 // SAFETY: as required above.
-                unsafe { *error = answer(Err(why)) };
+                unsafe { *error = result_to_c_string(Err(why)) };
             }
             std::ptr::null_mut()
         }
     }
 }
 
-/// See `unibus.h`.
+/// Signs in with an identity file, and returns a client; see `unibus.h`.
 ///
 /// # Safety
-/// As required there.
+/// The pointers must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_open(
     identity: *const c_char,
@@ -175,25 +179,25 @@ pub unsafe extern "C" fn unibus_open(
 ) -> *mut UnibusClient {
     // SAFETY: the caller passes text, and a place for an error.
     unsafe {
-        let opened = (|| open(text(identity)?, text(ca)?, text(nodes)?, text(keys)?))();
-        hand_over(opened, error)
+        let opened = (|| open(c_str(identity)?, c_str(ca)?, c_str(nodes)?, c_str(keys)?))();
+        into_raw_or_error(opened, error)
     }
 }
 
-/// See `unibus.h`.
+/// Signs in with the credentials in the environment or a profile, and returns a client; see `unibus.h`.
 ///
 /// # Safety
-/// As required there.
+/// The pointer must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_open_from_env(error: *mut *mut c_char) -> *mut UnibusClient {
     // SAFETY: the caller passes a place for an error.
-    unsafe { hand_over(UnibusClient::open(Unibus::from_env()), error) }
+    unsafe { into_raw_or_error(UnibusClient::open(Unibus::from_env()), error) }
 }
 
-/// See `unibus.h`.
+/// Publishes a message, waits for its acknowledgement, and returns the result as JSON; see `unibus.h`.
 ///
 /// # Safety
-/// As required there.
+/// The pointers must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_publish(
     client: *const UnibusClient,
@@ -204,15 +208,15 @@ pub unsafe extern "C" fn unibus_publish(
     // SAFETY: the client was opened and not closed, and the body has `length` bytes.
     let (client, subject, body) = unsafe {
         let body = if length == 0 { &[][..] } else { std::slice::from_raw_parts(body, length) };
-        (&*client, text(subject), body.to_vec())
+        (&*client, c_str(subject), body.to_vec())
     };
-    answer(subject.and_then(|subject| client.runtime.block_on(client.publish(subject, body))))
+    result_to_c_string(subject.and_then(|subject| client.runtime.block_on(client.publish(subject, body))))
 }
 
-/// See `unibus.h`.
+/// Opens a subscription to the rooms that match `filter`; see `unibus.h`.
 ///
 /// # Safety
-/// As required there.
+/// The pointers must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_subscribe(
     client: *const UnibusClient,
@@ -223,40 +227,40 @@ pub unsafe extern "C" fn unibus_subscribe(
     // SAFETY: the client was opened and not closed; the other arguments are text, and a place for an error.
     unsafe {
         let client = &*client;
-        let opened = (|| client.runtime.block_on(client.subscribe(text(filter)?, text(from)?)))();
-        hand_over(opened, error)
+        let opened = (|| client.runtime.block_on(client.subscribe(c_str(filter)?, c_str(from)?)))();
+        into_raw_or_error(opened, error)
     }
 }
 
-/// See `unibus.h`.
+/// Returns the subscription's next message as JSON, or null if none arrives within `wait_ms`; see `unibus.h`.
 ///
 /// # Safety
-/// As required there.
+/// The pointer must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_next(subscription: *mut UnibusSubscription, wait_ms: u32) -> *mut c_char {
     // SAFETY: the subscription was opened and not closed, and no other thread uses it.
     let subscription = unsafe { &mut *subscription };
     let runtime = subscription.runtime.clone();
     let wait = Duration::from_millis(wait_ms.into());
-    runtime.block_on(subscription.next(wait)).transpose().map_or(std::ptr::null_mut(), answer)
+    runtime.block_on(subscription.next(wait)).transpose().map_or(std::ptr::null_mut(), result_to_c_string)
 }
 
-/// See `unibus.h`.
+/// Frees a string that this library has returned; see `unibus.h`.
 ///
 /// # Safety
-/// As required there.
+/// The pointer must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_free(text: *mut c_char) {
     if !text.is_null() {
-        // SAFETY: it came from `to_c`, and was not freed before.
+        // SAFETY: it came from `to_c_string`, and was not freed before.
         drop(unsafe { CString::from_raw(text) });
     }
 }
 
-/// See `unibus.h`.
+/// Closes and frees a subscription; see `unibus.h`.
 ///
 /// # Safety
-/// As required there.
+/// The pointer must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_unsubscribe(subscription: *mut UnibusSubscription) {
     if !subscription.is_null() {
@@ -265,10 +269,10 @@ pub unsafe extern "C" fn unibus_unsubscribe(subscription: *mut UnibusSubscriptio
     }
 }
 
-/// See `unibus.h`.
+/// Closes and frees a client; see `unibus.h`.
 ///
 /// # Safety
-/// As required there.
+/// The pointer must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_close(client: *mut UnibusClient) {
     if !client.is_null() {

@@ -1,7 +1,8 @@
-//! The SDK as a shared library, for programs in other languages. All checks are in the SDK.
+//! The SDK as a shared library, for host programs in other languages. All checks are in the SDK.
 //!
-//! The `engine` runs calls without blocking its host, and queues their results. `queued` offers it through C functions,
-//! which the Python package uses, and `node` to Node.js. `blocking` has simpler C functions that wait.
+//! `engine` runs calls without blocking the host, and queues their results. `queued` exposes the engine through C
+//! functions, which the Python package uses, and `node` exposes it to Node.js. `blocking` has simpler C functions that
+//! wait for their results.
 
 mod blocking;
 mod engine;

@@ -1,4 +1,5 @@
-//! The library as an addon of Node.js. Its symbols are looked up when Node loads it, so other hosts need no Node.
+//! Exposes the engine as a Node.js addon. Node's symbols are looked up only when Node loads the library, so other host
+//! programs do not need Node.
 #![cfg_attr(test, allow(dead_code, reason = "only the addon's registration uses these, and tests have none"))]
 
 use std::time::Duration;
@@ -11,19 +12,20 @@ use napi_derive::napi;
 
 use crate::engine::{self, ABI_VERSION, Outbox};
 
-/// The version of the calls and results.
+/// Returns the version of the library's calls and results.
 #[napi]
 fn abi_version() -> u32 {
     ABI_VERSION
 }
 
-/// One connection. It stops when it is collected, and when its thread of JavaScript ends.
+/// One connection to a cluster, as a JavaScript object. It stops when it is garbage-collected, or when its JavaScript
+/// thread ends.
 #[napi]
 struct Engine(Option<engine::Engine>);
 
 #[napi]
 impl Engine {
-    /// Starts an engine. `wake` is called when results wait, and does not keep the event loop running.
+    /// Starts an engine. `wake` is called when results are waiting, and does not keep the event loop running.
     #[napi(constructor, catch_unwind)]
     pub fn new(wake: Function<(), ()>) -> Result<Self> {
         let wake = wake.build_threadsafe_function::<()>().weak::<true>().build()?;
@@ -34,7 +36,7 @@ impl Engine {
         engine.map(Some).map(Self).map_err(|error| Error::from_reason(format!("start the threads of unibus: {error}")))
     }
 
-    /// Begins a call, or gives input to a running one.
+    /// Starts the call `id` from a JSON request, or passes input to the running call with that id.
     #[napi(catch_unwind)]
     pub fn submit(&self, id: i64, json: String, body: Option<&[u8]>) {
         if let Some(engine) = &self.0 {
@@ -42,7 +44,7 @@ impl Engine {
         }
     }
 
-    /// Ends a call.
+    /// Cancels the call `id`.
     #[napi(catch_unwind)]
     pub fn cancel(&self, id: i64) {
         if let Some(engine) = &self.0 {
@@ -50,7 +52,7 @@ impl Engine {
         }
     }
 
-    /// Returns all frames that wait.
+    /// Removes all waiting result frames from the queue, and returns them in one buffer.
     #[napi(catch_unwind)]
     pub fn poll(&self) -> Buffer {
         let mut frames = Vec::new();

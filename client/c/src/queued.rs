@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::engine::{ABI_VERSION, Engine, Outbox, Taken, locked};
+use crate::engine::{ABI_VERSION, Engine, Outbox, TakeResult, locked};
 
-/// The result for a handle that is not of a running engine of this process.
+/// The return value for a handle that does not belong to a running engine of this process.
 const NO_ENGINE: i32 = -1;
 
 /// The engines of one process, by handle.
@@ -20,8 +20,8 @@ struct Engines {
     running: Mutex<BTreeMap<u64, Arc<Engine>>>,
 }
 
-/// Returns the engines of this process. A forked child has none of its parent's threads, which may have held any lock,
-/// so it begins with a new table and never touches the inherited one.
+/// Returns the table of this process's engines. A forked child gets a new table and never touches the inherited one,
+/// because the parent's threads, which the child lacks, may have held any lock.
 fn engines() -> &'static Engines {
     static CURRENT: AtomicPtr<Engines> = AtomicPtr::new(std::ptr::null_mut());
     let process = std::process::id();
@@ -37,19 +37,20 @@ fn engines() -> &'static Engines {
     }
 }
 
-/// Runs an entrance, whose panic must not unwind into the host.
-fn guarded<T>(entrance: impl FnOnce() -> Option<T>) -> Option<T> {
-    catch_unwind(AssertUnwindSafe(entrance)).ok().flatten()
+/// Runs the body of an exported function, and returns `None` if it panics. A panic must not unwind into the host
+/// program.
+fn catch_panic<T>(function: impl FnOnce() -> Option<T>) -> Option<T> {
+    catch_unwind(AssertUnwindSafe(function)).ok().flatten()
 }
 
-fn with_engine<T>(handle: u64, entrance: impl FnOnce(&Engine) -> T) -> Option<T> {
-    guarded(|| {
+fn with_engine<T>(handle: u64, function: impl FnOnce(&Engine) -> T) -> Option<T> {
+    catch_panic(|| {
         let engine = locked(&engines().running).get(&handle).cloned()?;
-        Some(entrance(&engine))
+        Some(function(&engine))
     })
 }
 
-/// The bytes at a pointer of the caller.
+/// Returns the caller's `length` bytes at `start` as a slice.
 ///
 /// # Safety
 /// `start` points to `length` bytes, unless that is 0.
@@ -58,18 +59,18 @@ unsafe fn bytes<'a>(start: *const u8, length: usize) -> &'a [u8] {
     if length == 0 { &[] } else { unsafe { std::slice::from_raw_parts(start, length) } }
 }
 
-/// See `unibus.h`.
+/// Returns the version of the library's calls and results; see `unibus.h`.
 #[unsafe(no_mangle)]
 pub extern "C" fn unibus_abi_version() -> u32 {
     ABI_VERSION
 }
 
-/// See `unibus.h`.
+/// Starts an engine and returns its handle, or 0 on failure; see `unibus.h`.
 #[unsafe(no_mangle)]
 pub extern "C" fn unibus_start() -> u64 {
     // A child continues its parent's count, so an inherited handle names none of its own engines.
     static LAST: AtomicU64 = AtomicU64::new(0);
-    let started = guarded(|| {
+    let started = catch_panic(|| {
         let engine = Outbox::new(|| {}).and_then(Engine::start).ok()?;
         let handle = LAST.fetch_add(1, Ordering::Relaxed) + 1;
         locked(&engines().running).insert(handle, Arc::new(engine));
@@ -78,10 +79,10 @@ pub extern "C" fn unibus_start() -> u64 {
     started.unwrap_or(0)
 }
 
-/// See `unibus.h`.
+/// Starts the call `id`, or passes input to the running call with that id; see `unibus.h`.
 ///
 /// # Safety
-/// As required there.
+/// The pointers must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_submit(
     engine: u64,
@@ -98,16 +99,16 @@ pub unsafe extern "C" fn unibus_submit(
     with_engine(engine, |engine| engine.submit(id, json, Bytes::copy_from_slice(body))).map_or(NO_ENGINE, |()| 0)
 }
 
-/// See `unibus.h`.
+/// Cancels the call `id`; see `unibus.h`.
 #[unsafe(no_mangle)]
 pub extern "C" fn unibus_cancel(engine: u64, id: u64) {
     with_engine(engine, |engine| engine.cancel(id));
 }
 
-/// See `unibus.h`.
+/// Waits up to `wait_ms` for result frames, and copies them into `buffer`; see `unibus.h`.
 ///
 /// # Safety
-/// As required there.
+/// The pointer must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_poll(engine: u64, buffer: *mut u8, capacity: usize, wait_ms: u32) -> i64 {
     let mut end = buffer;
@@ -119,21 +120,21 @@ pub unsafe extern "C" fn unibus_poll(engine: u64, buffer: *mut u8, capacity: usi
         }
     };
     match with_engine(engine, |engine| engine.outbox().take(capacity, Duration::from_millis(wait_ms.into()), append)) {
-        Some(Taken::Bytes(bytes) | Taken::TooLarge(bytes)) => bytes as i64,
-        Some(Taken::Closed) | None => NO_ENGINE.into(),
+        Some(TakeResult::Bytes(bytes) | TakeResult::TooLarge(bytes)) => bytes as i64,
+        Some(TakeResult::Closed) | None => NO_ENGINE.into(),
     }
 }
 
-/// See `unibus.h`.
+/// Returns a file descriptor that is readable while the engine has results; see `unibus.h`.
 #[unsafe(no_mangle)]
 pub extern "C" fn unibus_wake_fd(engine: u64) -> i32 {
     with_engine(engine, |engine| engine.outbox().descriptor()).unwrap_or(NO_ENGINE)
 }
 
-/// See `unibus.h`.
+/// Stops an engine, with all its calls and connections; see `unibus.h`.
 #[unsafe(no_mangle)]
 pub extern "C" fn unibus_stop(engine: u64) {
-    guarded(|| {
+    catch_panic(|| {
         let engine = locked(&engines().running).remove(&engine)?;
         engine.stop();
         Some(())

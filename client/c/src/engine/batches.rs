@@ -1,5 +1,5 @@
-//! Jobs that the host fetches and settles itself. The call lasts as long as they are open, so that no lease is renewed
-//! without a call to end.
+//! Batches of jobs that the host program fetches and settles itself. A `fetch` call keeps running while its jobs are
+//! unsettled, so the host can always stop the renewal of their leases by cancelling that call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -13,34 +13,35 @@ use unibus_client::proto::id::RoomId;
 use unibus_client::proto::limits::{BATCH_MESSAGES_MAX, DELAY_MS_MAX};
 use unibus_client::{Error, Job, JobOutcome, Jobs, LeasedJob};
 
-use super::consumers::Setup;
-use super::handlers::{Host, warn, warn_of_notice};
-use super::locks::End;
+use super::consumers::ConsumerSpec;
+use super::handlers::{TaskSender, warn, warn_of_notice};
+use super::locks::EndReason;
 use super::reply::Frame;
 use super::wait::{self, Wait};
-use super::{Context, closed, invalid, locked, locks, unpanicked};
+use super::{Context, catch_panic, closed, invalid, locked, locks};
 
-/// Consumers that stay ready for the next fetch. Another one is prepared again.
-const SOURCES_MAX: usize = 256;
-/// Bytes of files that one batch loads, unless its first job has more.
+/// Maximum number of prepared consumers that are cached for the next fetch. An evicted consumer is prepared again when
+/// needed.
+const CACHED_CONSUMERS_MAX: usize = 256;
+/// Maximum total size of the files that one batch loads. The first job's file is loaded even if it is larger.
 const CONTENT_BYTES_MAX: u64 = 64 << 20;
-/// The default time for which a batch stays open, which is that of a worker's job.
-const TIMEOUT_MS: u64 = 3_600_000;
-/// The reason for the failure of jobs whose batch the host has dropped.
-const UNSETTLED: &str = "the batch ended without a result for the job";
+/// Default time in milliseconds for which a batch may stay unsettled. It equals the default timeout of a worker's job.
+const DEFAULT_TIMEOUT_MS: u64 = 3_600_000;
+/// The failure reason that is recorded for jobs whose batch the host cancelled without settling them.
+const UNSETTLED_REASON: &str = "the batch ended without a result for the job";
 
-/// The fields of `fetch`.
+/// The arguments of the `fetch` call, which leases a batch of jobs.
 #[derive(Deserialize)]
 pub struct Fetch {
     #[serde(flatten)]
-    setup: Setup,
+    setup: ConsumerSpec,
     count: u32,
     #[serde(rename = "wait_ms")]
     pub wait: Wait,
     content_max: Option<u64>,
 }
 
-/// The fields of `settle_jobs`.
+/// The arguments of the `settle_jobs` call, which reports one outcome for several fetched jobs.
 #[derive(Deserialize)]
 pub struct SettleJobs {
     tasks: BTreeSet<u64>,
@@ -58,23 +59,24 @@ enum Outcome {
     Release,
 }
 
-/// The fetched jobs of an engine that the host has not settled.
+/// An engine's state for `fetch`: the prepared consumers, and the fetched jobs that the host has not settled yet.
 #[derive(Default)]
 pub struct Batches {
-    sources: Mutex<BTreeMap<(Setup, Option<RoomId>), Jobs>>,
+    sources: Mutex<BTreeMap<(ConsumerSpec, Option<RoomId>), Jobs>>,
     open: Mutex<BTreeMap<u64, (LeasedJob, Batch)>>,
 }
 
-/// The fetch of an open job.
+/// The `fetch` call to which an unsettled job belongs.
 #[derive(Clone)]
 struct Batch {
     source: Jobs,
-    /// The call ends when its last sender is dropped.
+    /// Keeps the `fetch` call running. The call ends when the last job's clone of this sender is dropped.
     _running: mpsc::Sender<()>,
 }
 
 impl Batches {
-    /// Reports one outcome for some open jobs.
+    /// Reports the same outcome for all of the given jobs. Fails without changing anything if one of them is no longer
+    /// open.
     pub async fn settle(&self, SettleJobs { tasks, outcome, reason, delay_ms }: SettleJobs) -> Result<(), Error> {
         if let Some(delay_ms) = delay_ms.filter(|delay_ms| *delay_ms > DELAY_MS_MAX) {
             return Err(invalid(format!("settle jobs: found a delay of {delay_ms} ms, expected at most 7 days")));
@@ -111,7 +113,8 @@ impl Batches {
     }
 }
 
-/// Hands a batch to the host, and keeps it until the host has settled it, cancels the call or closes the engine.
+/// Runs the `fetch` call: passes a batch of jobs to the host, and holds their leases until the host settles them,
+/// cancels the call or closes the engine.
 pub async fn fetch(fetch: Fetch, pinned: Option<RoomId>, context: Context) -> Result<Frame, Error> {
     if !(1..=BATCH_MESSAGES_MAX).contains(&(fetch.count as usize)) {
         return Err(invalid(format!(
@@ -120,18 +123,18 @@ pub async fn fetch(fetch: Fetch, pinned: Option<RoomId>, context: Context) -> Re
         )));
     }
     // Cancelling aborts the task of the call, but the release must go on, and a later `close` must wait for it.
-    let holding = tokio::spawn(unpanicked(Box::pin(hold(fetch, pinned, context))));
+    let holding = tokio::spawn(catch_panic(Box::pin(hold_batch(fetch, pinned, context))));
     holding.await.unwrap_or_else(|_| Err(closed()))
 }
 
-async fn hold(
+async fn hold_batch(
     fetch: Fetch,
     pinned: Option<RoomId>,
     Context { shared, replies, inputs }: Context,
 ) -> Result<Frame, Error> {
     let closing = shared.locks.subscribe();
-    let mut end = Box::pin(locks::end(inputs, closing.clone()));
-    let host = Host::new(shared.clone(), replies, fetch.content_max);
+    let mut end = Box::pin(locks::wait_for_end(inputs, closing.clone()));
+    let host = TaskSender::new(shared.clone(), replies, fetch.content_max);
     let (source, mut jobs) = tokio::select! {
         biased;
         fetched = Box::pin(receive(&host, &fetch, pinned)) => fetched?,
@@ -154,7 +157,7 @@ async fn hold(
         }
         host.replies.ready();
         is_handed_over = true;
-        let timeout = Duration::from_millis(fetch.setup.timeout_ms.unwrap_or(TIMEOUT_MS));
+        let timeout = Duration::from_millis(fetch.setup.timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS));
         tokio::time::timeout(timeout, settled.recv()).await.ok();
     };
     let ended = tokio::select! {
@@ -168,16 +171,16 @@ async fn hold(
     let open = shared.batches.take(&tasks);
     match ended {
         None => return Ok(Frame::empty()),
-        Some(End::Released) if is_handed_over => {
-            join_all(open.into_iter().map(|job| job.retry_later(UNSETTLED).boxed())).await;
+        Some(EndReason::Released) if is_handed_over => {
+            join_all(open.into_iter().map(|job| job.retry_later(UNSETTLED_REASON).boxed())).await;
         }
         Some(_) => drop(source.settle(open, JobOutcome::Release).await),
     }
     Err(closed())
 }
 
-/// Fetches jobs, and warns the host of messages that are none.
-async fn receive(host: &Host, fetch: &Fetch, pinned: Option<RoomId>) -> Result<(Jobs, Vec<LeasedJob>), Error> {
+/// Fetches jobs from the consumer. Unreadable messages and the worker's notices go to the host as warnings.
+async fn receive(host: &TaskSender, fetch: &Fetch, pinned: Option<RoomId>) -> Result<(Jobs, Vec<LeasedJob>), Error> {
     let sources = &host.shared.batches.sources;
     let key = (fetch.setup.clone(), pinned);
     let bus = host.shared.bus()?;
@@ -199,15 +202,16 @@ async fn receive(host: &Host, fetch: &Fetch, pinned: Option<RoomId>) -> Result<(
     let mut sources = locked(sources);
     sources.remove(&key);
     let jobs = fetched?;
-    if sources.len() >= SOURCES_MAX {
+    if sources.len() >= CACHED_CONSUMERS_MAX {
         sources.pop_first();
     }
     sources.insert(key, source.clone());
     Ok((source, jobs))
 }
 
-/// Returns how many of the first jobs can have their files loaded together.
-fn count_within_memory(host: &Host, jobs: &[LeasedJob]) -> usize {
+/// Returns how many of the first `jobs` have files that together fit in [`CONTENT_BYTES_MAX`]. The first job always
+/// counts.
+fn count_within_memory(host: &TaskSender, jobs: &[LeasedJob]) -> usize {
     let mut bytes: u64 = 0;
     let exceeds = |job: &LeasedJob| {
         bytes = bytes.saturating_add(host.size_to_load(&job.message).and_then(Result::ok).unwrap_or(0));

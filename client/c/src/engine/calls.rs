@@ -1,4 +1,4 @@
-//! Carries out a call. The short ones are here: rooms, members and requests.
+//! Dispatches the host's calls. The short calls on rooms, members and requests are implemented here.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -11,13 +11,13 @@ use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_client::testing::Sandbox;
 use unibus_client::{Error, RoomSettings, Unibus, internal};
 
-use super::consumers::{Listing, Selection};
+use super::consumers::{DeadLetterListing, DeadLetterSelection};
 use super::destination::id_of;
-use super::reply::{Described, Frame};
+use super::reply::{Frame, MessageInfo};
 use super::request::{Call, PinnedCall, Trace, message};
 use super::{Context, batches, connection, files, handlers, invalid, subscribing, wait};
 
-/// Returns the last result of a call.
+/// Runs a call to its end, and returns its final result.
 pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Frame, Error> {
     let PinnedCall { call, pinned, traceparent, tracestate } = call;
     let trace = Trace { traceparent, tracestate };
@@ -48,7 +48,7 @@ pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Fram
             shared.is_draining.send_replace(true);
             let timeout = Duration::from_millis(timeout_ms);
             let begun = Instant::now();
-            let flushed = shared.closing.get_or_init(|| shared.lanes.clone().close(timeout).boxed().shared());
+            let flushed = shared.closing.get_or_init(|| shared.publish_queues.clone().close(timeout).boxed().shared());
             let flushed = flushed.clone().await;
             // The next holder of a lock is to find the messages of this one.
             shared.locks.close(timeout.saturating_sub(begun.elapsed())).await;
@@ -97,7 +97,7 @@ pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Fram
             let reply =
                 internal::request_if(bus?, &to.room, check, question, Duration::from_millis(timeout_ms)).await?;
             let encrypted = is_encrypted.into_inner();
-            let value = json!({ "message": Described::of(&reply.message, encrypted, None), "failed": reply.failed });
+            let value = json!({ "message": MessageInfo::of(&reply.message, encrypted, None), "failed": reply.failed });
             return Ok(Frame::of(&value).with_body(reply.message.body));
         }
         Call::Subscribe { filter, start, after, until_end } => {
@@ -116,14 +116,14 @@ pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Fram
         }
         Call::EnsureConsumer(setup) => setup.ensure(bus?).await.map(|()| json!({}))?,
         Call::Backlog(consumer) => consumer.backlog(bus?).await?,
-        Call::DeadLetters(Listing { consumer, content_max }) => {
+        Call::DeadLetters(DeadLetterListing { consumer, content_max }) => {
             return consumer.dead_letters(bus?, content_max, context).await;
         }
-        Call::RetryDead(Selection { consumer, sequences }) => {
+        Call::RetryDead(DeadLetterSelection { consumer, sequences }) => {
             let (bus, name) = consumer.resolve(bus?)?;
             json!({ "count": bus.retry_dead(&consumer.filter, name, sequences.as_deref()).await? })
         }
-        Call::DropDead(Selection { consumer, sequences }) => {
+        Call::DropDead(DeadLetterSelection { consumer, sequences }) => {
             let (bus, name) = consumer.resolve(bus?)?;
             json!({ "count": bus.drop_dead(&consumer.filter, name, sequences.as_deref()).await? })
         }

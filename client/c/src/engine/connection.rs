@@ -1,4 +1,4 @@
-//! Connecting, and the calls with which a host watches the connection.
+//! The `connect` call, and the calls with which the host program monitors the connection.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -14,19 +14,21 @@ use unibus_client::{ConnectionEvent, Credentials, Environment, Error, ErrorCode,
 use super::reply::{Frame, Replies, describe_error};
 use super::{Context, Shared, closed, invalid, locked};
 
-/// The fields of `connect`.
+/// The arguments of the `connect` call.
 #[derive(Deserialize)]
 pub struct Connect {
     profile: Option<String>,
-    /// The text of a bundle.
+    /// The text of a credential bundle.
     credentials: Option<String>,
-    /// The variables of a host that keeps a copy of the process's environment.
+    /// Environment variables to use instead of those of the process, for a host program that keeps its own copy of
+    /// them.
     environment: Option<BTreeMap<String, String>>,
     timeout_ms: Option<u64>,
     lazy: Option<bool>,
 }
 
-/// The events since `connect` that the host has not got, and the call through which it gets them.
+/// The connection events that the host has not received yet, and the running `events` call through which it receives
+/// them.
 #[derive(Default)]
 pub struct Events {
     queue: Option<mpsc::Receiver<ConnectionEvent>>,
@@ -63,7 +65,8 @@ pub async fn connect(shared: &Shared, fields: Connect) -> Result<Value, Error> {
     Ok(json!({ "user": bus.identity().handle.as_str() }))
 }
 
-/// Waits for the cluster. The host gets the event of the connection first, so that its copy of the state is current.
+/// Waits until the client is connected. Pending connection events are sent to the host first, so that its copy of the
+/// connection state is current.
 pub async fn wait(shared: &Shared) -> Result<(), Error> {
     let connected = shared.bus()?.wait_connected().await;
     if let Events { queue: Some(queue), host: Some(host) } = &mut *locked(&shared.events) {
@@ -74,12 +77,12 @@ pub async fn wait(shared: &Shared) -> Result<(), Error> {
     connected
 }
 
-/// Waits for the cluster if the host has chosen to start without it.
+/// Waits until the client is connected, if the host called `connect` with `lazy`. Otherwise returns at once.
 pub async fn wait_if_lazy(shared: &Shared) -> Result<(), Error> {
     if shared.is_lazy.load(Ordering::Relaxed) { wait(shared).await } else { Ok(()) }
 }
 
-/// Queues the connection's events until the call is cancelled.
+/// Runs the `events` call: sends connection events to the host until the call is cancelled.
 pub async fn events(Context { shared, replies, .. }: Context) -> Result<Frame, Error> {
     locked(&shared.events).host = Some(replies.clone());
     let forward = poll_fn(|context| {
@@ -105,7 +108,8 @@ fn event_frame(event: &ConnectionEvent) -> Frame {
     Frame::of(&json!({ "event": described }))
 }
 
-/// Checks the cluster. An outage is a result, and no failure of the call.
+/// Checks the cluster's health, and returns the result as JSON. An outage is reported in the result, and does not fail
+/// the call.
 pub async fn health(bus: &Unibus, timeout: Duration) -> Value {
     let begun = Instant::now();
     let error = bus.health(timeout).await.err();
@@ -113,7 +117,7 @@ pub async fn health(bus: &Unibus, timeout: Duration) -> Value {
     json!({ "ok": error.is_none(), "latency_ms": latency_ms, "error": error.as_ref().map(describe_error) })
 }
 
-/// Describes the counters.
+/// Returns the client's connection state and counters as JSON.
 pub fn stats(bus: &Unibus) -> Value {
     let stats = bus.stats();
     json!({

@@ -1,4 +1,4 @@
-//! The consumer that a host means, its creation, its backlog and its dead letters.
+//! The calls on consumers: creating one, counting its backlog and listing its dead letters.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use unibus_client::proto::id::RoomId;
 use unibus_client::proto::v1::{ConsumerSettings, Rate};
 use unibus_client::{ConsumerSetup, DeadLetter, Error, ErrorCode, Unibus, Worker};
 
-use super::handlers::Host;
-use super::reply::{Described, Frame};
+use super::handlers::TaskSender;
+use super::reply::{Frame, MessageInfo};
 use super::request::Position;
-use super::subscribing::Flow;
+use super::subscribing::FlowControl;
 use super::{Context, invalid};
 
-/// The name of a consumer, with its rooms and its user.
+/// Identifies a consumer in a call: the filter of its rooms, its name and optionally its owner.
 #[derive(Clone, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Consumer {
     pub filter: String,
@@ -22,9 +22,9 @@ pub struct Consumer {
     owner: Option<String>,
 }
 
-/// A consumer with its settings, and the time for which a worker keeps a job.
+/// A consumer, the settings with which it is created, and the time limit for processing one of its jobs.
 #[derive(Clone, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Setup {
+pub struct ConsumerSpec {
     #[serde(flatten)]
     consumer: Consumer,
     start: Position,
@@ -36,24 +36,25 @@ pub struct Setup {
     pub timeout_ms: Option<u64>,
 }
 
-/// Some dead letters of a consumer, or all of them.
+/// The arguments of `retry_dead` and `drop_dead`: a consumer, and the sequences of some dead letters or `None` for all.
 #[derive(Deserialize)]
-pub struct Selection {
+pub struct DeadLetterSelection {
     #[serde(flatten)]
     pub consumer: Consumer,
     pub sequences: Option<Vec<u64>>,
 }
 
-/// The fields of `dead_letters`.
+/// The arguments of the `dead_letters` call.
 #[derive(Deserialize)]
-pub struct Listing {
+pub struct DeadLetterListing {
     #[serde(flatten)]
     pub consumer: Consumer,
     pub content_max: Option<u64>,
 }
 
 impl Consumer {
-    /// Returns the bus that names the owner's consumers, and the name without its owner.
+    /// Returns a bus whose consumer calls apply to the owner's consumers, and the consumer's name without an `OWNER/`
+    /// prefix.
     pub fn resolve(&self, bus: &Unibus) -> Result<(Unibus, &str), Error> {
         let (owner, name) = match (&self.owner, self.consumer.split_once('/')) {
             (Some(owner), _) => (owner.as_str(), self.consumer.as_str()),
@@ -64,7 +65,7 @@ impl Consumer {
         Ok((bus.with_consumers_of(owner), name))
     }
 
-    /// Counts the unfinished jobs.
+    /// Returns the consumer's numbers of undelivered, running, waiting and dead jobs as JSON.
     pub async fn backlog(&self, bus: &Unibus) -> Result<Value, Error> {
         let (bus, name) = self.resolve(bus)?;
         let found = bus.backlog(&self.filter, name).await?;
@@ -73,11 +74,12 @@ impl Consumer {
         )
     }
 
-    /// Queues the dead letters with their messages, whose files are loaded as those of jobs are.
+    /// Sends the consumer's dead letters to the host, each with its message. Files are loaded in the same way as for
+    /// jobs.
     pub async fn dead_letters(&self, bus: &Unibus, content_max: Option<u64>, context: Context) -> Result<Frame, Error> {
         let (bus, name) = self.resolve(bus)?;
-        let host = Host::new(context.shared.clone(), context.replies.clone(), content_max);
-        let mut flow = Flow::new(context);
+        let host = TaskSender::new(context.shared.clone(), context.replies.clone(), content_max);
+        let mut flow = FlowControl::new(context);
         for mut letters in bus.dead_letters_of(&self.filter, name).await? {
             for dead in letters.list().await? {
                 let letter = match Box::pin(letters.read(dead.sequence)).await {
@@ -96,7 +98,7 @@ impl Consumer {
                         let encrypted = host.shared.is_encrypted(message.room_id).await;
                         let is_readable = refusal.is_none();
                         let unreadable = refusal.map(|refusal| Error::unreadable(&message, refusal));
-                        let described = Described::of(&message, encrypted, unreadable);
+                        let described = MessageInfo::of(&message, encrypted, unreadable);
                         let item = json!({ "dead": dead, "message": described });
                         if is_readable { host.with_content(item, &message).await } else { Frame::of(&item) }
                     }
@@ -109,7 +111,7 @@ impl Consumer {
     }
 }
 
-impl Setup {
+impl ConsumerSpec {
     /// Creates the consumer unless it exists.
     pub async fn ensure(&self, bus: &Unibus) -> Result<(), Error> {
         let (bus, name) = self.consumer.resolve(bus)?;

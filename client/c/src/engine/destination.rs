@@ -1,11 +1,12 @@
-//! The room that a host means. A subject alone is not enough: after a removal, any user may create it again.
+//! Identifies the room that a call is meant for. A subject alone is not enough, because any user may create a new room
+//! with that subject after the room is removed.
 
 use serde::Deserialize;
 use unibus_client::proto::id::RoomId;
 use unibus_client::proto::v1::Room;
 use unibus_client::{Error, ErrorCode, Unibus};
 
-/// A room as the host has seen it.
+/// The room that a call is meant for: its subject, and the id and encryption that the host last saw.
 #[derive(Clone, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Destination {
     pub room: String,
@@ -14,18 +15,18 @@ pub struct Destination {
     encrypted: bool,
 }
 
-/// The id of a room as the host sees it.
+/// Returns a room's id in the text form that the host gets.
 pub fn id_of(room: &Room) -> String {
     RoomId::from_bytes(&room.room_id).map(|id| id.to_string()).unwrap_or_default()
 }
 
 impl Destination {
-    /// Refuses a room that has replaced the one which the host has seen.
+    /// Fails with `RoomClosed` if `found` is not the expected room, but a later room with the same subject.
     pub fn check(&self, found: &Room) -> Result<(), Error> {
         self.check_identity(&id_of(found), found.policy.is_some_and(|policy| policy.encrypt))
     }
 
-    /// Like [`check`](Self::check), for a room of which only these facts are known.
+    /// Like [`check`](Self::check), given only the found room's id and whether it is encrypted.
     pub fn check_identity(&self, room_id: &str, is_encrypted: bool) -> Result<(), Error> {
         let is_other = self.room_id.as_ref().is_some_and(|id| id != room_id);
         let successor = match self.encrypted && !is_encrypted {
@@ -41,7 +42,7 @@ impl Destination {
         Err(Error::new(ErrorCode::RoomClosed, message))
     }
 
-    /// Looks the subject up, and returns the room's id unless another room has replaced it.
+    /// Looks up the room by its subject, and returns its id. Fails if another room has replaced it.
     pub async fn find(&self, bus: &Unibus) -> Result<RoomId, Error> {
         let found = bus.room(&self.room).await?;
         self.check(&found)?;

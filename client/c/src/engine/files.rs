@@ -1,4 +1,4 @@
-//! Uploads and downloads, piece by piece.
+//! The calls that upload and download files, in pieces.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -8,10 +8,10 @@ use unibus_client::{Error, MessageId, Unibus};
 use super::destination::Destination;
 use super::reply::Frame;
 use super::request::{Headers, Input, Trace, message};
-use super::subscribing::Flow;
+use super::subscribing::FlowControl;
 use super::{Context, invalid};
 
-/// The fields of `put_file`.
+/// The arguments of the `put_file` call.
 #[derive(Deserialize)]
 pub struct PutFile {
     to: Destination,
@@ -21,7 +21,8 @@ pub struct PutFile {
     headers: Option<Headers>,
 }
 
-/// Stores the pieces that the host writes. Each `ready` asks for the next one.
+/// Runs the `put_file` call: uploads the pieces that the host writes. Each `ready` item asks the host for the next
+/// piece.
 pub async fn put(bus: &Unibus, file: PutFile, trace: &Trace, mut context: Context) -> Result<Frame, Error> {
     let PutFile { to, name, size, id, headers } = file;
     let publisher = bus.publisher(&to.room).await?;
@@ -53,12 +54,13 @@ pub async fn put(bus: &Unibus, file: PutFile, trace: &Trace, mut context: Contex
     Ok(Frame::of(&json!({ "sequence": file.sequence.0, "size": size, "duplicate": is_duplicate })))
 }
 
-/// Queues the pieces of a file. They are verified only when the call is done.
+/// Runs the `get_file` call: sends a file to the host in pieces. The content is verified only once the call has
+/// succeeded.
 pub async fn get(bus: &Unibus, room: &str, sequence: u64, context: Context) -> Result<Frame, Error> {
     let mut file = bus.get_file(room, sequence).await?;
     let about = json!({ "name": file.name(), "size": file.size() });
     context.replies.item(Frame::of(&json!({ "ready": true, "file": about })));
-    let mut flow = Flow::new(context);
+    let mut flow = FlowControl::new(context);
     while let Some(piece) = file.next().await? {
         flow.send(Frame::empty().with_body(piece)).await;
     }

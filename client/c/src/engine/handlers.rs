@@ -1,4 +1,5 @@
-//! Workers and services whose handlers run in the host. Each job or request is a task, which the host settles.
+//! Workers and services whose handlers run in the host program. Each job or request becomes a numbered task, and the
+//! host reports its result with `settle`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,29 +15,30 @@ use unibus_client::proto::limits::DELAY_MS_MAX;
 use unibus_client::{Error, ErrorCode, Job, JobError, Message, Notice, Position, Received, Unibus, WorkerEvent};
 
 use super::destination::Destination;
-use super::reply::{Described, Frame, Replies, describe_error};
+use super::reply::{Frame, MessageInfo, Replies, describe_error};
 use super::request::{Headers, Input, Outcome, Settle, Work, message};
 use super::{Context, Shared, connection, invalid, locked};
 
 /// The header in which the gate names the origin of a message.
 const GATE_HEADER: &str = "unibus-gate";
-/// The size of the largest hook that the gate accepts.
+/// Size of the largest webhook body that the gate accepts.
 const HOOK_BYTES_MAX: u64 = 25 << 20;
 
-/// The tasks of an engine that the host has not settled.
+/// An engine's table of the jobs and requests whose handlers are running in the host, by task number.
 #[derive(Default)]
-pub struct Handlers {
+pub struct OpenTasks {
     last: AtomicU64,
     open: Mutex<BTreeMap<u64, oneshot::Sender<(Settle, Bytes)>>>,
 }
 
-impl Handlers {
+impl OpenTasks {
     /// Returns a number that no other task of the engine has.
     pub fn next_task(&self) -> u64 {
         self.last.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Passes on the result of a task. That of an abandoned task is ignored.
+    /// Passes the host's result of a task to the worker or service that waits for it. The result of an abandoned task
+    /// is ignored.
     pub fn settle(&self, settle: Settle, body: Bytes) {
         if let Some(waiting) = locked(&self.open).remove(&settle.task) {
             drop(waiting.send((settle, body)));
@@ -44,18 +46,19 @@ impl Handlers {
     }
 }
 
-/// Hands the tasks of one call to the host.
+/// Sends the jobs or requests of one call to the host program as tasks, and loads their files.
 #[derive(Clone)]
-pub(super) struct Host {
+pub(super) struct TaskSender {
     pub shared: Arc<Shared>,
     pub replies: Replies,
     content_max: Option<u64>,
 }
 
-/// Tells the host when nobody waits for a task any more.
-struct Awaited<'a>(&'a Host, u64);
+/// A guard for a task that is being awaited. If it is dropped before the host has settled the task, it tells the host
+/// that the task is abandoned.
+struct AbandonGuard<'a>(&'a TaskSender, u64);
 
-impl Drop for Awaited<'_> {
+impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
         let Self(host, task) = self;
         if locked(&host.shared.handlers.open).remove(task).is_some() {
@@ -64,13 +67,15 @@ impl Drop for Awaited<'_> {
     }
 }
 
-impl Host {
-    /// Creates it for a call whose jobs get the content of files up to `content_max`, or else that of hooks.
+impl TaskSender {
+    /// Creates the sender for one call. Files of up to `content_max` bytes are loaded as message bodies. Without that
+    /// limit, only files from the gate's webhooks are loaded.
     pub fn new(shared: Arc<Shared>, replies: Replies, content_max: Option<u64>) -> Self {
         Self { shared, replies, content_max }
     }
 
-    /// Returns the size of a message's file if the host expects it as the body, or an error if it exceeds the limit.
+    /// Returns the size of the message's file if the file is to be loaded as the body, or an error if it exceeds the
+    /// limit. Returns `None` if there is no file to load.
     pub fn size_to_load(&self, message: &Received) -> Option<Result<u64, Error>> {
         let size = message.blob()?.size;
         let is_hook = message.header(GATE_HEADER).is_some_and(|via| via.starts_with("hook/"));
@@ -85,15 +90,16 @@ impl Host {
         ))))
     }
 
-    /// Returns the item of a task.
+    /// Builds the frame that passes a job or request to the host as the task with the number `task`.
     pub async fn describe(&self, task: u64, message: &Received, deliveries: u32, position: Option<Position>) -> Frame {
         let encrypted = self.shared.is_encrypted(message.room_id).await;
-        let described = Described::of(message, encrypted, None).at(position);
+        let described = MessageInfo::of(message, encrypted, None).at(position);
         let item = json!({ "task": task, "message": described, "deliveries": deliveries });
         self.with_content(item, message).await
     }
 
-    /// Gives an item the body of its message, or the content of the message's file.
+    /// Builds a frame from the JSON `item`. Its body is the body of `message` or, if the message is a file to load, the
+    /// file's content.
     pub async fn with_content(&self, mut item: Value, message: &Received) -> Frame {
         let Some((size, bus)) = self.size_to_load(message).zip(self.shared.bus.get()) else {
             return Frame::of(&item).with_body_of(message);
@@ -118,7 +124,7 @@ impl Host {
 
         let (sender, settled) = oneshot::channel();
         locked(&handlers.open).insert(task, sender);
-        let _awaited = Awaited(&self, task);
+        let _awaited = AbandonGuard(&self, task);
         self.replies.item(item);
         settled.await.expect("the sender is kept until it sends")
     }
@@ -147,7 +153,7 @@ impl Host {
 }
 
 /// Resolves when the host asks the call to drain, or closes the engine.
-async fn draining(mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>, mut closing: watch::Receiver<bool>) {
+async fn wait_for_drain(mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>, mut closing: watch::Receiver<bool>) {
     let asked = async { while !matches!(inputs.recv().await, Some((Input::Drain, _)) | None) {} };
     tokio::select! {
         () = asked => {}
@@ -155,8 +161,9 @@ async fn draining(mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>, mut closi
     }
 }
 
-/// Keeps a call that `close` has drained from reporting success. The host ends it with all other calls.
-async fn unless_closing(closing: watch::Receiver<bool>) {
+/// Never returns if the engine is closing, so that a call drained by `close` does not report success. The host then
+/// ends that call together with all others.
+async fn block_if_closing(closing: watch::Receiver<bool>) {
     if *closing.borrow() {
         std::future::pending::<()>().await;
     }
@@ -174,7 +181,8 @@ pub fn warn_of_notice(replies: &Replies, notice: Notice) {
     replies.item(Frame::of(&json!({ "warning": warning })));
 }
 
-/// Runs a worker until it is drained.
+/// Runs the `work` call: a worker whose handler is in the host. It ends when it is drained or, with `until_empty`, when
+/// no job is left.
 pub async fn work(
     bus: &Unibus,
     work: Work,
@@ -182,12 +190,12 @@ pub async fn work(
     Context { shared, replies, inputs }: Context,
 ) -> Result<Frame, Error> {
     let closing = shared.is_draining.subscribe();
-    let mut drained = Box::pin(draining(inputs, closing.clone()));
+    let mut drained = Box::pin(wait_for_drain(inputs, closing.clone()));
     tokio::select! {
         biased;
         connected = connection::wait_if_lazy(&shared) => connected?,
         () = &mut drained => {
-            unless_closing(closing).await;
+            block_if_closing(closing).await;
             replies.ready();
             return Ok(Frame::empty());
         }
@@ -202,7 +210,7 @@ pub async fn work(
     if work.until_empty {
         worker = worker.until_done();
     }
-    let host = Host::new(shared, replies.clone(), work.content_max);
+    let host = TaskSender::new(shared, replies.clone(), work.content_max);
     let recorded = Arc::new(AtomicU64::new(0));
     let counter = recorded.clone();
     let worker = worker.on_event(move |event| match event {
@@ -220,13 +228,14 @@ pub async fn work(
         host.clone().work_on(job)
     };
     let ended = worker.run(handler).await;
-    ended.map_err(|error| with_unrecorded(error, begun.saturating_sub(recorded.load(Ordering::Relaxed))))?;
-    unless_closing(closing).await;
+    ended.map_err(|error| note_unconfirmed_jobs(error, begun.saturating_sub(recorded.load(Ordering::Relaxed))))?;
+    block_if_closing(closing).await;
     Ok(Frame::empty())
 }
 
-/// Adds to the error of a worker in an outage that the nodes lack the results of handlers that have run.
-fn with_unrecorded(error: Error, jobs: u64) -> Error {
+/// Turns a worker's transient error into an unknown outcome if `jobs` handlers have run without the nodes confirming
+/// their results. Other errors are returned unchanged.
+fn note_unconfirmed_jobs(error: Error, jobs: u64) -> Error {
     if jobs == 0 || !error.is_transient() {
         return error;
     }
@@ -238,7 +247,7 @@ fn with_unrecorded(error: Error, jobs: u64) -> Error {
     Error::new(ErrorCode::OutcomeUnknown, message)
 }
 
-/// Answers requests until the service is drained.
+/// Runs the `serve` call: passes requests to the host and sends its replies, until the service is drained.
 pub async fn serve(
     bus: &Unibus,
     to: &Destination,
@@ -252,7 +261,7 @@ pub async fn serve(
     replies.ready();
 
     let closing = shared.is_draining.subscribe();
-    let host = Host::new(shared, replies.clone(), Some(0));
+    let host = TaskSender::new(shared, replies.clone(), Some(0));
     let service = service.on_unreadable(move |_, error| warn(&replies, &error));
     let answer = |request: unibus_client::Request| {
         let settled = tokio::time::timeout(timeout, host.clone().handle(request.message, 1, None));
@@ -264,12 +273,13 @@ pub async fn serve(
             }
         }
     };
-    service.run_until(draining(inputs, closing.clone()), answer).await?;
-    unless_closing(closing).await;
+    service.run_until(wait_for_drain(inputs, closing.clone()), answer).await?;
+    block_if_closing(closing).await;
     Ok(Frame::empty())
 }
 
-/// The answer of a handler. One that passes on the headers of a failed reply fails too.
+/// Builds the reply message from a handler's headers and body. If the handler passes on the headers of a failed reply,
+/// this reply is marked as failed too.
 fn reply(headers: Headers, body: Bytes) -> Message {
     let has_failed = headers.iter().any(|(name, _)| name == FAILED);
     let answer = message(headers, body);

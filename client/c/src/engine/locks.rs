@@ -1,4 +1,5 @@
-//! Holds a lock for the host. The call lasts as long as the lock, so that no lock is renewed without a call to end.
+//! Holds a lock for the host program. The call keeps running while the lock is held, so the host can always stop the
+//! renewal by cancelling that call.
 
 use std::time::Duration;
 
@@ -10,56 +11,61 @@ use unibus_client::state::{Acquire, StateError};
 
 use super::reply::{Frame, describe_state_error};
 use super::request::Input;
-use super::{Context, closed, unpanicked};
+use super::{Context, catch_panic, closed};
 
-/// Time after which a lost lock has expired. Dropping it earlier could release it while the host is still stopping.
-const LINGER: Duration = Duration::from_secs(2);
+/// Time for which a lost lock is kept, after which it has expired. Dropping it earlier could release it while the host
+/// is still stopping its work.
+const LOST_LOCK_GRACE: Duration = Duration::from_secs(2);
 
-/// Becomes true when the engine closes. Each call that holds or awaits a lock or a batch has a receiver until it has
-/// released that and queued its last result.
+/// Signals that the engine is closing, and lets `close` wait for the calls that hold or await a lock or a batch of
+/// jobs. Each such call keeps a receiver until it has released what it holds and queued its final result.
 #[derive(Default)]
-pub struct Locks(watch::Sender<bool>);
+pub struct CloseSignal(watch::Sender<bool>);
 
-impl Locks {
-    /// Returns a receiver for whose end [`close`](Self::close) waits.
+impl CloseSignal {
+    /// Returns a receiver that becomes true when the engine closes. [`close`](Self::close) waits until it is dropped.
     pub fn subscribe(&self) -> watch::Receiver<bool> {
         self.0.subscribe()
     }
 
-    /// Ends all waits for locks, and releases the held ones. Those that are left after `timeout` expire.
+    /// Ends all waits for locks and batches, and waits up to `timeout` until the held ones are released. Any that
+    /// remain are left to expire.
     pub async fn close(&self, timeout: Duration) {
         self.0.send_replace(true);
         drop(tokio::time::timeout(timeout, self.0.closed()).await);
     }
 }
 
-/// The reason why the host no longer has use for a lock.
+/// The reason why a call must give up its lock or its batch of jobs.
 #[derive(Clone, Copy)]
-pub enum End {
+pub enum EndReason {
     /// The host has released the lock, or cancelled the call.
     Released,
     Closed,
 }
 
-/// Resolves when the host releases or cancels a call, or closes the engine.
-pub async fn end(mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>, mut closing: watch::Receiver<bool>) -> End {
+/// Waits until the host releases or cancels the call, or closes the engine, and returns which of these happened.
+pub async fn wait_for_end(
+    mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>,
+    mut closing: watch::Receiver<bool>,
+) -> EndReason {
     let released = async { while !matches!(inputs.recv().await, Some((Input::Release, _)) | None) {} };
     tokio::select! {
-        () = released => End::Released,
-        _ = closing.wait_for(|is_closing| *is_closing) => End::Closed,
+        () = released => EndReason::Released,
+        _ = closing.wait_for(|is_closing| *is_closing) => EndReason::Closed,
     }
 }
 
 /// Acquires a lock, and keeps it until the host releases it, cancels the call or closes the engine.
 pub async fn run(acquire: Acquire, context: Context) -> Result<Frame, StateError> {
     // Cancelling aborts the task of the call, but the release must go on, and a later `close` must wait for it.
-    let holding = tokio::spawn(unpanicked(Box::pin(hold(acquire, context))));
+    let holding = tokio::spawn(catch_panic(Box::pin(hold_lock(acquire, context))));
     holding.await.unwrap_or_else(|_| Err(closed().into()))
 }
 
-async fn hold(acquire: Acquire, Context { shared, replies, inputs }: Context) -> Result<Frame, StateError> {
+async fn hold_lock(acquire: Acquire, Context { shared, replies, inputs }: Context) -> Result<Frame, StateError> {
     let closing = shared.locks.subscribe();
-    let end = end(inputs, closing.clone()).shared();
+    let end = wait_for_end(inputs, closing.clone()).shared();
     // A request that is under way may be granted, even because this very close has released the lock of another call.
     let lock = Box::pin(acquire.until(end.clone().map(drop))).await?.ok_or_else(closed)?;
     if end.clone().now_or_never().is_some() {
@@ -76,14 +82,14 @@ async fn hold(acquire: Acquire, Context { shared, replies, inputs }: Context) ->
         ended = end.clone() => Some(ended),
     };
     match ended {
-        Some(End::Released) => return lock.release().await.map(|()| Frame::empty()),
-        Some(End::Closed) => {
+        Some(EndReason::Released) => return lock.release().await.map(|()| Frame::empty()),
+        Some(EndReason::Closed) => {
             report_loss();
             drop(lock.release().await);
         }
         None => {
             report_loss();
-            drop(tokio::time::timeout(LINGER, end).await);
+            drop(tokio::time::timeout(LOST_LOCK_GRACE, end).await);
         }
     }
     Err(lost)

@@ -1,5 +1,6 @@
-//! Runs the calls of one connection on threads of its own. It never calls into its host: results wait in a queue, which
-//! the host empties. `docs/internals/bindings.md` specifies the calls and their results.
+//! The engine runs the calls of one connection on its own threads. It never calls into the host, which is the program
+//! that has loaded this library. Instead, results wait in a queue that the host empties. `docs/internals/bindings.md`
+//! specifies the calls and their results.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the host is not simulated")]
 
 mod batches;
@@ -35,22 +36,24 @@ use unibus_client::state::StateError;
 use unibus_client::{Error, ErrorCode, Unibus, in_trace};
 
 use batches::Batches;
-use handlers::Handlers;
-use locks::Locks;
-pub use outbox::{Outbox, Taken};
-use publishing::Lanes;
+use handlers::OpenTasks;
+use locks::CloseSignal;
+pub use outbox::{Outbox, TakeResult};
+use publishing::PublishQueues;
 use reply::{Frame, Replies};
 use request::{Call, Input, Request};
-use state::States;
+use state::RoomStateCache;
 
-/// The version of the functions, calls and results. A host refuses a library of another version.
+/// Version of the library's interface: its functions, calls and results. A host program refuses a library with another
+/// version.
 pub const ABI_VERSION: u32 = 1;
-/// A server may fork dozens of workers, and one host thread cannot keep more of these busy.
+/// Maximum number of an engine's worker threads. A server may fork dozens of processes, and one thread of the host
+/// program cannot keep more threads busy.
 const THREADS_MAX: usize = 4;
 
-/// One connection with its threads.
+/// One connection to a cluster, with the threads that run the host program's calls.
 pub struct Engine {
-    /// `None` once the engine is stopped.
+    /// The tokio runtime that runs the calls; `None` once the engine is stopped.
     runtime: Mutex<Option<Runtime>>,
     spawner: Handle,
     shared: Arc<Shared>,
@@ -65,32 +68,32 @@ struct Shared {
     is_closed: AtomicBool,
     /// Becomes true when `close` begins. Workers and services then take no more tasks.
     is_draining: watch::Sender<bool>,
-    running: Mutex<BTreeMap<u64, Running>>,
-    lanes: Lanes,
-    /// The wait of the first `close`, whose result every later one shares.
+    running: Mutex<BTreeMap<u64, RunningCall>>,
+    publish_queues: PublishQueues,
+    /// The first `close` call's wait for pending publishes. Every later `close` shares its result.
     closing: OnceLock<future::Shared<BoxFuture<'static, Result<(), Error>>>>,
-    handlers: Handlers,
+    handlers: OpenTasks,
     batches: Batches,
-    states: States,
-    locks: Locks,
-    /// Whether each room from which a message has come is encrypted.
+    states: RoomStateCache,
+    locks: CloseSignal,
+    /// A cache of whether each room is encrypted, for the rooms from which messages have been received.
     encrypted: Mutex<BTreeMap<RoomId, bool>>,
 }
 
-/// A call that has a task of its own.
-struct Running {
+/// The handles of a running call: one to abort its task, and one to send it input from the host.
+struct RunningCall {
     task: AbortHandle,
     inputs: mpsc::UnboundedSender<(Input, Bytes)>,
 }
 
-/// The means of a running call.
+/// The context of a running call: the engine's state, the queue for its results, and its input from the host.
 struct Context {
     shared: Arc<Shared>,
     replies: Replies,
     inputs: mpsc::UnboundedReceiver<(Input, Bytes)>,
 }
 
-/// Locks a mutex also after a panic, which ends only the call that it happened in.
+/// Locks a mutex and ignores poisoning, because a panic must end only the call in which it happened.
 pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -103,14 +106,14 @@ fn closed() -> Error {
     invalid("the connection is closed")
 }
 
-/// Awaits work, and turns its panic into an error.
-async fn unpanicked<T, E: From<Error>>(work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+/// Awaits `work`, and turns a panic in it into an `Internal` error.
+async fn catch_panic<T, E: From<Error>>(work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
     let bug = "the unibus library has panicked; report this bug with the text on standard error";
     AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|_| Err(Error::new(ErrorCode::Internal, bug).into()))
 }
 
 impl Engine {
-    /// Starts the threads. Nothing is sent before the call `connect`.
+    /// Starts the engine's threads. Nothing is sent to the cluster before the `connect` call.
     pub fn start(outbox: Outbox) -> io::Result<Self> {
         let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(THREADS_MAX));
         let runtime = Builder::new_multi_thread().worker_threads(threads).thread_name("unibus").enable_all().build()?;
@@ -122,29 +125,29 @@ impl Engine {
             is_closed: AtomicBool::new(false),
             is_draining: watch::Sender::new(false),
             running: Mutex::default(),
-            lanes: Lanes::default(),
+            publish_queues: PublishQueues::default(),
             closing: OnceLock::new(),
-            handlers: Handlers::default(),
+            handlers: OpenTasks::default(),
             batches: Batches::default(),
-            states: States::default(),
-            locks: Locks::default(),
+            states: RoomStateCache::default(),
+            locks: CloseSignal::default(),
             encrypted: Mutex::default(),
         };
         Ok(Self { spawner: runtime.handle().clone(), runtime: Mutex::new(Some(runtime)), shared: Arc::new(shared) })
     }
 
-    /// The queue of results.
+    /// Returns the queue from which the host takes the results of its calls.
     pub fn outbox(&self) -> &Outbox {
         &self.shared.outbox
     }
 
-    /// Begins a call, or gives input to a running one. Never waits.
+    /// Starts the call `id` from a JSON request, or passes input to the running call with that id. Never blocks.
     pub fn submit(&self, id: u64, json: &[u8], body: Bytes) {
         let _in_runtime = self.spawner.enter();
         let replies = Replies::new(self.shared.outbox.clone(), id);
         match Request::parse(json) {
             Ok(Request::Publish(publish)) => match self.shared.bus() {
-                Ok(bus) => self.shared.lanes.publish(bus, publish, body, replies),
+                Ok(bus) => self.shared.publish_queues.publish(bus, publish, body, replies),
                 Err(error) => replies.end(Err(error)),
             },
             Ok(Request::Call(call)) => {
@@ -172,8 +175,8 @@ impl Engine {
         }
     }
 
-    /// Runs a call in a task. With a receiver in `closing`, its last result is queued before that of a `close`, after
-    /// which the host reads no more.
+    /// Runs a call in its own task. If `closing` is given, the call holds it until its final result is queued. That
+    /// result then precedes the result of `close`, after which the host stops reading.
     fn begin<F, E>(
         &self,
         id: u64,
@@ -191,15 +194,15 @@ impl Engine {
         // The task removes its entry, and so must not end before the entry is there.
         let mut running = locked(&self.shared.running);
         let task = tokio::spawn(async move {
-            let ended = unpanicked(in_trace(traceparent.as_deref().unwrap_or_default(), work)).await;
+            let ended = catch_panic(in_trace(traceparent.as_deref().unwrap_or_default(), work)).await;
             locked(&shared.running).remove(&id);
             replies.end(ended);
             drop(closing);
         });
-        running.insert(id, Running { task: task.abort_handle(), inputs: sender });
+        running.insert(id, RunningCall { task: task.abort_handle(), inputs: sender });
     }
 
-    /// Ends a call. Results that it has queued still arrive, and a publish goes on.
+    /// Cancels the call `id`. Results that it has already queued are still delivered, and a publish is not cancelled.
     pub fn cancel(&self, id: u64) {
         if let Some(running) = locked(&self.shared.running).remove(&id) {
             running.task.abort();
@@ -227,8 +230,8 @@ impl Shared {
         bus.ok_or_else(closed)
     }
 
-    /// Returns whether a room is encrypted. One that cannot be looked up counts as encrypted, so that no answer to its
-    /// messages goes out in plaintext.
+    /// Returns whether a room is encrypted. If the lookup fails, the room counts as encrypted, so that no reply to its
+    /// messages is sent in plaintext.
     async fn is_encrypted(&self, room: RoomId) -> bool {
         if let Some(known) = locked(&self.encrypted).get(&room) {
             return *known;

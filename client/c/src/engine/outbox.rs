@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use super::locked;
 
-/// Encoded frames, oldest first. Credit and the host's own calls limit their number.
+/// The queue of encoded result frames that wait for the host program, oldest first. Flow control and the number of the
+/// host's calls limit its length.
 pub struct Outbox {
     queue: Mutex<Queue>,
-    has_news: Condvar,
-    /// A socket that holds one byte while there are frames, and its other end.
-    signal: (UnixStream, UnixStream),
+    frames_ready: Condvar,
+    /// A socket pair, as (reader, writer), with which the host can poll for frames. It holds one byte while the queue
+    /// is not empty.
+    signal_sockets: (UnixStream, UnixStream),
     /// Called when the first frame arrives in an empty queue.
     wake: Box<dyn Fn() + Send + Sync>,
 }
@@ -23,43 +25,44 @@ pub struct Outbox {
 struct Queue {
     frames: VecDeque<Vec<u8>>,
     is_closed: bool,
-    /// Threads that wait for `has_news`. Notifying it is a system call even if there are none.
+    /// Number of threads that wait on the condition variable. It is counted because a notification is a system call
+    /// even if no thread waits.
     waiters: usize,
-    /// The host has asked for the descriptor. Until then, the socket stays empty.
+    /// True once the host has asked for the socket's descriptor. Until then, nothing is written to the socket.
     uses_signal: bool,
 }
 
 /// The result of [`Outbox::take`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Taken {
-    /// Frames of this many bytes in all were passed on. There were none if it is 0.
+pub enum TakeResult {
+    /// The total size in bytes of the frames that were taken; 0 if no frame arrived in time.
     Bytes(usize),
-    /// The next frame is larger than the limit, and has this many bytes.
+    /// Nothing was taken, because the next frame exceeds the limit. The value is that frame's size in bytes.
     TooLarge(usize),
     /// The engine is stopped.
     Closed,
 }
 
 impl Outbox {
-    /// Creates an empty queue. `wake` runs on any thread, and must not wait.
+    /// Creates an empty queue. `wake` is called on any thread when the queue stops being empty, and must not block.
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> io::Result<Self> {
-        let signal = UnixStream::pair()?;
-        signal.0.set_nonblocking(true)?;
-        Ok(Self { queue: Mutex::default(), has_news: Condvar::new(), signal, wake: Box::new(wake) })
+        let signal_sockets = UnixStream::pair()?;
+        signal_sockets.0.set_nonblocking(true)?;
+        Ok(Self { queue: Mutex::default(), frames_ready: Condvar::new(), signal_sockets, wake: Box::new(wake) })
     }
 
-    /// A descriptor that is readable while there are frames.
+    /// Returns a file descriptor that is readable while the queue has frames.
     pub fn descriptor(&self) -> RawFd {
         let mut queue = locked(&self.queue);
         if !std::mem::replace(&mut queue.uses_signal, true) && !queue.frames.is_empty() {
             self.raise_signal();
         }
-        self.signal.0.as_raw_fd()
+        self.signal_sockets.0.as_raw_fd()
     }
 
     fn raise_signal(&self) {
         // The socket is empty, so the byte fits.
-        drop((&self.signal.1).write(&[0]));
+        drop((&self.signal_sockets.1).write(&[0]));
     }
 
     pub(super) fn push(&self, frame: Vec<u8>) {
@@ -79,20 +82,20 @@ impl Outbox {
         if queue.waiters > 0 {
             // A woken thread needs the lock at once.
             drop(queue);
-            self.has_news.notify_all();
+            self.frames_ready.notify_all();
         }
     }
 
-    /// Waits up to `wait` for a frame, and passes on as many as have at most `bytes_max` together.
-    pub fn take(&self, bytes_max: usize, wait: Duration, mut pass: impl FnMut(&[u8])) -> Taken {
+    /// Waits up to `wait` for a frame. Then removes as many frames as fit in `bytes_max`, and calls `pass` with each.
+    pub fn take(&self, bytes_max: usize, wait: Duration, mut pass: impl FnMut(&[u8])) -> TakeResult {
         let is_idle = |queue: &mut Queue| queue.frames.is_empty() && !queue.is_closed;
         let mut queue = locked(&self.queue);
         queue.waiters += 1;
-        let waited = self.has_news.wait_timeout_while(queue, wait, is_idle);
+        let waited = self.frames_ready.wait_timeout_while(queue, wait, is_idle);
         let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
         queue.waiters -= 1;
         if queue.is_closed {
-            return Taken::Closed;
+            return TakeResult::Closed;
         }
 
         let mut bytes = 0;
@@ -101,19 +104,19 @@ impl Outbox {
             pass(&frame);
         }
         match queue.frames.front() {
-            Some(frame) if bytes == 0 => return Taken::TooLarge(frame.len()),
-            None if bytes > 0 && queue.uses_signal => drop((&self.signal.0).read(&mut [0])),
+            Some(frame) if bytes == 0 => return TakeResult::TooLarge(frame.len()),
+            None if bytes > 0 && queue.uses_signal => drop((&self.signal_sockets.0).read(&mut [0])),
             _ => {}
         }
-        Taken::Bytes(bytes)
+        TakeResult::Bytes(bytes)
     }
 
-    /// Drops all frames, and ends every wait.
+    /// Discards all frames, and wakes every thread that waits in [`take`](Self::take).
     pub(super) fn close(&self) {
         let mut queue = locked(&self.queue);
         queue.frames = VecDeque::new();
         queue.is_closed = true;
-        self.has_news.notify_all();
+        self.frames_ready.notify_all();
     }
 }
 
@@ -122,9 +125,9 @@ mod tests {
     use super::*;
 
     fn is_readable(outbox: &Outbox) -> bool {
-        let had_byte = (&outbox.signal.0).read(&mut [0]).is_ok();
+        let had_byte = (&outbox.signal_sockets.0).read(&mut [0]).is_ok();
         if had_byte {
-            (&outbox.signal.1).write_all(&[0]).unwrap();
+            (&outbox.signal_sockets.1).write_all(&[0]).unwrap();
         }
         had_byte
     }
@@ -134,14 +137,14 @@ mod tests {
         let outbox = Outbox::new(|| {}).unwrap();
         outbox.descriptor();
         let take = |bytes_max| outbox.take(bytes_max, Duration::ZERO, |_| {});
-        assert_eq!((take(9), is_readable(&outbox)), (Taken::Bytes(0), false));
+        assert_eq!((take(9), is_readable(&outbox)), (TakeResult::Bytes(0), false));
 
         outbox.push(vec![1; 4]);
         outbox.push(vec![2; 6]);
 
-        assert_eq!((take(9), is_readable(&outbox)), (Taken::Bytes(4), true));
-        assert_eq!((take(5), is_readable(&outbox)), (Taken::TooLarge(6), true));
-        assert_eq!((take(6), is_readable(&outbox)), (Taken::Bytes(6), false));
+        assert_eq!((take(9), is_readable(&outbox)), (TakeResult::Bytes(4), true));
+        assert_eq!((take(5), is_readable(&outbox)), (TakeResult::TooLarge(6), true));
+        assert_eq!((take(6), is_readable(&outbox)), (TakeResult::Bytes(6), false));
     }
 
     #[test]
@@ -153,7 +156,7 @@ mod tests {
         assert_eq!(outbox.descriptor(), outbox.descriptor());
 
         assert!(is_readable(&outbox));
-        assert_eq!((outbox.take(9, Duration::ZERO, |_| {}), is_readable(&outbox)), (Taken::Bytes(4), false));
+        assert_eq!((outbox.take(9, Duration::ZERO, |_| {}), is_readable(&outbox)), (TakeResult::Bytes(4), false));
     }
 
     #[test]
@@ -161,7 +164,7 @@ mod tests {
         let outbox = Outbox::new(|| {}).unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| outbox.close());
-            assert_eq!(outbox.take(9, Duration::from_secs(600), |_| {}), Taken::Closed);
+            assert_eq!(outbox.take(9, Duration::from_secs(600), |_| {}), TakeResult::Closed);
         });
     }
 }

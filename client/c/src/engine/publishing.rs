@@ -1,4 +1,5 @@
-//! Publishes in the order of the calls. Each room has a lane with one publisher, which is replaced after an error.
+//! Publishes messages in the order of the host's calls. Each room has a queue and a task with one publisher, which is
+//! replaced after an error.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,57 +19,60 @@ use unibus_client::{Error, ErrorCode, Message, MessageId, Position, RoomPublishe
 use super::destination::Destination;
 use super::reply::{Frame, Replies};
 use super::request::{Publish, Trace, message};
-use super::{locked, unpanicked};
+use super::{catch_panic, locked};
 
-/// Time without a message after which a lane ends, so that a program can write to any number of rooms.
-const IDLE: Duration = Duration::from_secs(60);
+/// Time without a message after which a room's publishing task ends, so that a program can write to any number of
+/// rooms.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Longest wait to tell the nodes that a publisher has ended.
+/// Time limit for telling the nodes that a publisher has ended.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A room, and the time to live in milliseconds, which is a setting of the publisher.
-type Key = (Destination, Option<u64>);
+/// Identifies a publish queue: the room, and the messages' time to live in milliseconds, which is a setting of the
+/// publisher.
+type QueueKey = (Destination, Option<u64>);
 
-/// The lanes of an engine.
+/// An engine's publish queues: one for each room and time to live.
 #[derive(Clone, Default)]
-pub struct Lanes(Arc<Mutex<BTreeMap<Key, Entrance>>>);
+pub struct PublishQueues(Arc<Mutex<BTreeMap<QueueKey, QueueHandle>>>);
 
-struct Entrance {
-    queue: mpsc::UnboundedSender<Queued>,
+struct QueueHandle {
+    queue: mpsc::UnboundedSender<QueuedMessage>,
     task: JoinHandle<()>,
 }
 
-struct Queued {
+struct QueuedMessage {
     id: Option<String>,
     message: Message,
     trace: Trace,
-    /// The message to which this one replies.
-    question: Option<Question>,
+    /// The message to which this message replies, if any.
+    reply_target: Option<ReplyTarget>,
     replies: Replies,
-    /// A publisher has refused the message once, because the cluster had lost its producer.
+    /// True if the message is being resent, because the cluster lost its first publisher's producer in a restore.
     is_resent: bool,
 }
 
 #[derive(Clone, Copy)]
-struct Question {
+struct ReplyTarget {
     position: Position,
-    answered_at: Instant,
+    queued_at: Instant,
 }
 
-/// Refuses replies to messages that a restore has lost, before they are sent. Older nodes make no such check, and in an
-/// encrypted room a refusal by the nodes also fails the messages queued behind the reply.
-/// One lookup covers all replies that were queued before it.
+/// Refuses a reply before it is sent, if a restore has lost the message to which it replies. Older nodes do not check
+/// this. In an encrypted room, a refusal by the nodes would also fail the messages queued behind the reply. One lookup
+/// covers all replies that were queued before the lookup began.
 #[derive(Default)]
 struct RestoreCheck {
-    /// The time at which the last lookup began, and the history that it found.
+    /// The time at which the last lookup began, and the history id that it found: the time of the cluster's last
+    /// restore.
     last: Option<(Instant, u64)>,
 }
 
 impl RestoreCheck {
-    async fn check(&mut self, bus: &Unibus, question: Option<Question>) -> Result<(), Error> {
-        let Some(Question { position, answered_at }) = question else { return Ok(()) };
+    async fn check(&mut self, bus: &Unibus, reply_target: Option<ReplyTarget>) -> Result<(), Error> {
+        let Some(ReplyTarget { position, queued_at }) = reply_target else { return Ok(()) };
         let history = match self.last {
-            Some((begun, history)) if begun > answered_at => history,
+            Some((begun, history)) if begun > queued_at => history,
             _ => {
                 let begun = Instant::now();
                 let history = bus.client().last_restore_ms().await?.unwrap_or_default();
@@ -81,23 +85,23 @@ impl RestoreCheck {
 }
 
 #[derive(Serialize)]
-struct Stored {
+struct PublishResult {
     sequence: u64,
     time_ms: u64,
     duplicate: bool,
 }
 
-impl Lanes {
-    /// Queues a message behind the earlier ones for its room.
+impl PublishQueues {
+    /// Queues a message behind the earlier messages for the same room. Its result goes to `replies`.
     pub fn publish(&self, bus: &Unibus, publish: Publish, body: Bytes, replies: Replies) {
         let Publish { to, headers, id, ttl_ms, reply_to, traceparent, tracestate } = publish;
         let trace = Trace { traceparent, tracestate };
-        let question = match reply_to.map(|text| text.parse::<Position>()).transpose() {
-            Ok(position) => position.map(|position| Question { position, answered_at: Instant::now() }),
+        let reply_target = match reply_to.map(|text| text.parse::<Position>()).transpose() {
+            Ok(position) => position.map(|position| ReplyTarget { position, queued_at: Instant::now() }),
             Err(error) => return replies.end(Err(error)),
         };
         let mut message = message(headers, body);
-        if let Some(Question { position, .. }) = question {
+        if let Some(ReplyTarget { position, .. }) = reply_target {
             let sequence = position.sequence.to_string();
             let reference = message.headers.iter_mut().find(|header| header.name == REPLY_TO);
             if let Some(header) = reference.filter(|header| header.value == sequence) {
@@ -105,20 +109,26 @@ impl Lanes {
             }
         }
 
-        let mut lanes = locked(&self.0);
-        let entrance = lanes.entry((to, ttl_ms)).or_insert_with_key(|key| {
+        let mut publish_queues = locked(&self.0);
+        let handle = publish_queues.entry((to, ttl_ms)).or_insert_with_key(|key| {
             let (queue, queued) = mpsc::unbounded_channel();
-            let lane =
-                Lane { lanes: self.clone(), bus: bus.clone(), key: key.clone(), resends: VecDeque::new(), queued };
-            Entrance { queue, task: tokio::spawn(lane.run()) }
+            let task = PublishTask {
+                publish_queues: self.clone(),
+                bus: bus.clone(),
+                key: key.clone(),
+                resends: VecDeque::new(),
+                queued,
+            };
+            QueueHandle { queue, task: tokio::spawn(task.run()) }
         });
-        // A lane removes its entrance before it ends, and only a stopped engine ends it otherwise.
-        drop(entrance.queue.send(Queued { id, message, trace, question, replies, is_resent: false }));
+        // A task removes its handle before it ends, and only a stopped engine ends it otherwise.
+        drop(handle.queue.send(QueuedMessage { id, message, trace, reply_target, replies, is_resent: false }));
     }
 
-    /// Waits until every queued message has its answer.
+    /// Waits until every queued message is acknowledged or has failed. After `timeout`, it fails with an unknown
+    /// outcome.
     pub async fn close(self, timeout: Duration) -> Result<(), Error> {
-        let tasks: Vec<_> = std::mem::take(&mut *locked(&self.0)).into_values().map(|entrance| entrance.task).collect();
+        let tasks: Vec<_> = std::mem::take(&mut *locked(&self.0)).into_values().map(|handle| handle.task).collect();
         tokio::time::timeout(timeout, join_all(tasks)).await.map(drop).map_err(|_| {
             let message =
                 format!("close: some messages have no answer after {timeout:?}, so they may or may not be stored");
@@ -127,20 +137,20 @@ impl Lanes {
     }
 }
 
-struct Lane {
-    lanes: Lanes,
+struct PublishTask {
+    publish_queues: PublishQueues,
     bus: Unibus,
-    key: Key,
-    /// Messages that an earlier publisher has not stored. They precede the queued ones.
-    resends: VecDeque<Queued>,
-    queued: mpsc::UnboundedReceiver<Queued>,
+    key: QueueKey,
+    /// Messages that the previous publisher did not store. They are sent before those in the queue.
+    resends: VecDeque<QueuedMessage>,
+    queued: mpsc::UnboundedReceiver<QueuedMessage>,
 }
 
-impl Lane {
+impl PublishTask {
     async fn run(mut self) {
         let mut next = self.next().await;
         while let Some(first) = next {
-            next = match unpanicked(Box::pin(self.open())).await {
+            next = match catch_panic(Box::pin(self.open())).await {
                 Ok(publisher) => self.send_through(publisher, first).await,
                 Err(error) => {
                     // Otherwise each of the waiting messages would wait out the same outage.
@@ -152,22 +162,22 @@ impl Lane {
         }
     }
 
-    fn try_next(&mut self) -> Option<Queued> {
+    fn try_next(&mut self) -> Option<QueuedMessage> {
         self.resends.pop_front().or_else(|| self.queued.try_recv().ok())
     }
 
-    /// Waits for the next message; `None` if the lane has ended. Cancel safe.
-    async fn next(&mut self) -> Option<Queued> {
+    /// Waits for the next message. Returns `None` if the queue was closed or has been idle for too long. Cancel safe.
+    async fn next(&mut self) -> Option<QueuedMessage> {
         if let Some(queued) = self.try_next() {
             return Some(queued);
         }
-        if let Ok(queued) = tokio::time::timeout(IDLE, self.queued.recv()).await {
+        if let Ok(queued) = tokio::time::timeout(IDLE_TIMEOUT, self.queued.recv()).await {
             return queued;
         }
-        let mut lanes = locked(&self.lanes.0);
+        let mut publish_queues = locked(&self.publish_queues.0);
         let last = self.queued.try_recv().ok();
         if last.is_none() {
-            lanes.remove(&self.key);
+            publish_queues.remove(&self.key);
         }
         last
     }
@@ -183,9 +193,9 @@ impl Lane {
         Ok(publisher)
     }
 
-    /// Sends messages until one fails or the lane ends, and waits for their answers, so that the messages of the next
-    /// publisher cannot overtake them. Returns the first message for that publisher.
-    async fn send_through(&mut self, publisher: RoomPublisher, first: Queued) -> Option<Queued> {
+    /// Sends messages through `publisher` until one fails or the queue ends. It then waits for all acknowledgements, so
+    /// that the next publisher's messages cannot overtake these. Returns the first message for the next publisher.
+    async fn send_through(&mut self, publisher: RoomPublisher, first: QueuedMessage) -> Option<QueuedMessage> {
         let has_failed = AtomicBool::new(false);
         let needs_publisher = Notify::new();
         let (sender, mut pending) = mpsc::unbounded_channel();
@@ -194,13 +204,13 @@ impl Lane {
             let mut next = Some(first);
             let mut restores = RestoreCheck::default();
             while let Some(queued) = next.take_if(|_| !has_failed.load(Ordering::Relaxed)) {
-                let question = queued.question;
+                let reply_target = queued.reply_target;
                 let submitted = submit_traced(&publisher, &queued);
                 let checked = async {
-                    restores.check(&self.bus, question).await?;
+                    restores.check(&self.bus, reply_target).await?;
                     submitted.await
                 };
-                let answer = unpanicked(checked).await;
+                let answer = catch_panic(checked).await;
                 has_failed.fetch_or(answer.is_err(), Ordering::Relaxed);
                 drop(sender.send((answer, queued)));
                 next = tokio::select! {
@@ -214,10 +224,10 @@ impl Lane {
         let answer = async {
             let mut resends = Vec::new();
             while let Some((answer, queued)) = pending.recv().await {
-                let stored = unpanicked(stored(answer)).await;
+                let stored = catch_panic(ack_frame(answer)).await;
                 has_failed.fetch_or(stored.is_err(), Ordering::Relaxed);
                 if !queued.is_resent && stored.as_ref().is_err_and(is_lost_producer) {
-                    resends.push(Queued { is_resent: true, ..queued });
+                    resends.push(QueuedMessage { is_resent: true, ..queued });
                     needs_publisher.notify_one();
                 } else {
                     queued.replies.end(stored.map_err(Error::for_replaced_publisher));
@@ -239,7 +249,7 @@ fn is_lost_producer(error: &Error) -> bool {
     error.code == ErrorCode::OutOfOrder && error.outcome == Outcome::None
 }
 
-async fn submit_traced(publisher: &RoomPublisher, queued: &Queued) -> Result<AckFuture, Error> {
+async fn submit_traced(publisher: &RoomPublisher, queued: &QueuedMessage) -> Result<AckFuture, Error> {
     let id = queued.id.clone();
     let message = queued.message.clone();
     let Some(traceparent) = &queued.trace.traceparent else { return submit(publisher, id, message).await };
@@ -258,7 +268,7 @@ async fn submit(publisher: &RoomPublisher, id: Option<String>, message: Message)
     Ok(answers.remove(0))
 }
 
-async fn stored(answer: Result<AckFuture, Error>) -> Result<Frame, Error> {
+async fn ack_frame(answer: Result<AckFuture, Error>) -> Result<Frame, Error> {
     let ack = answer?.await?;
-    Ok(Frame::of(&Stored { sequence: ack.sequence.0, time_ms: ack.time_ms, duplicate: ack.duplicate }))
+    Ok(Frame::of(&PublishResult { sequence: ack.sequence.0, time_ms: ack.time_ms, duplicate: ack.duplicate }))
 }

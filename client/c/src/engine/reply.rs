@@ -1,4 +1,4 @@
-//! The results of a call, in the form in which the host reads them.
+//! Encodes the results of a call as the frames that the host program reads.
 
 use std::sync::Arc;
 
@@ -12,52 +12,54 @@ use unibus_client::{Error, Position, Received};
 
 use super::{Outbox, closed};
 
-/// Bytes before a frame's JSON: the call's id, the kind, and the lengths of the JSON and of the body.
-const HEAD_BYTES: usize = 20;
-/// Advice for a call after `close`. The SDK has none, because only the engine refuses such calls.
+/// Size of a frame's header, which holds the call's id, the frame's kind, and the lengths of the JSON and of the body.
+const HEADER_BYTES: usize = 20;
+/// The remedy in the error for a call after `close`. The SDK has no such remedy, because only the engine refuses these
+/// calls.
 const REMEDY_OF_CLOSED: &str = "connect again, or close the bus only after its last call";
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum FrameKind {
     Done = 0,
     Failed = 1,
     Item = 2,
 }
 
-/// The content of a result.
+/// One result of a call, for the host program: a JSON object and an optional binary body.
 pub struct Frame {
     json: Vec<u8>,
     body: Bytes,
 }
 
 impl Frame {
-    /// A result without a body.
+    /// Creates a frame with `value` as its JSON, and no body.
     pub fn of(value: &impl Serialize) -> Self {
         Self { json: serde_json::to_vec(value).expect("results have text keys only"), body: Bytes::new() }
     }
 
-    /// A result without content.
+    /// Creates a frame with an empty JSON object, and no body.
     pub fn empty() -> Self {
         Self::of(&json!({}))
     }
 
-    /// Adds a body.
+    /// Sets the frame's binary body.
     pub fn with_body(self, body: Bytes) -> Self {
         Self { body, ..self }
     }
 
-    /// Adds the body of a message. That of a file holds only the file's key and parts, and is left out.
+    /// Sets the frame's body to that of `message`. A file's message is skipped, because its body holds only the file's
+    /// key and parts.
     pub fn with_body_of(self, message: &Received) -> Self {
         if message.blob().is_some() { self } else { self.with_body(message.body.clone()) }
     }
 
-    /// The credit that the frame costs.
+    /// Returns the size in bytes of the JSON and the body, which counts against the call's flow-control window.
     pub fn size(&self) -> usize {
         self.json.len() + self.body.len()
     }
 }
 
-/// Queues the results of one call.
+/// A handle that queues the results of one call for the host program.
 #[derive(Clone)]
 pub struct Replies {
     outbox: Arc<Outbox>,
@@ -65,14 +67,14 @@ pub struct Replies {
 }
 
 impl Replies {
-    /// Creates it for the call with this id.
+    /// Creates the handle for the call `id`.
     pub fn new(outbox: Arc<Outbox>, id: u64) -> Self {
         Self { outbox, id }
     }
 
-    /// Queues a result after which the call goes on.
+    /// Queues an intermediate result; the call keeps running.
     pub fn item(&self, frame: Frame) {
-        self.push(Kind::Item, &frame);
+        self.push(FrameKind::Item, &frame);
     }
 
     /// Tells the host that a subscription, worker, service or upload has begun.
@@ -80,16 +82,16 @@ impl Replies {
         self.item(Frame::of(&json!({ "ready": true })));
     }
 
-    /// Queues the last result.
+    /// Queues the call's final result or its error.
     pub fn end(self, ended: Result<Frame, impl Into<StateError>>) {
         match ended {
-            Ok(frame) => self.push(Kind::Done, &frame),
-            Err(error) => self.push(Kind::Failed, &Frame::of(&describe_state_error(&error.into()))),
+            Ok(frame) => self.push(FrameKind::Done, &frame),
+            Err(error) => self.push(FrameKind::Failed, &Frame::of(&describe_state_error(&error.into()))),
         }
     }
 
-    fn push(&self, kind: Kind, frame: &Frame) {
-        let mut bytes = Vec::with_capacity(HEAD_BYTES + frame.size());
+    fn push(&self, kind: FrameKind, frame: &Frame) {
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + frame.size());
         bytes.extend(self.id.to_le_bytes());
         for number in [kind as usize, frame.json.len(), frame.body.len()] {
             bytes.extend((number as u32).to_le_bytes());
@@ -100,7 +102,7 @@ impl Replies {
     }
 }
 
-/// An error with the answers that it gives.
+/// Describes an error as JSON: its code, message and remedy, whether a retry is safe, and whether the call took effect.
 pub fn describe_error(error: &Error) -> Value {
     let remedy = if *error == closed() { Some(REMEDY_OF_CLOSED) } else { error.remedy() };
     json!({
@@ -138,9 +140,9 @@ pub fn describe_state_error(error: &StateError) -> Value {
     described
 }
 
-/// A message without its body.
+/// The metadata of a received message, as the host gets it in JSON. The body is sent separately.
 #[derive(Serialize)]
-pub struct Described<'a> {
+pub struct MessageInfo<'a> {
     subject: &'a str,
     room_id: String,
     sequence: u64,
@@ -156,8 +158,8 @@ pub struct Described<'a> {
     unreadable: Option<Value>,
 }
 
-impl<'a> Described<'a> {
-    /// Describes a message, which is unreadable if it has an error.
+impl<'a> MessageInfo<'a> {
+    /// Collects the metadata of `message`. `unreadable` is the reason why its body cannot be read, if it cannot.
     pub fn of(message: &'a Received, encrypted: bool, unreadable: Option<Error>) -> Self {
         Self {
             subject: &message.subject,
@@ -190,7 +192,7 @@ mod tests {
         engine.submit(1, request.to_string().as_bytes(), Bytes::new());
         let mut result = Value::Null;
         engine.outbox().take(usize::MAX, Duration::from_secs(20), |frame| {
-            result = serde_json::from_slice(&frame[HEAD_BYTES..]).unwrap();
+            result = serde_json::from_slice(&frame[HEADER_BYTES..]).unwrap();
         });
         result
     }

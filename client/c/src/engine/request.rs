@@ -1,4 +1,4 @@
-//! The requests of a host: JSON objects whose field `op` names the kind.
+//! Parses the requests of the host program, which are JSON objects whose field `op` names the operation.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -8,7 +8,7 @@ use unibus_client::{Error, Message, Start};
 
 use super::batches::{Fetch, SettleJobs};
 use super::connection::Connect;
-use super::consumers::{Consumer, Listing, Selection, Setup};
+use super::consumers::{Consumer, ConsumerSpec, DeadLetterListing, DeadLetterSelection};
 use super::destination::Destination;
 use super::files::PutFile;
 use super::invalid;
@@ -17,17 +17,17 @@ use super::state::StateCall;
 /// Names and values of headers, in their order.
 pub type Headers = Vec<(String, String)>;
 
-/// Any request.
+/// A parsed request from the host program.
 pub enum Request {
-    /// A call that keeps its order among the publishes to its room.
+    /// A publish, which keeps its order among the publishes to the same room.
     Publish(Publish),
-    /// A call that runs by itself.
+    /// A call that runs in its own task, independently of other calls.
     Call(Box<PinnedCall>),
     /// A call on keys, locks or schedules.
     State(Box<StateCall>),
     /// Input for the running call that has the request's id.
     Input(Input),
-    /// The result of a handler.
+    /// The result of a job or request that the host's handler has processed.
     Settle(Settle),
 }
 
@@ -35,11 +35,11 @@ impl Request {
     /// Parses a request.
     pub fn parse(json: &[u8]) -> Result<Self, Error> {
         #[derive(Deserialize)]
-        struct Named<'a> {
+        struct OpField<'a> {
             op: &'a str,
         }
 
-        let op = serde_json::from_slice::<Named>(json).map_or("call", |named| named.op);
+        let op = serde_json::from_slice::<OpField>(json).map_or("call", |named| named.op);
         let parsed = match op {
             "publish" => serde_json::from_slice(json).map(Self::Publish),
             "settle" => serde_json::from_slice(json).map(Self::Settle),
@@ -51,7 +51,7 @@ impl Request {
     }
 }
 
-/// A message to publish; the request's body is its body.
+/// The arguments of the `publish` call. The message's body is the request's binary body.
 #[derive(Deserialize)]
 pub struct Publish {
     pub to: Destination,
@@ -65,7 +65,8 @@ pub struct Publish {
     pub tracestate: Option<String>,
 }
 
-/// A call, and the room that its subject must still stand for.
+/// A call with its trace context. With `pinned`, the call fails if that room was replaced by another with the same
+/// subject.
 #[derive(Deserialize)]
 pub struct PinnedCall {
     #[serde(flatten)]
@@ -82,13 +83,13 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Adds the context to the headers of a message.
+    /// Adds the trace context to the headers of a message.
     pub fn attach(&self, message: Message) -> Message {
         message.with_trace(self.traceparent.as_deref().unwrap_or_default(), self.tracestate.as_deref())
     }
 }
 
-/// The calls other than `publish` and those on state.
+/// The calls of the host program, except `publish` and those on keys, locks and schedules.
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Call {
@@ -110,22 +111,22 @@ pub enum Call {
     Work(Work),
     Fetch(Fetch),
     SettleJobs(SettleJobs),
-    EnsureConsumer(Setup),
+    EnsureConsumer(ConsumerSpec),
     Backlog(Consumer),
-    DeadLetters(Listing),
-    RetryDead(Selection),
-    DropDead(Selection),
+    DeadLetters(DeadLetterListing),
+    RetryDead(DeadLetterSelection),
+    DropDead(DeadLetterSelection),
     Serve { to: Destination, parallel: usize, direct: Option<bool>, timeout_ms: u64 },
     Request { to: Destination, headers: Headers, timeout_ms: u64 },
     PutFile(PutFile),
     GetFile { room: String, sequence: u64 },
 }
 
-/// A worker, and the consumer that is created for it unless one has this name.
+/// The arguments of the `work` call: the worker's settings, and those of the consumer to create if it does not exist.
 #[derive(Deserialize)]
 pub struct Work {
     #[serde(flatten)]
-    pub setup: Setup,
+    pub setup: ConsumerSpec,
     pub parallel: usize,
     pub prefetch: Option<usize>,
     pub in_order: Option<bool>,
@@ -137,24 +138,24 @@ pub struct Work {
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Input {
-    /// The host has consumed frames of this many bytes.
+    /// The host has consumed this many bytes of frames, so the call may queue that many more.
     Credit { bytes: usize },
-    /// A worker or service ends once its running handlers have.
+    /// Tells a worker or service to take no more tasks, and to end once its running handlers have finished.
     Drain,
     /// The request's body is the next piece of a file.
     Write,
-    /// A file is complete.
+    /// Tells an upload that the file is complete.
     Finish,
-    /// The host has no more use for a lock.
+    /// Tells the call that holds a lock to release it.
     Release,
 }
 
-/// The result of a handler; the request's body is a service's answer.
+/// The arguments of `settle`: the result of a task. For a service, the request's binary body is the reply.
 #[derive(Deserialize)]
 pub struct Settle {
     pub task: u64,
     pub outcome: Outcome,
-    /// Nodes can read the reason of a job.
+    /// The reason why the handler failed. For a job, the nodes can read this text.
     #[serde(default)]
     pub reason: String,
     /// Replaces the consumer's retry delay for a job that has failed.
@@ -163,7 +164,7 @@ pub struct Settle {
     pub headers: Headers,
 }
 
-/// The ways in which a handler ends.
+/// The result of the host's handler: success, a failure to retry, or a dead letter.
 #[derive(Clone, Copy, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
@@ -172,7 +173,7 @@ pub enum Outcome {
     Dead,
 }
 
-/// A member's role.
+/// A member's role in a room, as the host names it in JSON.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
@@ -191,7 +192,7 @@ impl From<Role> for RoomRole {
     }
 }
 
-/// The place at which a subscription or a new consumer begins.
+/// The point in a room at which a subscription or a new consumer starts reading.
 #[derive(Clone, Copy, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(rename_all = "snake_case")]
 pub enum Position {
@@ -212,7 +213,7 @@ impl From<Position> for Start {
     }
 }
 
-/// The message with this body, and with those of the headers that are not the protocol's.
+/// Builds a message from the host's headers and body, without the headers that are reserved for the protocol.
 pub fn message(headers: Headers, body: Bytes) -> Message {
     Message { headers: headers.into_iter().map(|(name, value)| Header { name, value }).collect(), body }
         .without_protocol_headers()

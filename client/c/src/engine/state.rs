@@ -1,4 +1,4 @@
-//! The calls on keys, locks and schedules, and the opened state of each room.
+//! The calls on keys, locks and schedules, and a cache of the rooms' open state handles.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -15,14 +15,15 @@ use unibus_client::{Error, Unibus};
 use super::destination::Destination;
 use super::reply::{Frame, describe_state_error};
 use super::request::{Headers, message};
-use super::subscribing::Flow;
+use super::subscribing::FlowControl;
 use super::wait::{self, Wait};
 use super::{Context, invalid, locked, locks};
 
-/// Rooms whose state stays open, so that a program can use any number of them. Another one is opened again.
-const OPEN_MAX: usize = 1_024;
+/// Maximum number of rooms whose state handle is cached. An evicted handle is opened again when needed, so a program
+/// can use any number of rooms.
+const CACHED_ROOMS_MAX: usize = 1_024;
 
-/// A call on the state of a room.
+/// A call on the keys, locks or schedules of a room.
 #[derive(Deserialize)]
 pub struct StateCall {
     to: Destination,
@@ -54,7 +55,7 @@ enum Action {
     #[serde(rename = "state_delete")]
     Delete { kind: Kind, name: String, conditions: Conditions },
     #[serde(rename = "state_schedule")]
-    Schedule { name: String, times: Times, headers: Headers, conditions: Conditions },
+    Schedule { name: String, times: ScheduleTimes, headers: Headers, conditions: Conditions },
     #[serde(rename = "state_resume")]
     Resume { name: String },
     #[serde(rename = "state_reseal")]
@@ -86,12 +87,12 @@ impl From<Kind> for StateKind {
 #[derive(Deserialize)]
 struct Conditions {
     if_revision: Option<u64>,
-    /// The name of a lock, and its token.
+    /// The name of a lock that must still be held, and its fencing token.
     fence: Option<(String, u64)>,
 }
 
 #[derive(Deserialize)]
-struct Times {
+struct ScheduleTimes {
     after_ms: Option<u64>,
     at_ms: Option<u64>,
     every_ms: Option<u64>,
@@ -99,7 +100,7 @@ struct Times {
     zone: Option<String>,
 }
 
-impl Times {
+impl ScheduleTimes {
     fn into_when(self, name: &str) -> Result<When, Error> {
         if self.zone.is_some() && self.cron.is_none() {
             return Err(invalid(format!("schedule {name:?}: `zone` applies only to `cron`; leave it out")));
@@ -117,11 +118,11 @@ impl Times {
     }
 }
 
-/// The rooms whose state an engine has opened.
+/// An engine's cache of open [`RoomState`] handles, by room.
 #[derive(Default)]
-pub struct States(Mutex<BTreeMap<Destination, RoomState>>);
+pub struct RoomStateCache(Mutex<BTreeMap<Destination, RoomState>>);
 
-impl States {
+impl RoomStateCache {
     async fn get(&self, bus: &Unibus, to: &Destination) -> Result<RoomState, Error> {
         let known = locked(&self.0).get(to).cloned();
         match known {
@@ -138,7 +139,7 @@ impl States {
         match states.get(to) {
             // The earlier object knows which values this program has seen, and refuses older ones.
             Some(known) if known.is_encrypted() == opened.is_encrypted() => return Ok(known.clone()),
-            None if states.len() >= OPEN_MAX => drop(states.pop_first()),
+            None if states.len() >= CACHED_ROOMS_MAX => drop(states.pop_first()),
             _ => {}
         }
         states.insert(to.clone(), opened.clone());
@@ -146,7 +147,7 @@ impl States {
     }
 }
 
-/// Returns the last result of a call.
+/// Runs a call on keys, locks or schedules to its end, and returns its final result.
 pub async fn run(StateCall { to, action, .. }: StateCall, body: Bytes, context: Context) -> Result<Frame, StateError> {
     let shared = context.shared.clone();
     let bus = shared.bus()?;
@@ -167,11 +168,11 @@ pub async fn run(StateCall { to, action, .. }: StateCall, body: Bytes, context: 
         }
         Action::List { kind, prefix } => {
             let snapshot = state.list_of(kind.into(), &prefix).await?;
-            Ok(send_entries(snapshot, &mut Flow::new(context)).await)
+            Ok(send_entries(snapshot, &mut FlowControl::new(context)).await)
         }
         Action::Watch { kind, prefix, after } => {
             let watch = state.watch_of(kind.into(), &prefix);
-            follow(after.into_iter().fold(watch, Watch::after), Flow::new(context)).await
+            forward_changes(after.into_iter().fold(watch, Watch::after), FlowControl::new(context)).await
         }
 
         Action::Put { name, ttl_ms, conditions } => {
@@ -231,8 +232,8 @@ fn written_frame(written: Written) -> Frame {
     Frame::of(&json!({ "revision": written.revision, "due_ms": written.due_ms }))
 }
 
-/// Queues the changes of a watch until it fails.
-async fn follow(mut watch: Watch, mut flow: Flow) -> Result<Frame, StateError> {
+/// Sends the changes of a watch to the host, until the watch fails.
+async fn forward_changes(mut watch: Watch, mut flow: FlowControl) -> Result<Frame, StateError> {
     loop {
         let frame = match watch.next().await? {
             Change::Snapshot(snapshot) => send_entries(snapshot, &mut flow).await,
@@ -246,8 +247,8 @@ async fn follow(mut watch: Watch, mut flow: Flow) -> Result<Frame, StateError> {
     }
 }
 
-/// Queues the entries of a snapshot, and returns the frame that completes it.
-async fn send_entries(snapshot: Snapshot, flow: &mut Flow) -> Frame {
+/// Sends each entry of a snapshot to the host, and returns the frame that marks the snapshot's end.
+async fn send_entries(snapshot: Snapshot, flow: &mut FlowControl) -> Frame {
     for entry in snapshot.entries {
         flow.send(entry_frame("entry", &entry)).await;
     }

@@ -1,36 +1,38 @@
-//! Subscriptions, and the credit that keeps a slow host from filling its memory.
+//! The `subscribe` call, and the flow control that keeps results from piling up in memory if the host is slow.
 
 use serde::Serialize;
 use serde_json::json;
 use unibus_client::proto::id::RoomId;
 use unibus_client::{Error, Item, Subscribe};
 
-use super::reply::{Described, Frame};
+use super::reply::{Frame, MessageInfo};
 use super::request::Input;
 use super::{Context, Shared};
 
-/// Bytes of items that a call queues before the host has consumed any.
+/// Flow-control window: a call stops queueing results once the host has not yet consumed this many bytes.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// Queues the items of a call only as fast as the host consumes them.
-pub struct Flow {
+/// Flow control for one call: queues its results only as fast as the host program consumes them.
+pub struct FlowControl {
     context: Context,
-    unconsumed: usize,
+    unconsumed_bytes: usize,
 }
 
-impl Flow {
-    /// Begins with a full window.
+impl FlowControl {
+    /// Creates the flow control for a call, with the whole window available.
     pub fn new(context: Context) -> Self {
-        Self { context, unconsumed: 0 }
+        Self { context, unconsumed_bytes: 0 }
     }
 
-    /// Queues an item, and waits while the window is used up.
+    /// Queues a result, and then waits until the host has consumed enough to reopen the window.
     pub async fn send(&mut self, item: Frame) {
-        self.unconsumed += item.size();
+        self.unconsumed_bytes += item.size();
         self.context.replies.item(item);
-        while self.unconsumed >= WINDOW_BYTES {
+        while self.unconsumed_bytes >= WINDOW_BYTES {
             match self.context.inputs.recv().await {
-                Some((Input::Credit { bytes }, _)) => self.unconsumed = self.unconsumed.saturating_sub(bytes),
+                Some((Input::Credit { bytes }, _)) => {
+                    self.unconsumed_bytes = self.unconsumed_bytes.saturating_sub(bytes)
+                }
                 Some(_) => {}
                 // The call was cancelled, and its task is about to end.
                 None => std::future::pending().await,
@@ -40,29 +42,30 @@ impl Flow {
 }
 
 #[derive(Serialize)]
-struct Delivered<'a> {
-    message: Described<'a>,
+struct MessageItem<'a> {
+    message: MessageInfo<'a>,
 }
 
-/// Returns the subject of a room that a cut names by its subject or by its id. The id stays if the lookup fails.
+/// Returns the subject of `room`, which a restore's cut gives as either a subject or a room id. If the lookup fails,
+/// returns the id.
 async fn subject_of(shared: &Shared, room: &str) -> String {
     let (Ok(bus), Ok(id)) = (shared.bus(), room.parse::<RoomId>()) else { return room.into() };
     bus.room_by_id(id).await.map_or_else(|_| room.into(), |found| found.subject)
 }
 
-/// Queues the messages of a subscription until it ends.
+/// Runs the `subscribe` call: sends the subscription's messages to the host until the subscription ends.
 pub async fn run(subscribe: Subscribe, context: Context) -> Result<Frame, Error> {
     let mut messages = subscribe.await?;
     context.replies.ready();
     let shared = context.shared.clone();
-    let mut flow = Flow::new(context);
+    let mut flow = FlowControl::new(context);
     while let Some(item) = messages.next_item().await {
         let frame = match item {
             Ok((Item::Message(message), refusal)) => {
                 let encrypted = shared.is_encrypted(message.room_id).await;
                 let unreadable = refusal.map(|refusal| messages.unreadable(&message, refusal));
-                let described = Described::of(&message, encrypted, unreadable).at(messages.last_position());
-                Frame::of(&Delivered { message: described }).with_body_of(&message)
+                let described = MessageInfo::of(&message, encrypted, unreadable).at(messages.last_position());
+                Frame::of(&MessageItem { message: described }).with_body_of(&message)
             }
             Ok(_) => continue,
             Err(error) => {

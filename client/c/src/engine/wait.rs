@@ -1,11 +1,11 @@
-//! The wait of a fetch or of a request for a lock, which counts from the start of the host's call.
+//! The time limit of a `fetch` or of acquiring a lock, which counts from the start of the host's call.
 
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use unibus_client::{Unibus, internal};
 
-/// A wait in milliseconds, which begins when it is parsed.
+/// A call's maximum waiting time, given in milliseconds. It starts to run when the request is parsed.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(from = "u64")]
 pub struct Wait {
@@ -20,13 +20,14 @@ impl From<u64> for Wait {
 }
 
 impl Wait {
-    /// The remaining time. It does not shrink to zero, which would mean that the call has no limit of its own.
+    /// Returns the remaining time. A wait that was not zero never shrinks below 1 ms, because zero would mean that the
+    /// call has no limit of its own.
     pub fn left(self) -> Duration {
         self.length.saturating_sub(self.begun.elapsed()).max(self.length.min(Duration::from_millis(1)))
     }
 }
 
-/// Runs the lookups that precede a wait, and retries them no longer than the call that waits.
+/// Runs the `lookups` that a waiting call needs first, and retries them for no longer than the call's `wait`.
 pub fn within<F: Future>(bus: &Unibus, wait: Option<Wait>, lookups: F) -> impl Future<Output = F::Output> {
     internal::within_wait(bus, wait.map_or(Duration::ZERO, Wait::left), lookups)
 }
