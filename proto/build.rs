@@ -1,4 +1,4 @@
-//! Tells the crate how far it is optimised, which `cfg!` cannot.
+//! Passes the optimisation level to the crate as a version suffix, because `cfg!` cannot test that level.
 
 fn main() {
     let is_debug = std::env::var_os("CARGO_CFG_DEBUG_ASSERTIONS").is_some();

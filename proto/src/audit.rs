@@ -1,18 +1,18 @@
-//! The hash chain of the audit log: each entry has the hash of the one before it, and the log's head that of the
-//! last. To change, remove or insert an entry, the head must be changed too.
+//! The hash chain of the audit log. Each entry contains the hash of the previous entry, and the log's head contains the
+//! hash of the last entry. Nobody can change, remove or insert an entry without also changing the head.
 
 use prost::Message;
 
 use crate::signed::sha256;
 use crate::v1::AuditEntry;
 
-/// The hash of an entry, for the next one.
+/// Returns the SHA-256 of an audit entry, which the next entry stores as its `previous_hash`.
 pub fn hash(entry: &AuditEntry) -> [u8; 32] {
     sha256(&entry.encode_to_vec())
 }
 
-/// Checks consecutive entries up to the head, given by its sequence and hash. The error names the faulty entry and
-/// the fault. Entries before the first one are not checked.
+/// Checks that `entries` form an unbroken chain that ends at the log's head, which is given by its sequence and hash.
+/// The error names the faulty entry and the fault. Entries before the first given entry are not checked.
 pub fn check_chain(entries: &[AuditEntry], (head, head_hash): (u64, &[u8])) -> Result<(), String> {
     for pair in entries.windows(2) {
         let [before, entry] = pair else { continue };

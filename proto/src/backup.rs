@@ -1,12 +1,13 @@
-//! A folder with backups of a cluster: a record of each one, and the files that they share.
+//! A folder with backups of a cluster. Each backup has one *record*, which lists its data files. The backups share
+//! those files.
 //!
 //! ```text
 //! 2026-12-24T01-20-33.120Z.backup    magic, version, length, BackupRecord (protobuf), BLAKE3 of everything before
 //! files/HASH                         a file of a snapshot, named after its hash
 //! ```
 //!
-//! Equal files are stored once, so a backup adds only what is new. A file gets its name when it is complete and on
-//! disk, and the record is written last: what has a record is whole.
+//! Identical files are stored once, so a backup adds only its new files. A file gets its final name once it is complete
+//! and on disk, and the record is written last. A backup that has a record is therefore complete.
 
 mod new_file;
 pub mod stream;
@@ -31,24 +32,24 @@ const VERSION: u32 = 1;
 const PREFIX_BYTES: usize = 16;
 const HASH_BYTES: usize = 32;
 
-const FILES: &str = "files";
-const LOCK: &str = "lock";
-const SUFFIX: &str = ".backup";
-const PART: &str = ".part";
-/// Bytes per read.
-const PIECE_BYTES: usize = 1 << 20;
+const FILES_DIR: &str = "files";
+const LOCK_FILE: &str = "lock";
+const RECORD_SUFFIX: &str = ".backup";
+const PARTIAL_SUFFIX: &str = ".part";
+/// Size of the buffer with which files are read, in bytes.
+const READ_BUFFER_BYTES: usize = 1 << 20;
 
 /// The reason why a backup cannot be written or used.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// An operation of the system failed.
+    /// A file system operation failed.
     #[error("{step} {path}: {cause}")]
     Io {
-        /// The failed operation.
+        /// The operation that failed, such as "read" or "create".
         step: &'static str,
-        /// The file.
+        /// Path of the file or folder.
         path: PathBuf,
-        /// The system's error.
+        /// The operating system's error.
         cause: io::Error,
     },
     /// A file is missing, cut off or altered.
@@ -57,46 +58,46 @@ pub enum BackupError {
          copy of this backup"
     )]
     Damaged {
-        /// The file.
+        /// Path of the damaged file.
         path: PathBuf,
-        /// Its content.
+        /// Description of what the file contains.
         found: String,
-        /// The right content.
+        /// Description of what the file should contain.
         expected: String,
     },
-    /// A newer version wrote it.
+    /// The backup was written in a newer format than this program can read.
     #[error(
         "{path}: the backup has format version {found}, but this program reads only versions up to {VERSION}; use \
          the newer version of unibus that wrote the backup"
     )]
     Newer {
-        /// The record.
+        /// Path of the backup's record.
         path: PathBuf,
-        /// Its version.
+        /// The format version of the record.
         found: u32,
     },
-    /// Another process writes to the folder.
+    /// Another process is writing a backup to the folder.
     #[error("{0}: another backup is being written there; wait for it to finish, or choose another folder")]
     InUse(PathBuf),
-    /// There is no such backup.
+    /// The folder has no backup with the requested name, or no backup at all.
     #[error("{dir}: found no backup{}; the backups there are: {there}",
         if name.is_empty() { "" } else { " of that name" })]
     None {
-        /// The folder.
+        /// The folder that was searched.
         dir: PathBuf,
-        /// The name that was asked for; empty if any would do.
+        /// The requested name; empty if the caller asked for the newest backup.
         name: String,
-        /// The existing ones.
+        /// Names of the backups that exist, separated by commas.
         there: String,
     },
 }
 
-fn io_at(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+fn io_error(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     let path = path.to_path_buf();
     move |cause| BackupError::Io { step, path, cause }
 }
 
-/// The length and hash of a file as its record has them.
+/// Returns the length and hash that a backup record lists for `file`. Fails if the hash does not have 32 bytes.
 pub fn sum_of(file: &BackupFile) -> Result<FileSum, String> {
     let hash = file.hash[..].try_into().map_err(|_| format!("a hash of {} bytes, expected 32", file.hash.len()))?;
     Ok(FileSum { length: file.length, hash })
@@ -108,7 +109,7 @@ pub struct BackupDir {
     dir: PathBuf,
 }
 
-/// Held while a backup is written to a folder.
+/// An exclusive lock on a backup folder. A process holds it while it writes a backup there.
 #[derive(Debug)]
 pub struct BackupLock {
     _file: File,
@@ -125,30 +126,31 @@ impl BackupDir {
         if dir.is_file() {
             let why = "found a file, expected a folder; name a folder, or write an archive with `unibusctl backup \
                        create - > FILE`";
-            return Err(io_at("create a backup in", dir)(io::Error::new(ErrorKind::NotADirectory, why)));
+            return Err(io_error("create a backup in", dir)(io::Error::new(ErrorKind::NotADirectory, why)));
         }
-        let files = dir.join(FILES);
-        DirBuilder::new().recursive(true).mode(0o700).create(&files).map_err(io_at("create", &files))?;
-        let lock = dir.join(LOCK);
+        let files = dir.join(FILES_DIR);
+        DirBuilder::new().recursive(true).mode(0o700).create(&files).map_err(io_error("create", &files))?;
+        let lock = dir.join(LOCK_FILE);
         let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&lock);
-        let file = file.map_err(io_at("open", &lock))?;
+        let file = file.map_err(io_error("open", &lock))?;
         match file.try_lock() {
             Ok(()) => Ok((Self::open(dir), BackupLock { _file: file })),
             Err(TryLockError::WouldBlock) => Err(BackupError::InUse(dir.into())),
-            Err(TryLockError::Error(error)) => Err(io_at("lock", &lock)(error)),
+            Err(TryLockError::Error(error)) => Err(io_error("lock", &lock)(error)),
         }
     }
 
-    /// The names of the backups, oldest first by the time in their records. Files of other programs are left out.
+    /// Returns the names of the backups, oldest first by the time in their records. Ignores the files of other
+    /// programs.
     ///
-    /// A record that cannot be read keeps the place that its name gives it, so that an older backup never passes for
-    /// the newest one unnoticed. If its name is no time, it comes first.
+    /// An unreadable record is sorted by the timestamp in its name, so that an older backup is never mistaken for the
+    /// newest one. If its name is not a timestamp, it comes first.
     pub fn names(&self) -> Result<Vec<String>, BackupError> {
         let mut timed = Vec::new();
         let mut successor_ms = u64::MAX;
         for name in self.record_names()?.into_iter().rev() {
             let mut time_ms = self.read(&name).ok().map(|record| time_of(&record));
-            if is_time(&name) {
+            if is_timestamp(&name) {
                 successor_ms = *time_ms.get_or_insert(successor_ms);
             }
             timed.push((time_ms, name));
@@ -163,8 +165,8 @@ impl BackupDir {
             return Err(not_a_folder(&self.dir));
         }
         let read = || fs::read_dir(&self.dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>();
-        let found = read().map_err(io_at("list", &self.dir))?.into_iter();
-        let names = found.filter_map(|name| Some(name.to_str()?.strip_suffix(SUFFIX)?.to_owned()));
+        let found = read().map_err(io_error("list", &self.dir))?.into_iter();
+        let names = found.filter_map(|name| Some(name.to_str()?.strip_suffix(RECORD_SUFFIX)?.to_owned()));
         Ok(names.filter(|name| self.may_be_record(name)).collect())
     }
 
@@ -173,18 +175,19 @@ impl BackupDir {
         if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
             return false;
         }
-        !beginning_of(&path).is_ok_and(|beginning| is_foreign(name, &beginning))
+        !read_magic(&path).is_ok_and(|beginning| is_foreign(name, &beginning))
     }
 
     fn read(&self, name: &str) -> Result<BackupRecord, BackupError> {
         let path = self.record_path(name);
-        decode(&path, &fs::read(&path).map_err(io_at("read", &path))?)
+        decode(&path, &fs::read(&path).map_err(io_error("read", &path))?)
     }
 
-    /// Reads a record: that of `name`, or else the newest one. Returns its name with it.
+    /// Reads the record of the backup `name`, or of the newest backup if `name` is `None`. Returns the backup's name
+    /// and its record.
     pub fn load(&self, name: Option<&str>) -> Result<(String, BackupRecord), BackupError> {
         let names = if name.is_some() { Vec::from_iter(self.record_names()?) } else { self.names()? };
-        let wanted = name.map(|name| name.strip_suffix(SUFFIX).unwrap_or(name));
+        let wanted = name.map(|name| name.strip_suffix(RECORD_SUFFIX).unwrap_or(name));
         let found = match wanted {
             Some(wanted) => names.iter().find(|name| *name == wanted),
             None => names.last(),
@@ -197,47 +200,48 @@ impl BackupDir {
         Ok((found.clone(), self.read(found)?))
     }
 
-    /// Writes the record of a backup whose files are all there.
+    /// Writes the record of a backup, which completes the backup. All its data files must be stored already.
     pub fn save(&self, name: &str, record: &BackupRecord) -> Result<(), BackupError> {
-        let files = self.dir.join(FILES);
+        let files = self.dir.join(FILES_DIR);
         sync_dir(&files)?;
-        let (path, part) = (self.record_path(name), self.dir.join(format!("{name}{PART}")));
+        let (path, part) = (self.record_path(name), self.dir.join(format!("{name}{PARTIAL_SUFFIX}")));
         let mut file = create(&part)?;
-        file.write_all(&encode(record)).and_then(|()| file.sync_all()).map_err(io_at("write", &part))?;
-        fs::rename(&part, &path).map_err(io_at("rename", &part))?;
+        file.write_all(&encode(record)).and_then(|()| file.sync_all()).map_err(io_error("write", &part))?;
+        fs::rename(&part, &path).map_err(io_error("rename", &part))?;
         sync_dir(&self.dir)
     }
 
-    /// The place of a file.
+    /// Returns the path at which the data file with this hash is stored.
     pub fn path(&self, sum: FileSum) -> PathBuf {
-        self.dir.join(FILES).join(hex::encode(sum.hash))
+        self.dir.join(FILES_DIR).join(hex::encode(sum.hash))
     }
 
-    /// The files, with the hashes that they should have.
+    /// Lists the data files in the folder. Each hash comes from the file's name, and is not verified.
     pub fn stored(&self) -> Result<Vec<FileSum>, BackupError> {
-        let files = self.dir.join(FILES);
+        let files = self.dir.join(FILES_DIR);
         let mut found = Vec::new();
-        for entry in fs::read_dir(&files).map_err(io_at("list", &files))? {
-            let entry = entry.map_err(io_at("list", &files))?;
+        for entry in fs::read_dir(&files).map_err(io_error("list", &files))? {
+            let entry = entry.map_err(io_error("list", &files))?;
             let hash = entry.file_name().to_str().and_then(hash_of_name);
             let Some(hash) = hash.filter(|_| entry.path().is_file()) else { continue };
-            found.push(FileSum { length: entry.metadata().map_err(io_at("read", &entry.path()))?.len(), hash });
+            found.push(FileSum { length: entry.metadata().map_err(io_error("read", &entry.path()))?.len(), hash });
         }
         Ok(found)
     }
 
-    /// True if a file is there in full length. Its bytes were verified when it got its name.
+    /// Returns whether the folder has this data file with the expected length. Its content was verified when it was
+    /// written.
     pub fn has(&self, sum: FileSum) -> bool {
         fs::metadata(self.path(sum)).is_ok_and(|found| found.len() == sum.length)
     }
 
-    /// Begins to write a file.
+    /// Starts to write the data file that will have the length and hash `sum`.
     pub fn begin(&self, sum: FileSum) -> Result<NewFile, BackupError> {
         let path = self.path(sum);
-        NewFile::create(path.with_extension(&PART[1..]), path, sum)
+        NewFile::create(path.with_extension(&PARTIAL_SUFFIX[1..]), path, sum)
     }
 
-    /// Reads a file back, and compares it with its hash.
+    /// Reads a stored data file, and checks that it has the length and hash `sum`.
     pub fn verify(&self, sum: FileSum) -> Result<(), BackupError> {
         let path = self.path(sum);
         let damaged = |found: String| {
@@ -246,11 +250,11 @@ impl BackupDir {
         };
         let mut file = match File::open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(damaged("no file".into())),
-            opened => opened.map_err(io_at("open", &path))?,
+            opened => opened.map_err(io_error("open", &path))?,
         };
-        let (mut hasher, mut piece) = (FileHasher::default(), vec![0; PIECE_BYTES]);
+        let (mut hasher, mut piece) = (FileHasher::default(), vec![0; READ_BUFFER_BYTES]);
         loop {
-            match file.read(&mut piece).map_err(io_at("read", &path))? {
+            match file.read(&mut piece).map_err(io_error("read", &path))? {
                 0 => break,
                 read => hasher.update(&piece[..read]),
             }
@@ -262,58 +266,63 @@ impl BackupDir {
         }
     }
 
-    /// Removes the files that no record lists, and what interrupted backups have left. The folder must be locked.
-    /// A file stays unless its name is the hash of its content, or a hash and `.part`. Returns the number of bytes.
+    /// Removes the data files that no record lists, and the leftovers of interrupted backups. Returns the number of
+    /// bytes freed. The folder must be locked.
+    ///
+    /// Only a file whose name is the hash of its content, or a hash followed by `.part`, is ever removed.
     pub fn sweep(&self, _lock: &BackupLock) -> Result<u64, BackupError> {
         let mut listed = BTreeSet::new();
         let records: Result<Vec<_>, _> = self.record_names()?.iter().map(|name| self.read(name)).collect();
-        for record in records?.into_iter().chain(self.records_set_aside()?) {
+        for record in records?.into_iter().chain(self.renamed_records()?) {
             listed.extend(record.groups.iter().flat_map(|group| &group.files).map(|file| hex::encode(&file.hash)));
         }
-        let (files, mut freed) = (self.dir.join(FILES), 0);
-        for entry in fs::read_dir(&files).map_err(io_at("list", &files))? {
-            let entry = entry.map_err(io_at("list", &files))?;
+        let (files, mut freed) = (self.dir.join(FILES_DIR), 0);
+        for entry in fs::read_dir(&files).map_err(io_error("list", &files))? {
+            let entry = entry.map_err(io_error("list", &files))?;
             let Ok(name) = entry.file_name().into_string() else { continue };
-            let hash = hash_of_name(name.strip_suffix(PART).unwrap_or(&name));
+            let hash = hash_of_name(name.strip_suffix(PARTIAL_SUFFIX).unwrap_or(&name));
             let Some(hash) = hash.filter(|_| !listed.contains(&name) && entry.path().is_file()) else { continue };
             let length = entry.metadata().map_or(0, |found| found.len());
-            // Other programs name files after hashes too, but after other ones.
-            if name.ends_with(PART) || self.verify(FileSum { length, hash }).is_ok() {
+            // Other programs also name files after hashes, but use other hash functions, so their files do not verify.
+            if name.ends_with(PARTIAL_SUFFIX) || self.verify(FileSum { length, hash }).is_ok() {
                 freed += length;
-                fs::remove_file(entry.path()).map_err(io_at("remove", &entry.path()))?;
+                fs::remove_file(entry.path()).map_err(io_error("remove", &entry.path()))?;
             }
         }
         Ok(freed)
     }
 
-    /// The records that were renamed to another suffix, such as `.backup.old`.
-    fn records_set_aside(&self) -> Result<Vec<BackupRecord>, BackupError> {
+    /// Reads the backup records that were renamed to another suffix, such as `.backup.old`.
+    fn renamed_records(&self) -> Result<Vec<BackupRecord>, BackupError> {
         let mut records = Vec::new();
-        for entry in fs::read_dir(&self.dir).map_err(io_at("list", &self.dir))? {
-            let path = entry.map_err(io_at("list", &self.dir))?.path();
-            let has_own_suffix = [SUFFIX, PART].iter().any(|suffix| path.to_string_lossy().ends_with(suffix));
-            if !has_own_suffix && path.is_file() && beginning_of(&path).is_ok_and(|beginning| beginning == MAGIC) {
-                records.push(decode(&path, &fs::read(&path).map_err(io_at("read", &path))?)?);
+        for entry in fs::read_dir(&self.dir).map_err(io_error("list", &self.dir))? {
+            let path = entry.map_err(io_error("list", &self.dir))?.path();
+            let has_own_suffix =
+                [RECORD_SUFFIX, PARTIAL_SUFFIX].iter().any(|suffix| path.to_string_lossy().ends_with(suffix));
+            if !has_own_suffix && path.is_file() && read_magic(&path).is_ok_and(|beginning| beginning == MAGIC) {
+                records.push(decode(&path, &fs::read(&path).map_err(io_error("read", &path))?)?);
             }
         }
         Ok(records)
     }
 
-    /// Removes the record of a backup; [`sweep`](Self::sweep) removes the files that only it had.
+    /// Removes the record of a backup. Call [`sweep`](Self::sweep) afterwards to remove the data files that no other
+    /// backup uses.
     pub fn remove(&self, name: &str, _lock: &BackupLock) -> Result<(), BackupError> {
         let path = self.record_path(name);
-        fs::remove_file(&path).map_err(io_at("remove", &path))?;
+        fs::remove_file(&path).map_err(io_error("remove", &path))?;
         sync_dir(&self.dir)
     }
 
     fn record_path(&self, name: &str) -> PathBuf {
-        self.dir.join(format!("{name}{SUFFIX}"))
+        self.dir.join(format!("{name}{RECORD_SUFFIX}"))
     }
 }
 
-/// The error for a file in the place of a backup folder: a record of a folder, or presumably an archive.
+/// Builds the error for a path that names a file instead of a backup folder. The remedy depends on whether the file is
+/// a backup record or, presumably, an archive.
 fn not_a_folder(file: &Path) -> BackupError {
-    let remedy = if beginning_of(file).is_ok_and(|beginning| beginning == MAGIC) {
+    let remedy = if read_magic(file).is_ok_and(|beginning| beginning == MAGIC) {
         "it is the record of one backup, so name the folder that contains it".into()
     } else {
         let file = shell_word(&file.to_string_lossy());
@@ -324,29 +333,29 @@ fn not_a_folder(file: &Path) -> BackupError {
         )
     };
     let why = format!("found a file, expected a backup folder; {remedy}");
-    io_at("read the backups in", file)(io::Error::new(ErrorKind::NotADirectory, why))
+    io_error("read the backups in", file)(io::Error::new(ErrorKind::NotADirectory, why))
 }
 
-/// Reads as many bytes as tell a record from other files.
-fn beginning_of(path: &Path) -> io::Result<Vec<u8>> {
+/// Reads the first bytes of a file: enough to compare them with the magic number of a backup record.
+fn read_magic(path: &Path) -> io::Result<Vec<u8>> {
     let mut beginning = Vec::new();
     File::open(path)?.take(MAGIC.len() as u64).read_to_end(&mut beginning)?;
     Ok(beginning)
 }
 
-/// The hash after which a file is named, if a backup can have given it that name.
+/// Parses a data file's name as a hash. Returns `None` unless the name is a hash in lower-case hexadecimal.
 fn hash_of_name(name: &str) -> Option<[u8; HASH_BYTES]> {
     hex::decode(name).ok().filter(|hash| hex::encode(hash) == name)?.try_into().ok()
 }
 
-/// True if a backup still has the name with which it was written.
-fn is_time(name: &str) -> bool {
+/// Returns whether `name` has the form of the timestamp with which backups are named when they are written.
+fn is_timestamp(name: &str) -> bool {
     name.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte }).eq(*b"0000-00-00T00-00-00.000Z")
 }
 
 /// True if `NAME.backup` belongs to another program: neither its name nor its first bytes are those of a record.
 fn is_foreign(name: &str, beginning: &[u8]) -> bool {
-    !is_time(name) && !beginning.starts_with(MAGIC)
+    !is_timestamp(name) && !beginning.starts_with(MAGIC)
 }
 
 /// The time at which a backup began, in milliseconds since the Unix epoch.
@@ -354,13 +363,13 @@ fn time_of(record: &BackupRecord) -> u64 {
     record.source.as_ref().map_or(0, |source| source.time_ms)
 }
 
-/// The cluster of a record.
+/// Returns the id of the cluster that was backed up, or the zero id if the record has none.
 pub fn cluster_of(record: &BackupRecord) -> ClusterId {
     let id = record.source.as_ref().and_then(|source| ClusterId::from_bytes(&source.cluster_id).ok());
     id.unwrap_or_default()
 }
 
-/// The distinct files of a backup, in the order of their groups.
+/// Returns the data files that a backup lists, without duplicates, in the order of their Raft groups.
 pub fn files_of(record: &BackupRecord) -> Result<Vec<FileSum>, String> {
     let (mut seen, mut files) = (BTreeSet::new(), Vec::new());
     for file in record.groups.iter().flat_map(|group| &group.files) {
@@ -374,11 +383,11 @@ pub fn files_of(record: &BackupRecord) -> Result<Vec<FileSum>, String> {
 
 fn create(path: &Path) -> Result<File, BackupError> {
     let opened = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path);
-    opened.map_err(io_at("create", path))
+    opened.map_err(io_error("create", path))
 }
 
 fn sync_dir(path: &Path) -> Result<(), BackupError> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(io_at("sync", path))
+    File::open(path).and_then(|dir| dir.sync_all()).map_err(io_error("sync", path))
 }
 
 fn encode(record: &BackupRecord) -> Vec<u8> {

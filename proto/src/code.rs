@@ -6,21 +6,22 @@ use std::str::FromStr;
 
 use crate::v1::Reject;
 
-/// The way in which the caller may try again.
+/// Whether and how the caller may retry a failed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// No: the same request gives the same answer.
+    /// Do not retry: the same request gets the same answer.
     Never,
-    /// Yes, at once or after the suggested time: nothing happened.
+    /// Retry at once, or after the suggested delay. The request had no effect.
     Safe,
-    /// After a repair: re-read, resend from the expected number, open a new producer, rejoin, sign in.
+    /// Retry after removing the cause: read again, resend from the expected number, open a new producer, rejoin, or
+    /// sign in.
     AfterRepair,
-    /// Only with the same message or request id: it may have happened.
+    /// Retry only with the same message id or request id, because the request may have taken effect.
     SameId,
 }
 
 impl Retry {
-    /// The word in the metadata of an `ErrorInfo`.
+    /// Returns the value that stands for this retry rule in the metadata of an `ErrorInfo`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Never => "never",
@@ -31,17 +32,17 @@ impl Retry {
     }
 }
 
-/// The effect that a request had.
+/// Whether a failed request may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It had none.
+    /// The request had no effect.
     None,
-    /// It may have had one.
+    /// The request may have taken effect.
     Unknown,
 }
 
 impl Outcome {
-    /// The word in the metadata of an `ErrorInfo`.
+    /// Returns the value that stands for this outcome in the metadata of an `ErrorInfo`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -70,7 +71,7 @@ macro_rules! codes {
                 match self { $(Self::$name => concat!($($doc),*).trim_ascii(),)* }
             }
 
-            /// The gRPC status.
+            /// The gRPC status with which this error is reported.
             pub fn grpc(self) -> GrpcCode {
                 match self { $(Self::$name => GrpcCode::$grpc,)* }
             }
@@ -189,12 +190,12 @@ impl fmt::Display for ErrorCode {
 }
 
 impl Reject {
-    /// A refusal with the values found and expected, and a remedy.
+    /// Creates a rejection. `message` should state what was found, what was expected, and a remedy.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code: code.as_str().into(), message: message.into(), ..Self::default() }
     }
 
-    /// The code; a name that this version does not know counts as [`ErrorCode::VersionSkew`].
+    /// Parses the rejection's error code. A code that this version does not know becomes [`ErrorCode::VersionSkew`].
     pub fn error_code(&self) -> ErrorCode {
         self.code.parse().unwrap_or(ErrorCode::VersionSkew)
     }

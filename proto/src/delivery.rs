@@ -20,28 +20,29 @@ use crate::position::Sequence;
 use crate::v1::delivery::Entry;
 use crate::v1::{Delivery, StoredMessage};
 
-const ROOM_ID: u32 = 1;
-const SUBJECT: u32 = 2;
-const DELIVERIES: u32 = 3;
-/// The key before the length of each entry: field 3, length-delimited.
-const ENTRY_KEY: u8 = (DELIVERIES << 3) as u8 | 2;
-/// The key before the sequence of an entry: field 1, varint.
+const ROOM_ID_FIELD: u32 = 1;
+const SUBJECT_FIELD: u32 = 2;
+const DELIVERIES_FIELD: u32 = 3;
+/// The protobuf key that precedes each entry of a batch: field 3, length-delimited.
+const ENTRY_KEY: u8 = (DELIVERIES_FIELD << 3) as u8 | 2;
+/// The protobuf key of an entry's sequence: field 1, varint.
 const SEQUENCE_KEY: u8 = 1 << 3;
-/// The keys before the time of an entry, and before a part of a blob.
+/// The protobuf key of an entry's time: field 2, varint.
 const TIME_KEY: u8 = 2 << 3;
+/// The protobuf key of an entry that is a part of a blob: field 5, length-delimited.
 const PART_KEY: u8 = 5 << 3 | 2;
-/// The key before the time at which the time to live of a message is over. [`Delivery`] does not have this field, and
-/// its readers skip it.
+/// The protobuf key of a message's expiry time: field 6, varint. [`Delivery`] does not declare this field, so its
+/// decoders skip it.
 const EXPIRES_KEY: u8 = 6 << 3;
-/// A part without its content.
+/// The encoded `part` field of a [`Delivery`] with no content.
 const EMPTY_PART: [u8; 2] = [PART_KEY, 0];
 
 /// An entry of a room's timeline, encoded once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredDelivery {
-    /// Its sequence in the room.
+    /// The entry's sequence number in its room.
     pub sequence: Sequence,
-    /// Log time.
+    /// Log time at which the entry was stored, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The encoded [`Delivery`].
     pub bytes: Bytes,
@@ -50,50 +51,50 @@ pub struct StoredDelivery {
 /// Entries of one room, in order.
 #[derive(Clone, Default)]
 pub struct DeliveryBatch {
-    /// The room (16 bytes).
+    /// The room's id (16 bytes).
     pub room_id: Bytes,
-    /// Its subject.
+    /// The room's subject.
     pub subject: Arc<str>,
-    /// Consecutive entries, encoded; each chunk has whole entries.
+    /// Buffers of consecutive encoded entries. No entry is split between two buffers.
     chunks: Vec<Bytes>,
-    /// Entries that were received, after those of the chunks: copying them into one buffer costs less than a
-    /// reference count for each.
+    /// Entries that were decoded from the network, which follow those in `chunks`. They are copied into one buffer,
+    /// because that costs less than a reference count for each entry.
     received: BytesMut,
 }
 
-/// Joins encoded entries to a chunk of a [`DeliveryBatch`].
+/// Concatenates encoded entries into one chunk of a [`DeliveryBatch`].
 #[derive(Debug, Default)]
 pub struct ChunkWriter(BytesMut);
 
 impl ChunkWriter {
-    /// A writer with space for `bytes`, where each entry counts as in [`shown_bytes`].
+    /// Creates a writer with a capacity of `bytes`. [`shown_bytes`] gives the size that each entry needs.
     pub fn with_capacity(bytes: usize) -> Self {
         Self(BytesMut::with_capacity(bytes))
     }
 
-    /// Adds an encoded [`Delivery`]; a part of a blob without its content.
+    /// Appends an encoded [`Delivery`]. If it is a part of a blob, its content is left out.
     pub fn push(&mut self, delivery: &[u8]) {
-        let (head, rest) = shown(delivery);
+        let (head, rest) = chunk_slices(delivery);
         self.0.put_u8(ENTRY_KEY);
         encode_varint((head.len() + rest.len()) as u64, &mut self.0);
         self.0.put_slice(head);
         self.0.put_slice(rest);
     }
 
-    /// Number of bytes so far.
+    /// Returns the number of bytes written so far.
     pub fn bytes(&self) -> usize {
         self.0.len()
     }
 
-    /// The chunk.
+    /// Returns the finished chunk.
     pub fn finish(self) -> Bytes {
         self.0.freeze()
     }
 }
 
-/// The bytes of an encoded [`Delivery`] that a chunk contains: all of them, or for a part of a blob only its sequence
-/// and time, followed by an empty part.
-fn shown(delivery: &[u8]) -> (&[u8], &'static [u8]) {
+/// Returns the two slices that represent an encoded [`Delivery`] in a chunk. For a part of a blob, they are its
+/// sequence and time, and an empty part. For any other entry, they are the whole entry and an empty slice.
+fn chunk_slices(delivery: &[u8]) -> (&[u8], &'static [u8]) {
     let (head, rest) = split_head(delivery);
     match rest.first() {
         Some(&PART_KEY) => (head, &EMPTY_PART),
@@ -115,7 +116,8 @@ fn split_head(delivery: &[u8]) -> (&[u8], &[u8]) {
     delivery.split_at(delivery.len() - rest.len())
 }
 
-/// Adds to an encoded [`Delivery`] the log time in ms at which its time to live is over; 0 = never.
+/// Appends an expiry time to an encoded [`Delivery`]. `expires_ms` is a log time in milliseconds; 0 means that the
+/// message never expires, and appends nothing.
 pub fn put_expires_ms(expires_ms: u64, delivery: &mut BytesMut) {
     if expires_ms > 0 {
         delivery.put_u8(EXPIRES_KEY);
@@ -123,7 +125,7 @@ pub fn put_expires_ms(expires_ms: u64, delivery: &mut BytesMut) {
     }
 }
 
-/// Log time in ms at which the time to live of a stored [`Delivery`] is over; 0 = never.
+/// Returns the log time in milliseconds at which a stored [`Delivery`] expires, or 0 if it never does.
 pub fn expires_ms(delivery: &[u8]) -> u64 {
     let Some((_, mut entry)) = split_head(delivery).1.split_first() else { return 0 };
     let length = decode_varint(&mut entry).unwrap_or(u64::MAX);
@@ -133,8 +135,8 @@ pub fn expires_ms(delivery: &[u8]) -> u64 {
     }
 }
 
-/// The entry that readers get in place of a message whose time to live is over, or that was erased: a part of a blob
-/// without content, which names the message's producer and number.
+/// Builds the placeholder that readers get for an expired or erased message. The placeholder is an empty blob part that
+/// keeps the message's producer and number.
 pub fn expired(delivery: &Bytes) -> Result<Bytes, DecodeError> {
     let Delivery { sequence, time_ms, entry } = Delivery::decode(delivery.clone())?;
     let entry = match entry {
@@ -146,7 +148,8 @@ pub fn expired(delivery: &Bytes) -> Result<Bytes, DecodeError> {
     Ok(Delivery { sequence, time_ms, entry }.encode_to_vec().into())
 }
 
-/// The entry that readers get once the message is deleted as well.
+/// Builds the placeholder that readers get for a message that is deleted entirely: an empty blob part that has only the
+/// sequence.
 pub fn deleted(sequence: u64) -> Bytes {
     let entry = Some(Entry::Part(StoredMessage::default()));
     Delivery { sequence, time_ms: 0, entry }.encode_to_vec().into()
@@ -154,7 +157,7 @@ pub fn deleted(sequence: u64) -> Bytes {
 
 /// Number of bytes that an encoded [`Delivery`] takes in a chunk.
 pub fn shown_bytes(delivery: &[u8]) -> usize {
-    let (head, rest) = shown(delivery);
+    let (head, rest) = chunk_slices(delivery);
     entry_bytes(head.len() + rest.len())
 }
 
@@ -163,7 +166,7 @@ pub fn entry_bytes(length: usize) -> usize {
     1 + encoded_len_varint(length as u64) + length
 }
 
-/// The range of the entry that begins at `at` of a chunk, without its key and length.
+/// Returns the byte range of the entry that starts at offset `at` of a chunk, without its protobuf key and length.
 pub fn entry_at(chunk: &[u8], at: usize) -> Result<Range<usize>, DecodeError> {
     let cut_off = || malformed("an entry that is cut off");
     let (key, mut rest) = chunk.get(at..).and_then(<[u8]>::split_first).ok_or_else(cut_off)?;
@@ -186,7 +189,7 @@ pub fn sequence_of(delivery: &[u8]) -> Result<u64, DecodeError> {
     }
 }
 
-/// The entries `wanted` of a chunk, counted from 0.
+/// Returns the slice of a chunk that holds the entries with the indexes `wanted`, counted from 0.
 pub fn cut_chunk(chunk: &Bytes, wanted: Range<usize>) -> Result<Bytes, DecodeError> {
     let (mut at, mut begin) = (0, 0);
     for entry in 0..wanted.end {
@@ -209,7 +212,7 @@ impl DeliveryBatch {
         Self { room_id, subject, ..Self::default() }
     }
 
-    /// A batch of decoded entries.
+    /// Creates a batch by encoding `deliveries`.
     pub fn of(room_id: Bytes, subject: &str, deliveries: &[Delivery]) -> Self {
         let mut chunk = ChunkWriter::default();
         deliveries.iter().for_each(|delivery| chunk.push(&delivery.encode_to_vec()));
@@ -218,15 +221,15 @@ impl DeliveryBatch {
         batch
     }
 
-    /// Adds entries that a [`ChunkWriter`] has joined.
+    /// Appends a chunk that a [`ChunkWriter`] has produced.
     pub fn push(&mut self, chunk: Bytes) {
-        self.settle();
+        self.flush_received();
         self.chunks.push(chunk);
     }
 
-    /// The entries as chunks, each with whole entries.
+    /// Returns the encoded entries as chunks. No entry is split between two chunks.
     pub fn into_chunks(mut self) -> Vec<Bytes> {
-        self.settle();
+        self.flush_received();
         self.chunks
     }
 
@@ -244,7 +247,7 @@ impl DeliveryBatch {
         self.chunks.iter().map(|chunk| &chunk[..]).chain([&self.received[..]])
     }
 
-    fn settle(&mut self) {
+    fn flush_received(&mut self) {
         if !self.received.is_empty() {
             self.chunks.push(self.received.split().freeze());
         }
@@ -265,7 +268,7 @@ impl DeliveryBatch {
     }
 }
 
-/// The entries of a chunk, each the encoding of a [`Delivery`].
+/// Iterates over the entries of a chunk. Each item is an encoded [`Delivery`].
 fn entries(chunk: &[u8]) -> impl Iterator<Item = Result<&[u8], DecodeError>> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -279,10 +282,10 @@ fn entries(chunk: &[u8]) -> impl Iterator<Item = Result<&[u8], DecodeError>> {
 impl Message for DeliveryBatch {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         if !self.room_id.is_empty() {
-            encoding::bytes::encode(ROOM_ID, &self.room_id, buf);
+            encoding::bytes::encode(ROOM_ID_FIELD, &self.room_id, buf);
         }
         if !self.subject.is_empty() {
-            encoding::encode_key(SUBJECT, WireType::LengthDelimited, buf);
+            encoding::encode_key(SUBJECT_FIELD, WireType::LengthDelimited, buf);
             encode_varint(self.subject.len() as u64, buf);
             buf.put_slice(self.subject.as_bytes());
         }
@@ -297,14 +300,14 @@ impl Message for DeliveryBatch {
         context: DecodeContext,
     ) -> Result<(), DecodeError> {
         match tag {
-            ROOM_ID => encoding::bytes::merge(wire_type, &mut self.room_id, buf, context),
-            SUBJECT => {
+            ROOM_ID_FIELD => encoding::bytes::merge(wire_type, &mut self.room_id, buf, context),
+            SUBJECT_FIELD => {
                 let mut subject = String::new();
                 encoding::string::merge(wire_type, &mut subject, buf, context)?;
                 self.subject = subject.into();
                 Ok(())
             }
-            DELIVERIES => {
+            DELIVERIES_FIELD => {
                 check_wire_type(WireType::LengthDelimited, wire_type)?;
                 self.merge_entry(buf)
             }

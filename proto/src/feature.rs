@@ -1,29 +1,30 @@
 //! The feature levels, in ascending order.
 //!
 //! An older node would refuse or misread a newer command in its log. A feature therefore stays off until the cluster
-//! has its level, which the cluster reaches once every node knows it. A released level never changes.
-//! `client/go/internal/feature` has the levels that the Go SDK needs, and a test that compares them with these.
+//! reaches the feature's level, which happens once every node supports that level. A released level never changes.
+//! `client/go/internal/feature` repeats the levels that the Go SDK needs, and a test compares the two lists.
 
-/// The level of a new cluster, whatever version its nodes have, and of a node that reports none.
+/// The feature level at which every new cluster starts, whatever version its nodes run. It is also assumed for a node
+/// that reports no level.
 pub const FIRST_LEVEL: u32 = 1;
 
-/// The level of consumers.
+/// The feature level that enables consumers.
 pub const CONSUMERS_LEVEL: u32 = 2;
 
-/// The level of encrypted ephemeral rooms, and of rooms that share their history.
+/// The feature level that enables encrypted ephemeral rooms, and rooms that share their history with new members.
 pub const ROOM_POLICIES_LEVEL: u32 = 3;
 
-/// The level from which entries state the limit of producers per user.
+/// The feature level from which publish commands carry the limit of producers per user.
 pub const PRODUCER_LIMITS_LEVEL: u32 = 4;
 
-/// The level of the right to back up.
+/// The feature level that enables the grantable right `backup`.
 pub const BACKUP_RIGHT_LEVEL: u32 = 5;
-/// The level from which consumers can be moved and changed in part, and messages that wait for redelivery do not count
-/// as handed out.
+/// The feature level from which a consumer's position and single settings can be changed, and messages that wait for
+/// redelivery no longer count as held by a worker.
 pub const CONSUMER_CHANGES_LEVEL: u32 = 5;
-/// The level from which nodes decide on sign-ins for each other.
+/// The feature level from which a node can forward a sign-in to the node that issued the challenge.
 pub const FORWARDED_SIGN_INS_LEVEL: u32 = 5;
-/// The level from which entries state how long a producer is remembered.
+/// The feature level from which publish commands carry the time for which the producer is remembered.
 pub const PRODUCER_EXPIRY_LEVEL: u32 = 5;
 /// The level from which a user's key can be replaced.
 pub const REKEY_LEVEL: u32 = 5;
@@ -31,79 +32,84 @@ pub const REKEY_LEVEL: u32 = 5;
 pub const REMOVALS_LEVEL: u32 = 5;
 /// The level from which an open segment can be cut before it is full.
 pub const SEGMENT_CUTS_LEVEL: u32 = 5;
-/// The level from which ticks can state that log time is in doubt.
+/// The feature level from which a tick can report that log time is ahead of the time on which most clocks agree.
 pub const TIME_DOUBT_LEVEL: u32 = 5;
 
-/// The level of consumers that keep messages in order by a key.
+/// The feature level that enables ordering keys for consumers.
 pub const ORDERING_KEYS_LEVEL: u32 = 6;
-/// The level of messages with a time to live.
+/// The feature level that enables a time to live for messages.
 pub const TTL_LEVEL: u32 = 6;
-/// The level of rooms that keep messages until they are acknowledged.
+/// The feature level that enables work queues: rooms that keep each message until it is acknowledged.
 pub const UNTIL_ACKED_LEVEL: u32 = 6;
 
-/// The level of fetches with an id.
+/// The feature level from which a fetch can carry an id, so that its retry gets the same jobs.
 pub const FETCH_IDS_LEVEL: u32 = 7;
 
-/// The level of keyrings, and of a size limit that does not count a message's seal. It is the first level that shards
-/// record too, because it changes the effect of commands that older nodes know.
+/// The feature level that enables keyrings, and from which the encryption overhead no longer counts towards a message's
+/// size limit. It is the first level that shards also record, because it changes the effect of commands that older
+/// nodes know.
 pub const KEYRINGS_LEVEL: u32 = 8;
 
-/// The level of message ids.
+/// The feature level that enables message ids.
 pub const IDS_LEVEL: u32 = 9;
 /// The level from which the addresses of a node can be changed.
 pub const NODE_MOVES_LEVEL: u32 = 9;
-/// The level from which groups record their restores.
+/// The feature level from which each Raft group records the restores that it has gone through.
 pub const RESTORES_LEVEL: u32 = 9;
 /// The level from which segments are rewritten, deleted bytes are wiped, and messages can be erased.
 pub const WIPES_LEVEL: u32 = 9;
-/// The level of consumers over filters, shared consumers, and dead letters in rows of their own.
+/// The feature level that enables consumers over filters and shared consumers, and from which each dead letter is
+/// stored in a row of its own.
 pub const WORK_QUEUES_LEVEL: u32 = 9;
 
-/// The level of guests, who write to an encrypted room with a publish grant.
+/// The feature level that enables guests, who write to an encrypted room with a publish grant.
 pub const GUESTS_LEVEL: u32 = 10;
 
-/// The level of invitations.
+/// The feature level that enables invitations.
 pub const INVITATIONS_LEVEL: u32 = 11;
-/// The level of the cluster's policy.
+/// The feature level that enables the cluster's policy, which can forbid plaintext rooms.
 pub const POLICY_LEVEL: u32 = 11;
-/// The level of signed rooms.
+/// The feature level that enables signed rooms.
 pub const SIGNED_ROOMS_LEVEL: u32 = 11;
 
-/// The level of keys, locks and schedules.
+/// The feature level that enables keys, locks and schedules.
 pub const STATE_LEVEL: u32 = 12;
 
 /// The level from which the cluster records the time of its last backup.
 pub const BACKUP_TIMES_LEVEL: u32 = 13;
-/// The level of ids for batches and schedules, and of the digests, aliases and lookups of ids.
+/// The feature level that extends message ids: batches and schedules can have one, an id can carry a content digest and
+/// an alias, and clients can look an id up.
 pub const BATCH_IDS_LEVEL: u32 = 13;
-/// The level of the root and its certificates.
+/// The feature level that enables the root of trust and its certificates.
 pub const CERTIFICATES_LEVEL: u32 = 13;
-/// The level from which keyrings are wrapped for open invitations.
+/// The feature level from which writers also encrypt their keyrings for invited users who have not joined yet.
 pub const INVITEES_LEVEL: u32 = 13;
-/// The level from which no job holds up the others, consumers have rates, and a work queue keeps the jobs that a
-/// consumer skips without the right to purge.
+/// The feature level from which waiting jobs no longer block new deliveries, and consumers can have rate limits. From
+/// this level on, a work queue also keeps the jobs that a consumer was made to skip by a user who may not purge.
 pub const JOBS_LEVEL: u32 = 13;
-/// The level from which a message is refused if its letters were sent before a member joined.
+/// The feature level from which a node refuses a message whose session key was distributed in letters before a member
+/// joined, because that member could not decrypt it.
 pub const LETTER_ROSTERS_LEVEL: u32 = 13;
 /// The level from which a node can replace the key with which it countersigns tokens.
 pub const NODE_KEYS_LEVEL: u32 = 13;
-/// The level from which the held locks of a removed room are paused in the next room with its subject.
+/// The feature level from which a lock that was held when its room was removed cannot be acquired in a new room with
+/// the same subject until its time to live has passed.
 pub const ORPHANED_LOCKS_LEVEL: u32 = 13;
-/// The level of quotas, and of purges by the admins of the cluster.
+/// The feature level that enables quotas, and lets cluster admins purge any room.
 pub const QUOTAS_LEVEL: u32 = 13;
 /// The level from which a reply to a message that a restore has lost is refused.
 pub const REPLIES_LEVEL: u32 = 13;
-/// The level from which repeating schedules follow clocks that are set back.
+/// The feature level from which repeating schedules move their next firing back when the clocks are set back.
 pub const REWINDS_LEVEL: u32 = 13;
-/// The level of spares, and of the first admin from a node bundle.
+/// The feature level that enables spare identities for nodes, and lets a node bundle name the cluster's first admin.
 pub const SPARES_LEVEL: u32 = 13;
-/// The level from which schedules resume by themselves, consumers can be handed over, rooms without a working admin can
-/// be removed, and the audit log records removals of rooms.
+/// The feature level from which suspended schedules resume automatically, a consumer can be handed over to another
+/// user, a room without a working admin can be removed, and the audit log records the removal of rooms.
 pub const SUCCESSION_LEVEL: u32 = 13;
-/// The level from which the wipes of all nodes cover the values of keys, locks and schedules.
+/// The feature level from which wipes on every node also remove the deleted values of keys, locks and schedules.
 pub const VALUE_WIPES_LEVEL: u32 = 13;
 
-/// The level from which a delivery keeps its ack wait when the consumer's is lowered.
+/// The feature level from which a running job keeps its original ack wait when its consumer's ack wait is lowered.
 pub const KEPT_ACK_WAITS_LEVEL: u32 = 14;
 
 /// The newest feature level that this version knows.

@@ -8,16 +8,16 @@ pub const BLOCK_BYTES: u64 = 64 << 10;
 
 const KEY: &[u8; 32] = b"unibus hash of a file, v1       ";
 
-/// The length and hash of a file, or of its beginning.
+/// The length and hash of a file, or of a prefix of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileSum {
     /// Length in bytes.
     pub length: u64,
-    /// BLAKE3 over length and the hashes of all blocks.
+    /// Keyed BLAKE3 hash of the length followed by the hashes of all blocks.
     pub hash: [u8; 32],
 }
 
-/// Hashes the bytes of a file, from the first one on.
+/// Computes the [`FileSum`] of a file incrementally, from its first byte on.
 #[derive(Clone, Debug, Default)]
 pub struct FileHasher {
     length: u64,
@@ -27,7 +27,7 @@ pub struct FileHasher {
 }
 
 impl FileHasher {
-    /// Number of bytes so far.
+    /// Returns the number of bytes hashed so far.
     pub fn length(&self) -> u64 {
         self.length
     }
@@ -62,7 +62,7 @@ impl FileHasher {
         &self.blocks
     }
 
-    /// Drops everything from `length` on, which must be the end of a complete block.
+    /// Rewinds the hasher to the first `length` bytes. Fails unless `length` is the end of a complete block.
     pub fn cut(&mut self, length: u64) -> Result<(), String> {
         let blocks = length / BLOCK_BYTES;
         if length != blocks * BLOCK_BYTES || blocks > self.blocks.len() as u64 {
@@ -74,7 +74,7 @@ impl FileHasher {
         Ok(())
     }
 
-    /// The length and hash so far.
+    /// Returns the length and hash of the bytes added so far.
     pub fn sum(&self) -> FileSum {
         FileSum::of_blocks(self.length, &self.blocks())
     }

@@ -1,5 +1,6 @@
-//! The files that the SDK, the CLI and `unibus-node` share: identities (secret, 0600), public cards for
-//! `user add --key`, profiles, credential bundles, and tokens for new hosts. All have an explicit format name.
+//! The file formats that the SDK, the CLI and `unibus-node` share: identities (secret, mode 0600), public cards for
+//! `user add --key`, profiles, credential bundles, and join tokens for new hosts. Each file states the name of its
+//! format.
 
 mod credentials;
 mod exposure;
@@ -32,11 +33,12 @@ pub use token::{Correspondence, JoinToken};
 
 const CARD_FORMAT: &str = "unibus.public.v1";
 const PROFILE_FORMAT: &str = "unibus.profile.v1";
-/// Largest file; anything larger is not one of these files.
+/// Maximum number of bytes that are read from an identity, card or profile. No valid file is larger.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// A path for an error. A program may have passed the content of a secret file in place of its path.
-fn shown(path: &Path) -> String {
+/// Formats a path for an error message. If the "path" contains credentials, because a program passed a file's content
+/// by mistake, a description replaces it.
+fn redacted_path(path: &Path) -> String {
     let path = path.display().to_string();
     if holds_secret(&path) { "found credentials, expected the path of a file".into() } else { path }
 }
@@ -44,48 +46,48 @@ fn shown(path: &Path) -> String {
 /// The reason why a file is refused.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// It cannot be read or written.
-    #[error("{}: {error}", shown(path))]
+    /// The file cannot be read or written.
+    #[error("{}: {error}", redacted_path(path))]
     Io {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The cause.
+        /// The operating system's error.
         error: io::Error,
     },
-    /// Other users may read a secret.
+    /// The file holds secret keys, but its permissions let other users read it.
     #[error("{path}: mode {mode:o} lets others read the secret keys in it, expected 600; run: chmod 600 {path}")]
     Mode {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// Its permission bits.
+        /// The file's permission bits.
         mode: u32,
     },
-    /// It exists and is not overwritten.
+    /// The file already exists, and was not overwritten.
     #[error(
         "{path}: the file exists already and was not overwritten; choose another name, or move the existing file away"
     )]
     Exists {
-        /// The file.
+        /// Path of the existing file.
         path: PathBuf,
     },
-    /// It is sealed, and no passphrase was given.
+    /// The file is encrypted with a passphrase, and none was given.
     #[error("{path}: the file is sealed (encrypted), and its passphrase is needed")]
     Sealed {
-        /// The file.
+        /// Path of the encrypted file.
         path: PathBuf,
     },
     /// The passphrase is wrong, or the file was changed.
     #[error("{path}: this passphrase does not open the file")]
     Passphrase {
-        /// The file.
+        /// Path of the encrypted file.
         path: PathBuf,
     },
-    /// Its content is not as expected.
+    /// The file's content does not have the expected format.
     #[error("{path}: {problem}")]
     Malformed {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The kind of thing found, and the one expected. Never holds a value from the file.
+        /// Description of what was found and what was expected. It never quotes a value from the file.
         problem: String,
     },
 }
@@ -137,9 +139,9 @@ pub struct Profile {
     format: String,
     /// The [`Identity`] file to sign in with.
     pub identity: PathBuf,
-    /// The certificate authority that the nodes are pinned to, PEM.
+    /// Path of the PEM certificate of the authority that must have signed the nodes' certificates.
     pub ca: PathBuf,
-    /// host:port of nodes' gRPC listeners; any of them is enough.
+    /// The nodes' gRPC addresses, as `host:port`. One reachable node is enough.
     pub nodes: Vec<String>,
 }
 
@@ -176,17 +178,17 @@ pub fn data_dir() -> Option<PathBuf> {
     from("XDG_DATA_HOME").or_else(|| from("HOME").map(|home| home.join(".local/share"))).map(|dir| dir.join("unibus"))
 }
 
-/// The file of a profile.
+/// Returns the path of the file that stores the profile `name`.
 pub fn profile_path(config_dir: &Path, name: &str) -> PathBuf {
     config_dir.join("profiles").join(format!("{name}.json"))
 }
 
 /// The trust file that belongs to an identity file: `NAME.trust` beside `NAME.identity`.
 pub fn trust_path(identity: &Path) -> PathBuf {
-    beside(identity, "trust")
+    sibling_path(identity, "trust")
 }
 
-fn beside(identity: &Path, ending: &str) -> PathBuf {
+fn sibling_path(identity: &Path, ending: &str) -> PathBuf {
     match identity.extension().is_some_and(|extension| extension == "identity") {
         true => identity.with_extension(ending),
         // Any other ending is a part of the name, so that `bob.laptop` and `bob.phone` do not share a file.
@@ -240,11 +242,11 @@ fn replace(path: &Path, text: &str) -> Result<(), FileError> {
     rewrite(path, text.as_bytes(), PRIVATE_MODE).map_err(|error| FileError::Io { path: path.into(), error })
 }
 
-/// The user of an identity file. A sealed file stays sealed.
+/// Returns the handle of the user to whom an identity file belongs. An encrypted file needs no passphrase for this.
 pub fn whose(path: &Path) -> Result<Handle, FileError> {
     match Identity::load(path) {
         Ok(identity) => Ok(identity.handle),
-        Err(FileError::Sealed { .. }) => sealed::whose(path, &read(path, true)?),
+        Err(FileError::Sealed { .. }) => sealed::read_handle(path, &read(path, true)?),
         Err(error) => Err(error),
     }
 }

@@ -1,4 +1,4 @@
-//! Identifiers. Each is a value of its own type, so that a room cannot be passed for a device.
+//! Identifiers. Each kind has its own type, so that a room id cannot be passed where a device id is expected.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,11 +16,11 @@ pub struct InvalidId {
     pub what: &'static str,
     /// The given value.
     pub found: String,
-    /// The allowed values.
+    /// Description of the allowed values.
     pub expected: &'static str,
 }
 
-/// A node of the cluster; 0 is no node. Never reused.
+/// The id of a node. Ids are never reused, and 0 stands for no node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
@@ -36,12 +36,12 @@ impl From<u64> for NodeId {
     }
 }
 
-/// A Raft group: 0 is meta, 1.. are the shards.
+/// The id of a Raft group. Group 0 is meta, and the shards are numbered from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u32);
 
 impl GroupId {
-    /// The group of users, nodes and the room directory.
+    /// The meta group, which stores the users, the nodes and the room directory.
     pub const META: Self = Self(0);
 
     /// Returns whether this is the meta group.
@@ -63,7 +63,7 @@ macro_rules! bytes_id {
         pub struct $name(pub [u8; $len]);
 
         impl $name {
-            /// Parses the bytes of a message field.
+            /// Parses the id from a `bytes` field of a protobuf message. Fails if the length is wrong.
             pub fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidId> {
                 bytes.try_into().map(Self).map_err(|_| InvalidId {
                     what: $what,
@@ -72,7 +72,7 @@ macro_rules! bytes_id {
                 })
             }
 
-            /// The bytes, for a message field.
+            /// Returns the id as the value of a `bytes` field of a protobuf message.
             pub fn to_bytes(self) -> Bytes {
                 Bytes::copy_from_slice(&self.0)
             }
@@ -114,36 +114,36 @@ macro_rules! bytes_id {
 }
 
 bytes_id!(
-    /// A cluster; part of every signature.
+    /// The id of a cluster. Every signature covers it.
     ClusterId, 16, "cluster id"
 );
 bytes_id!(
-    /// The uuid that a node generated for its data directory; another disk has another one.
+    /// The random id that a node generated for its data directory. A replacement disk gets a different id.
     DirectoryId, 16, "directory id"
 );
 bytes_id!(
-    /// A room; its creator generates the id.
+    /// The id of a room, which the room's creator generates.
     RoomId, 16, "room id"
 );
 bytes_id!(
-    /// A device: the first 16 bytes of SHA-256(ed25519 key || curve25519 key).
+    /// The id of a device: the first 16 bytes of SHA-256(ed25519 key || curve25519 key).
     DeviceId, 16, "device id"
 );
 bytes_id!(
-    /// A producer of messages: random, or the hash of a name.
+    /// The id of a producer of messages. It is either random or the hash of a name.
     ProducerId, 8, "producer id"
 );
 bytes_id!(
-    /// A mutation that may be retried.
+    /// The id of a request that changes state, by which the cluster recognises a retry.
     RequestId, 16, "request id"
 );
 bytes_id!(
-    /// A sender of [requests](crate::request): the first half of the ids of all its requests.
+    /// The id of a sender of [requests](crate::request). It forms the first half of each of that sender's request ids.
     RequesterId, 8, "requester id"
 );
 
 impl DeviceId {
-    /// The id that belongs to a device's two public keys.
+    /// Computes a device's id from its two public keys.
     pub fn of_keys(ed25519: &[u8; 32], curve25519: &[u8; 32]) -> Self {
         let hash = Sha256::new().chain_update(ed25519).chain_update(curve25519).finalize();
         let mut id = [0; 16];
@@ -156,12 +156,12 @@ macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         $(#[$doc])*
         ///
-        /// 1 to 64 of `a-z 0-9 . _ -`, starting with a letter or digit.
+        /// It has 1 to 64 characters from `a-z 0-9 . _ -`, and starts with a letter or digit.
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(Box<str>);
 
         impl $name {
-            /// The name.
+            /// Returns the name as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }

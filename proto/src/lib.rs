@@ -1,15 +1,16 @@
-//! The messages that leave a process, and the types that make them safe.
+//! The protobuf messages and file formats of unibus, and the validated types of their fields.
 //!
 //! - [`v1`] is the client API, and the hidden modules `peer`, `log` and `row` have the messages between nodes, the content
 //!   of the Raft logs and the stored rows;
 //! - [`id`], [`principal`], [`subject`], [`position`]: domain types that cannot hold an invalid value;
 //! - [`audit`]: the chain of the audit log;
-//! - `backup`: folders with backups; `stored`: the layouts of their files; `file_hash`: the hashes of these;
+//! - `backup`: backup folders; `stored`: the layouts of the files in them; `file_hash`: the hashes of those files;
 //! - `input`: text and addresses as people write them;
 //! - [`limits`]: the limits of the system; [`feature`]: the feature levels;
-//! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its three answers; [`reason`]: the causes of errors;
+//! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its gRPC status, retry rule and outcome; [`reason`]: the causes
+//!   of errors;
 //! - [`delivery`]: batches of entries that stay encoded on their way to the subscribers;
-//! - [`request`]: the headers of requests and replies, and the subscribers that need them;
+//! - [`request`]: the headers of requests and replies, and which subscribers receive each message;
 //! - `restore`: the signed notice of a restore;
 //! - [`segment_id`]: the ids of message files;
 //! - [`signed`]: signed documents;

@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
-/// Bytes of a message body.
+/// Maximum size of a message body.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
-/// Bytes that encryption may add to a message body. They do not count towards the limit of the body.
+/// Maximum number of bytes that encryption adds to a message body. They do not count towards the limit of the body.
 pub const SEAL_BYTES_MAX: usize = 4 << 10;
-/// Bytes of a part of a file before it is encrypted; the last part may be shorter.
+/// Size of each part of an uploaded file before encryption; the last part may be shorter.
 pub const FILE_PART_BYTES: usize = 256 << 10;
-/// Bytes of a message's headers, names and values together.
+/// Maximum total size of the names and values of a message's headers.
 pub const HEADERS_BYTES_MAX: usize = 16 << 10;
-/// Headers of a message.
+/// Maximum number of headers per message.
 pub const HEADERS_MAX: usize = 64;
-/// Bytes of a header's name.
+/// Maximum length of a header's name, in bytes.
 pub const HEADER_NAME_BYTES_MAX: usize = 128;
-/// Bytes of a header's value.
+/// Maximum length of a header's value, in bytes.
 pub const HEADER_VALUE_BYTES_MAX: usize = 4 << 10;
-/// Bytes of a publish request.
+/// Maximum size of a publish request.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Messages of a publish request.
+/// Maximum number of messages per publish request.
 pub const BATCH_MESSAGES_MAX: usize = 256;
 /// Size at which the SDK stops adding messages to a publish request.
 pub const REQUEST_BYTES_TARGET: usize = 256 << 10;
@@ -33,21 +33,21 @@ pub const COMMANDS_PER_ENTRY_MAX: usize = 256;
 pub const DECODE_BYTES_MAX: usize = BATCH_BYTES_MAX + (64 << 10);
 /// Maximum size of a frame between nodes. One frame may carry several log entries.
 pub const PEER_FRAME_BYTES_MAX: usize = 16 << 20;
-/// Bytes of a subject or filter.
+/// Maximum length of a subject or filter, in bytes.
 pub const SUBJECT_BYTES_MAX: usize = 255;
-/// Tokens of a subject or filter.
+/// Maximum number of dot-separated tokens in a subject or filter.
 pub const SUBJECT_TOKENS_MAX: usize = 16;
-/// Bytes of a handle.
+/// Maximum length of a handle (a user name), in bytes.
 pub const HANDLE_BYTES_MAX: usize = 64;
-/// Members of a room.
+/// Maximum number of members per room.
 pub const ROOM_MEMBERS_MAX: u32 = 10_000;
-/// Filters on which a principal has rights.
+/// Maximum number of filters on which one user or role has grants.
 pub const GRANTS_PER_PRINCIPAL_MAX: usize = 256;
-/// Rooms of a cluster.
+/// Maximum number of rooms per cluster.
 pub const ROOMS_MAX: u64 = 1_000_000;
-/// Devices of a user's list.
+/// Maximum number of active devices per user.
 pub const DEVICES_MAX: usize = 100;
-/// Ended devices that a user's list names: it names every one that ever ended.
+/// Maximum number of retired and revoked devices per user. The user's device list keeps naming all of them.
 pub const ENDED_DEVICES_MAX: usize = 4_096;
 /// Maximum size of a signed roster event, including its proof.
 pub const ROSTER_ENTRY_BYTES_MAX: usize = 16 << 10;
@@ -78,14 +78,15 @@ pub const KEYRING_BYTES_MAX: usize = 1 << 10;
 /// Time for which a device still gets letters in rooms with keyrings after it has switched to a client that reads
 /// keyrings.
 pub const LETTERS_GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Consumers that a user has in a room.
+/// Maximum number of consumers per user and room.
 pub const CONSUMERS_PER_USER_MAX: usize = 64;
-/// Entries of a consumer that are delivered and not acknowledged.
+/// Maximum number of a consumer's messages that are delivered but not yet acknowledged.
 pub const UNACKED_MAX: u32 = 1_024;
-/// Waiting messages that a consumer keeps in its own row, which every fetch and settlement rewrites. Further ones go to
-/// other rows; below feature level 13, they stop new deliveries.
+/// Maximum number of waiting messages that a consumer keeps in its main row, which every fetch and settlement rewrites.
+/// Further ones go to overflow rows; below feature level 13, they stop new deliveries.
 pub const WAITING_MAX: u32 = 1_024;
-/// Messages that may wait for a retry or for their key before a consumer delivers no new ones.
+/// Maximum number of a consumer's messages that wait for a retry or for their ordering key. At this limit, the consumer
+/// delivers no new messages.
 pub const QUEUED_MAX: u32 = 1_000_000;
 /// Shortest time that a consumer may give its workers to acknowledge a message.
 pub const ACK_WAIT_MS_MIN: u64 = 1_000;
@@ -95,33 +96,34 @@ pub const ACK_WAIT_MS_MAX: u64 = 12 * 3_600_000;
 pub const RETRY_MS_MAX: u64 = 3_600_000;
 /// Longest delay that a handler may ask for before its job is retried.
 pub const DELAY_MS_MAX: u64 = 7 * 24 * 3_600_000;
-/// Deliveries per period that the rate of a consumer may allow.
+/// Maximum number of deliveries per period in a consumer's rate limit.
 pub const RATE_COUNT_MAX: u32 = 1_000_000;
 /// Time for which workers and checks report that retention has deleted unfinished jobs.
 pub const MISSED_REPORTED_FOR: Duration = Duration::from_secs(24 * 3600);
-/// Deliveries that a consumer may allow before a message becomes a dead letter.
+/// Highest value for the number of deliveries after which a consumer makes a message a dead letter.
 pub const DELIVERIES_MAX: u32 = 1_000;
-/// Dead letters of a consumer below feature level 9, and in one page of their list.
+/// Maximum number of dead letters in one page of a listing. Below feature level 9, it is also the maximum per consumer.
 pub const DEAD_MAX: u32 = 1_024;
-/// Dead letters of a consumer. Beyond that, a message that fails too often is tried again each hour.
+/// Maximum number of dead letters per consumer. At this limit, a message that fails too often is retried every hour
+/// instead.
 pub const DEAD_LETTERS_MAX: u32 = 100_000;
-/// Users with whom a consumer is shared.
+/// Maximum number of users with whom a consumer is shared.
 pub const SHARED_WITH_MAX: usize = 32;
-/// Consumers over filters of one user.
+/// Maximum number of consumers over filters per user.
 pub const FILTERS_PER_USER_MAX: usize = 64;
-/// Consumers over filters in a cluster; each new room is compared with all of them.
+/// Maximum number of consumers over filters per cluster. Each new room is matched against all of them.
 pub const FILTERS_MAX: usize = 1_000;
-/// Longest wait of a fetch for a message.
+/// Longest time that a fetch waits for a message.
 pub const FETCH_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of letters in a device's mailbox.
 pub const MAILBOX_LETTERS_MAX: u32 = 10_000;
 /// Maximum total size of the letters in a device's mailbox.
 pub const MAILBOX_BYTES_MAX: u64 = 16 << 20;
-/// Keys in the backup of a user.
+/// Maximum number of keys in a user's key backup.
 pub const BACKUP_KEYS_MAX: u32 = 100_000;
 /// Maximum size of one encrypted key in a key backup.
 pub const BACKUP_KEY_BYTES_MAX: usize = 1 << 10;
-/// Subscriptions of a node.
+/// Maximum number of subscriptions per node.
 pub const SUBSCRIPTIONS_MAX: usize = 10_000;
 /// Maximum size of a subscriber's queue of live messages. If the queue overflows, the subscription reads from disk
 /// until it has caught up.
@@ -135,54 +137,57 @@ pub const EPHEMERAL_ROOMS_PER_NODE_MAX: usize = 100_000;
 /// leader last confirmed that the node is up to date. The value is long enough to outlast an election, and equals the
 /// time that a caller waits for a leader.
 pub const LEASE: Duration = Duration::from_secs(2);
-/// Unresolved messages of a producer, and the least number of its answers that are kept.
+/// Maximum number of unacknowledged messages per producer. The cluster remembers its answers to at least this many of
+/// the producer's latest messages.
 pub const PRODUCER_WINDOW: u64 = 1_024;
-/// Live producers of a user in a room. Each run of a program that publishes is one, for a minute if it reports its
-/// end: that allows 160 runs a second.
+/// Maximum number of live producers per user and room. Each run of a publishing program uses one, which counts for a
+/// minute after a clean exit: that allows about 160 runs a second.
 pub const PRODUCERS_PER_USER_MAX: u32 = 10_000;
-/// Time after its opening stamp within which a producer must be opened, and after its last use for which it is
-/// remembered, unless it states less.
+/// Time for which the cluster remembers a producer after its last use, unless the producer requests less. A producer
+/// must also send its first request within this time of its creation.
 pub const PRODUCER_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// Minimum lifetime that a producer may request. A producer that requests its own lifetime must also send its first
 /// request within this time of its creation.
 pub const PRODUCER_OPENING: Duration = Duration::from_secs(60);
-/// Bytes of a message id.
+/// Maximum length of a message id, in bytes.
 pub const MESSAGE_ID_BYTES_MAX: usize = 1_024;
-/// Time for which a room remembers a message id, unless it has too many.
+/// Time for which a room remembers a message id, unless the room has too many ids.
 pub const MESSAGE_ID_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// Time for which a room remembers every message id, however many it has.
+/// Minimum time for which a room remembers a message id, however many ids the room has.
 pub const MESSAGE_ID_LIFETIME_MIN: Duration = Duration::from_secs(120);
-/// Message ids that a room remembers. Within the minimum lifetime, that allows 2,080 new ids a second.
+/// Maximum number of message ids that a room remembers. With the minimum lifetime of an id, that allows 2,080 new ids a
+/// second.
 pub const ROOM_IDS_MAX: u64 = 250_000;
-/// Message ids of a shard above which its busy rooms remember only 10,000 each, and those of the minimum lifetime.
+/// Number of message ids per shard above which each room keeps only its newest 10,000 ids, and any that are younger
+/// than the minimum lifetime.
 pub const SHARD_IDS_MAX: u64 = 500_000;
 /// Reserved message number with which a client asks for the state of a producer. The request stores nothing, and the
 /// answer is `OUT_OF_ORDER` with the next expected number, or `UNKNOWN_PRODUCER`.
 pub const PRODUCER_QUESTION: u64 = 1 << 62;
-/// Entries of the audit log that are kept; the oldest go first.
+/// Maximum number of entries in the audit log. The oldest entries are deleted first.
 pub const AUDIT_ENTRIES_MAX: u64 = 100_000;
 /// Time for which the signed roster of a removed room is kept, so that members who were away can verify the removal.
 pub const REMOVED_ROOM_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Time for which the cluster remembers its answer to a request that changes state, so that a retry gets the same
 /// answer.
 pub const REQUEST_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// Certificates between a key and the root.
+/// Maximum number of certificates in the chain from a user key to the root of trust.
 pub const CERTIFICATE_LINKS_MAX: usize = 8;
-/// Certificates of one key. A new one replaces those whose rights it includes.
+/// Maximum number of certificates per user key. A new certificate replaces those whose rights it includes.
 pub const CERTIFICATE_PATHS_MAX: usize = 64;
-/// Filters in one certificate.
+/// Maximum number of subject filters in one certificate.
 pub const CERTIFICATE_FILTERS_MAX: usize = 64;
-/// Longest validity of an invitation.
+/// Longest time for which an invitation is valid.
 pub const INVITATION_LIFETIME_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Rooms of one invitation.
+/// Maximum number of rooms in one invitation.
 pub const INVITATION_ROOMS_MAX: usize = 64;
-/// Changes of a room's members and settings after which an invitation to that room can no longer be used.
+/// Number of changes to a room's members and settings after which an invitation to that room can no longer be used.
 pub const INVITATION_EVENTS_MAX: u64 = 10_000;
-/// Maximum number of open invitations per room that are given its keys in advance.
+/// Maximum number of open invitations per room that receive the room's keys before they are accepted.
 pub const INVITEES_MAX: usize = 256;
-/// Filters that the policy against plaintext rooms makes an exception for.
+/// Maximum number of subject filters that are exempt from the policy against plaintext rooms.
 pub const PLAINTEXT_EXCEPTIONS_MAX: usize = 64;
-/// Filters that have a quota for the size of their rooms.
+/// Maximum number of subject filters that have a quota for the size of their rooms.
 pub const ROOM_QUOTAS_MAX: usize = 256;
 /// Maximum total size of the publishes that a node has in flight.
 pub const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
@@ -192,11 +197,11 @@ pub const COMMAND_BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 /// Number of log entries that a node keeps in flight per shard on a local network; further messages are collected into
 /// the next batch. Above a round trip of 5 ms, the number grows by one for every 2 ms.
 pub const BATCHES_IN_FLIGHT: usize = 2;
-/// Connections of one user.
+/// Default for the maximum number of connections per user and node.
 pub const CONNECTIONS_PER_USER_MAX: usize = 64;
-/// HTTP/2 streams that a node announces and serves for each connection: each call and each subscription takes one.
+/// Maximum number of concurrent HTTP/2 streams per connection. Each call and each subscription takes one.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
-/// Subscriptions and publish streams of a connection; the others are left for calls.
+/// Maximum number of subscriptions and publish streams per connection. The remaining HTTP/2 streams are left for calls.
 pub const LONG_STREAMS_PER_CONNECTION_MAX: usize = 960;
 /// Maximum number of requests per connection that a node reads at the same time; further requests wait. Nodes below
 /// feature level 5 refuse requests when this many are unanswered, so the SDK never has more outstanding.
@@ -204,15 +209,15 @@ pub const REQUESTS_PER_CONNECTION_MAX: usize = 64;
 /// Maximum size of a page of results. Even with one more item, a page fits into the 4 MiB that gRPC clients accept by
 /// default.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
-/// Connections of a node.
+/// Maximum number of client connections per node.
 pub const CONNECTIONS_MAX: usize = 2_000;
-/// Longest lifetime of a token.
+/// Longest lifetime of a sign-in token.
 pub const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(15 * 60);
 /// Time within which a sign-in challenge must be answered.
 pub const CHALLENGE_LIFETIME: Duration = Duration::from_secs(60);
 /// Maximum number of unanswered sign-in challenges per node.
 pub const CHALLENGES_MAX: usize = 10_000;
-/// Largest number of items of a page.
+/// Maximum number of items per page of a list.
 pub const PAGE_MAX: u32 = 1_000;
 /// Number of items per page if the request gives no page size.
 pub const PAGE_DEFAULT: u32 = 100;
@@ -241,11 +246,12 @@ pub const SHARD_STATE_BYTES_MAX: u64 = 256 << 20;
 pub const STATE_HISTORY_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// Maximum size of the changes that a room keeps for watchers.
 pub const ROOM_STATE_HISTORY_BYTES_MAX: u64 = 16 << 20;
-/// Size of the changes in all rooms of a shard above which a room that is written to keeps only 256 KiB of its own.
+/// Total size of a shard's stored state changes above which each write trims its room's changes to 256 KiB.
 pub const SHARD_STATE_HISTORY_BYTES_MAX: u64 = 64 << 20;
-/// Least time for which a repeated write of a key, a lock or a schedule gets its first answer.
+/// Minimum time for which a retried write of a key, a lock or a schedule gets the same answer as its first attempt.
 pub const STATE_WRITER_LIFETIME: Duration = Duration::from_secs(5 * 60);
-/// Maximum number of writers of a room's state that are remembered. Each concurrent write of a program takes one.
+/// Maximum number of writers of keys, locks and schedules that a room remembers in order to recognise retries. Each
+/// concurrent write of a program counts as one writer.
 pub const ROOM_STATE_WRITERS_MAX: u64 = 200_000;
 /// Shortest time to live of a lock.
 pub const LOCK_TTL_MIN: Duration = Duration::from_secs(10);
@@ -253,15 +259,17 @@ pub const LOCK_TTL_MIN: Duration = Duration::from_secs(10);
 pub const LOCK_TTL_MAX: Duration = Duration::from_secs(300);
 /// Shortest period of a schedule.
 pub const SCHEDULE_PERIOD_MIN: Duration = Duration::from_secs(1);
-/// Repeating schedules follow clocks that are set back by more than this time. They wait out a smaller step.
+/// If the clocks are set back by more than this time, repeating schedules move their next firing back too. After a
+/// smaller step, they keep their planned time.
 pub const SCHEDULE_REWIND_MIN: Duration = Duration::from_secs(3 * 60);
 /// Default number of shards in a new cluster.
 pub const SHARDS_DEFAULT: u32 = 8;
-/// Largest number of shard groups.
+/// Maximum number of shards per cluster.
 pub const SHARDS_MAX: u32 = 64;
-/// Nodes of a cluster: each of them votes in every group.
+/// Maximum number of nodes per cluster. Every node votes in every Raft group.
 pub const NODES_MAX: usize = 5;
-/// Unused spares of one node. They are part of the registry, which the nodes exchange every second.
+/// Maximum number of unused spare identities per node. Spares are part of the node registry, which the nodes exchange
+/// every second.
 pub const SPARES_MAX: usize = 16;
 /// Maximum amount by which log time may be ahead of the median of the voters' clocks.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);

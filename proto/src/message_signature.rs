@@ -13,34 +13,36 @@ pub const HEADER: &str = "unibus-signature";
 /// The parts of a message that its signature covers.
 #[derive(Clone, Copy, Debug)]
 pub struct Content<'a> {
-    /// The cluster.
+    /// The id of the cluster in which the message is published.
     pub cluster: ClusterId,
-    /// The room.
+    /// The id of the message's room.
     pub room: RoomId,
-    /// All headers but the signature.
+    /// The message's headers, without the signature header.
     pub headers: &'a [Header],
-    /// The body.
+    /// The message's body.
     pub body: &'a [u8],
 }
 
-/// Splits headers into the value of the signature and those that it covers. `None` if the last one is not a signature.
+/// Splits a message's headers into the value of the signature header and the headers that the signature covers. Returns
+/// `None` if the last header is not the signature.
 pub fn split(headers: &[Header]) -> Option<(&str, &[Header])> {
     let (last, covered) = headers.split_last()?;
     (last.name == HEADER).then_some((&last.value, covered))
 }
 
 impl MessageSignature {
-    /// Signs a message together with this signature's run, counter and time.
+    /// Signs `content` together with the fields `run`, `counter` and `signed_ms`, and stores the result in the field
+    /// `signature`.
     pub fn sign(&mut self, content: Content<'_>, device_key: &SigningKey) {
-        self.signature = device_key.sign(&self.covered(content)).to_bytes().to_vec().into();
+        self.signature = device_key.sign(&self.signed_bytes(content)).to_bytes().to_vec().into();
     }
 
     /// Returns whether a device's public key has signed the message. It does not check whose key that is.
     pub fn is_by(&self, content: Content<'_>, device_key: &[u8]) -> bool {
-        check(device_key, &self.covered(content), &self.signature).is_some()
+        check(device_key, &self.signed_bytes(content), &self.signature).is_some()
     }
 
-    fn covered(&self, content: Content<'_>) -> Vec<u8> {
+    fn signed_bytes(&self, content: Content<'_>) -> Vec<u8> {
         let mut headers = Sha256::new();
         for text in content.headers.iter().flat_map(|header| [&header.name, &header.value]) {
             headers.update((text.len() as u64).to_be_bytes());
@@ -62,12 +64,13 @@ mod text {
     use super::{HEADER, Header, MessageSignature, split};
 
     impl MessageSignature {
-        /// The header that carries the signature.
+        /// Encodes the signature as a message header.
         pub fn to_header(&self) -> Header {
             Header { name: HEADER.into(), value: STANDARD.encode(self.encode_to_vec()) }
         }
 
-        /// The signature among a message's headers, and the headers that it covers. `None` if it is missing or malformed.
+        /// Decodes the signature from a message's headers, and returns it with the headers that it covers. Returns
+        /// `None` if the signature is missing or malformed.
         pub fn of_headers(headers: &[Header]) -> Option<(Self, &[Header])> {
             let (value, covered) = split(headers)?;
             Some((Self::decode(&*STANDARD.decode(value).ok()?).ok()?, covered))

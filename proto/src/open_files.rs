@@ -1,13 +1,13 @@
-//! The limit of open files of this process, which the files and the connections of a server share.
+//! Reads and raises this process's limit on open file descriptors, which a server's files and connections share.
 
 use std::io;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// A limit that no server of unibus reaches. The systemd units set it.
+/// A limit on open file descriptors that is higher than any unibus server needs. The systemd units set this value.
 pub const AMPLE: u64 = 65_536;
 
-/// Returns the current soft limit.
+/// Returns the current soft limit on open file descriptors.
 pub fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

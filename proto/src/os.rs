@@ -18,7 +18,7 @@ pub(crate) fn copy_acl(from: &Path, to: &File) -> io::Result<()> {
     use rustix::fs::{XattrFlags, fsetxattr, getxattr};
 
     const NAME: &str = "system.posix_acl_access";
-    /// `XATTR_SIZE_MAX` of the kernel.
+    /// Maximum size of an extended attribute: the kernel's `XATTR_SIZE_MAX`.
     const BYTES_MAX: usize = 64 << 10;
 
     let mut list = vec![0_u8; BYTES_MAX];
@@ -26,7 +26,7 @@ pub(crate) fn copy_acl(from: &Path, to: &File) -> io::Result<()> {
     Ok(fsetxattr(to, NAME, &list[..length], XattrFlags::empty())?)
 }
 
-/// Does nothing: other systems have other kinds of lists.
+/// Does nothing, because systems other than Linux store access control lists differently.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn copy_acl(_from: &Path, _to: &File) -> io::Result<()> {
     Ok(())

@@ -1,4 +1,4 @@
-//! The meaning of the cluster's policy.
+//! Evaluates the cluster's policy, which can forbid plaintext rooms.
 
 use crate::subject::{Subject, SubjectFilter};
 use crate::v1::ClusterPolicy;

@@ -1,13 +1,13 @@
-//! Positions on a timeline.
+//! The sequence number of an entry in a room.
 
 use std::fmt;
 
-/// A position on a room's timeline. The creation is 0.
+/// The sequence number of an entry in a room's timeline. The event that creates the room has sequence 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sequence(pub u64);
 
 impl Sequence {
-    /// The position after this one. It saturates, because a node may report any number.
+    /// Returns the next sequence number. The addition saturates, because a node may report any number.
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }

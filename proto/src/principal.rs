@@ -6,7 +6,8 @@ use std::str::FromStr;
 use crate::id::{Handle, InvalidId};
 use crate::v1::UserRole;
 
-/// A user, or all users of a role in the cluster (`@member`, `@admin`; no handle begins like that).
+/// The holder of a grant: one user, or all users with a cluster role. Roles are written `@member` and `@admin`; no
+/// handle starts with `@`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Principal {
     /// One user.

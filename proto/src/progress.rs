@@ -1,24 +1,28 @@
 //! Progress frames, by which a node shows a client that a slow call is still alive.
 //!
 //! A client asks for them with the metadata entry [`HEADER`], and a node that supports them sets the same entry on its
-//! response. The node then sends [`FRAME`] before and between the messages of the response while it receives the request
-//! or works on it. It sends none while it waits for the client, so silence means that the node or the path has failed.
+//! response. The node then sends [`FRAME`] before and between the messages of the response while it receives the
+//! request or works on it. It sends none while it waits for the client, so silence means that the node or the path has
+//! failed.
 
 use std::time::Duration;
 
-/// Name of the metadata entry, in requests and responses.
+/// Name of the gRPC metadata entry with which a client requests progress frames and a node confirms them.
 pub const HEADER: &str = "unibus-progress";
-/// Value of the entry in a request, and in a response whose headers were sent with the result of the call.
+/// Value of [`HEADER`] in a request, and in a response whose headers were sent together with the call's result.
 pub const ON: &str = "1";
-/// Value of the entry in a response whose headers were sent before the result. A refusal follows in the trailers.
+/// Value of [`HEADER`] in a response whose headers were sent before the call's result. If the call fails, the error
+/// follows in the trailers.
 pub const EARLY: &str = "early";
 
-/// A gRPC message, with its prefix, that has only field 2047. No message of the API uses that field.
+/// The progress frame: a length-prefixed gRPC message that has only field 2047. No message of the API uses that field.
 pub const FRAME: &[u8] = &[0, 0, 0, 0, 3, 0xf8, 0x7f, 1];
 
-/// Interval between the frames of a call: a fifth of the silence after which the SDK leaves a node.
+/// Interval between the progress frames of a call. It is a fifth of the silence after which the SDK switches to another
+/// node.
 pub const INTERVAL: Duration = Duration::from_millis(500);
-/// Interval on open subscriptions and backups. It is longer because subscriptions are many, and idle for months.
+/// Interval between the progress frames of open subscriptions and backups. It is longer than for calls, because
+/// subscriptions are numerous and can be idle for months.
 pub const STREAM_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum duration of a call that makes progress: enough for a snapshot of every group on a slow disk.
 pub const CALL_DURATION_MAX: Duration = Duration::from_secs(600);

@@ -1,4 +1,4 @@
-//! The meaning of the cluster's quotas.
+//! Looks up and changes the cluster's quotas.
 
 use crate::subject::{SubjectFilter, matches};
 use crate::v1::quota_change::Quota;
@@ -10,8 +10,8 @@ impl Quotas {
         self.rooms.iter().find(|quota| matches(&quota.filter, subject))
     }
 
-    /// The size in bytes above which a room refuses messages. A room has none if it is ephemeral, or if its retention
-    /// keeps it within its quota.
+    /// Returns the size in bytes above which a room refuses messages. Returns `None` if no quota matches, if the room
+    /// is ephemeral, or if its retention already keeps it within the quota.
     pub fn limit(&self, subject: &str, policy: Option<RoomPolicy>) -> Option<u64> {
         let limit = self.of_room(subject)?.size_bytes;
         let policy = policy.unwrap_or_default();
@@ -19,7 +19,7 @@ impl Quotas {
         (policy.persist && !stays_within).then_some(limit)
     }
 
-    /// Makes a change, and keeps the most specific filters first.
+    /// Applies a change to the quotas. The room quotas stay sorted with the most specific filter first.
     pub fn change(&mut self, change: &QuotaChange) {
         match &change.quota {
             Some(Quota::Room(quota)) => {
@@ -33,7 +33,8 @@ impl Quotas {
     }
 }
 
-/// The sort key of a filter: token by token, a word comes before `*`, and `*` before `>`.
+/// Returns the key that sorts filters from specific to general: token by token, a literal comes before `*`, and `*`
+/// before `>`.
 fn precedence(filter: &str) -> impl Iterator<Item = (bool, bool, &str)> {
     filter.split('.').map(|token| (token == ">", token == "*", token))
 }
@@ -44,7 +45,7 @@ impl QuotaChange {
         Self { quota: Some(Quota::Room(RoomQuota { filter: filter.to_string(), size_bytes })) }
     }
 
-    /// Limits the number of rooms that each user has created; 0 removes the limit.
+    /// Limits the number of existing rooms that each user may have created. A limit of 0 removes the quota.
     pub fn rooms_per_user(rooms: u64) -> Self {
         Self { quota: Some(Quota::RoomsPerUser(rooms)) }
     }

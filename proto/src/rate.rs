@@ -1,4 +1,4 @@
-//! The limits and the text form of a consumer's rate.
+//! Validates, parses and formats a consumer's rate limit.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,11 +8,12 @@ use crate::v1::Rate;
 
 const SECOND_MS: u64 = 1_000;
 const DAY_MS: u64 = 24 * 3_600_000;
-/// The units of a period, the longest first.
+/// The units of a rate's period with their lengths in milliseconds, longest first.
 const UNITS: [(&str, u64); 5] = [("d", DAY_MS), ("h", 3_600_000), ("m", 60_000), ("s", SECOND_MS), ("ms", 1)];
 
 impl Rate {
-    /// Checks the limits. A count of 0, which means no limit, is valid with any period.
+    /// Checks that the count and the period are within their limits. A count of 0 means no rate limit, and is valid
+    /// with any period.
     pub fn check(&self) -> Result<(), String> {
         if self.count == 0 || self.count <= RATE_COUNT_MAX && (SECOND_MS..=DAY_MS).contains(&self.period_ms) {
             return Ok(());

@@ -1,15 +1,17 @@
-//! The causes of errors that share a code. Each has a name for programs, and a phrase that its messages contain.
+//! Causes that distinguish errors with the same code. Each cause has a name for programs, and a phrase that its error
+//! messages contain.
 //!
-//! Neither ever changes: released clients match the phrases, and so do readers of what has no field for a name, such as
-//! a replicated `Reject` or the SDK's `Error`. A writer takes the phrase from `phrase`, and may reword the rest of its
-//! sentence. `client/go/internal/fault/cause.go` has the rows that the Go SDK needs.
+//! Names and phrases never change. Released clients match the phrases, and so does code that reads an error without a
+//! field for the name, such as a replicated `Reject` or the SDK's `Error`. Code that builds a message takes the phrase
+//! from the module `phrase`, and may reword the rest of its sentence. `client/go/internal/fault/cause.go` repeats the
+//! causes that the Go SDK needs.
 
 /// The key of a cause's name in the metadata of an `ErrorInfo`.
 pub const METADATA_KEY: &str = "cause";
 
 macro_rules! reasons {
     ($($(#[doc = $doc:literal])* $variant:ident = $name:ident, $phrase:literal;)*) => {
-        /// A cause that the code of an error does not tell. Ask for it with the SDK's `Error::has`.
+        /// A cause of an error that is more specific than the error's code. Test for it with the SDK's `Error::has`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[non_exhaustive]
         pub enum Reason { $($(#[doc = $doc])* $variant,)* }
@@ -47,7 +49,7 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// An upload has failed after it took bytes from a source that it cannot rewind.
+    /// An upload failed after it had read from a source that cannot be rewound.
     SourceConsumed = SOURCE_CONSUMED,
         "; the source is consumed, so repeating the call with it would store a truncated file";
     /// A reply refers to a message that a restore has lost.
@@ -56,11 +58,11 @@ reasons! {
     NodeLies = NODE_LIES, "a node lies";
     /// The cluster's policy allows no plaintext room.
     PlaintextForbidden = PLAINTEXT_FORBIDDEN, "policy forbids plaintext";
-    /// The user has not accepted the invitation that this device made.
+    /// The invited user has not yet accepted the invitation that this device created.
     InvitationPending = INVITATION_PENDING, "has not accepted the invitation";
-    /// Clients of version 0.1 could no longer use the room.
+    /// The change would lock clients of version 0.1 out of the room.
     LocksOutOldClients = LOCKS_OUT_OLD_CLIENTS, "clients of version 0.1";
-    /// The room has consumers, whose workers would take a request for a job.
+    /// The room has consumers, whose workers would mistake a request for a job.
     RoomHasConsumers = ROOM_HAS_CONSUMERS, "would receive the request and the reply";
     /// The room has reached its quota. The code is `DISK_FULL`, although the disks have space.
     RoomFull = ROOM_FULL, "no space left in its quota";
@@ -70,17 +72,20 @@ reasons! {
     FileTooLarge = FILE_TOO_LARGE, "it is too large for";
     /// The last attempt has failed, but an earlier one got no answer and may have taken effect.
     AnswerLost = ANSWER_LOST, "an earlier attempt got no answer";
-    /// A worker warns of jobs that no handler gets, and goes on. The message includes the remedy.
+    /// A warning from a worker about jobs that reach no handler; the worker keeps running. The message includes the
+    /// remedy.
     WorkerGoesOn = WORKER_GOES_ON, "; the worker goes on";
-    /// A plaintext room has the subject of an encrypted one that this device knew. The message includes the remedy.
+    /// The room is plaintext, but this device knew a room with the same subject as encrypted. The message includes the
+    /// remedy.
     WasEncrypted = WAS_ENCRYPTED, "this device knew the subject as encrypted";
-    /// A key or a right is not certified under the root of these credentials. The message includes the remedy.
+    /// A user key or a right has no certificate under the root of trust of these credentials. The message includes the
+    /// remedy.
     NotCertified = NOT_CERTIFIED, "lacks a certificate";
-    /// A node's certificate is from another certificate authority than those in the credentials.
+    /// A node's TLS certificate was not issued by any certificate authority in the credentials.
     UnknownAuthority = UNKNOWN_AUTHORITY,
         "its certificate is not from the certificate authority that this client trusts; use this cluster's client CA \
          certificate";
-    /// The user has as many connections to the node as it allows.
+    /// The user has reached the node's limit of connections per user.
     TooManyConnections = TOO_MANY_CONNECTIONS, "connections to this node, which is the limit per user";
 }
 
@@ -96,8 +101,8 @@ impl Reason {
         Self::ALL.iter().copied().find(|reason| reason.name() == name)
     }
 
-    /// Returns whether the message of an error gives this reason, also after context was added to it. Quoted text is
-    /// a user's input, and does not count.
+    /// Returns whether an error message contains this cause's phrase, even if context was added around it. Text in
+    /// quotes is user input, and is ignored.
     #[doc(hidden)]
     pub fn is_in(self, message: &str) -> bool {
         without_quotes(message).contains(self.phrase())
@@ -105,32 +110,35 @@ impl Reason {
 }
 
 impl crate::v1::Reject {
-    /// The cause of the refusal. A replicated reply must be the same in all versions, so it has only the phrase.
+    /// Returns the cause of the rejection, found by its phrase in the message. A replicated reply must be identical in
+    /// all versions, so it has no field for the cause.
     #[doc(hidden)]
     pub fn reason(&self) -> Option<Reason> {
         Reason::OF_NODES.into_iter().find(|reason| reason.is_in(&self.message))
     }
 }
 
-/// The frozen words by which the SDK tells refused credentials from a missing right, which has the same code.
+/// Phrases by which the SDK distinguishes refused credentials from a missing right, since both have the same error
+/// code. They must never change.
 #[doc(hidden)]
 pub mod credentials {
     use std::fmt::Display;
 
-    /// Begins the refusal of a sign-in.
+    /// Prefix of the error message for a refused sign-in.
     pub const SIGN_IN: &str = "sign-in:";
-    /// Begins the refusal of a device that is not live. The id of the device follows.
+    /// Prefix of the error message for a device that is not active. The device's id follows.
     pub const SIGN_IN_DEVICE: &str = "sign-in: device";
-    /// Ends the refusal of a device that was retired or revoked.
+    /// Suffix of the error message for a device that was retired or revoked.
     pub const DEVICE_ENDED: &str = "; use another device";
 
-    /// Says that the caller is revoked.
+    /// Builds the error message for a revoked user.
     pub fn user_revoked(user: impl Display) -> String {
         format!("user {user} is revoked")
     }
 }
 
-/// Removes the strings that `{:?}` has quoted. A quotation mark that is never closed begins no string.
+/// Removes from `message` every string in double quotes, as `{:?}` formats them. Text after a quotation mark that is
+/// never closed is kept.
 #[doc(hidden)]
 pub fn without_quotes(message: &str) -> String {
     let mut kept = String::new();

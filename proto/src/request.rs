@@ -1,57 +1,59 @@
-//! The headers of [requests and replies](crate::v1::RequestHeaders), and the subscribers that need each message.
+//! The headers of [requests and replies](crate::v1::RequestHeaders), and the rules for which subscribers receive each
+//! such message.
 
 use crate::id::{InvalidId, ProducerId, RequestId, RequesterId};
 use crate::v1::{Header, RequestSelector};
 
-/// Asks for a free replier.
+/// Header of the message with which a requester searches for a free replier.
 pub const ASK: &str = "unibus-ask";
-/// Says that the sender is free.
+/// Header of the message with which a replier offers to take a request.
 pub const OFFER: &str = "unibus-offer";
-/// Marks a question.
+/// Header of the message that carries a request's body.
 pub const REQUEST: &str = "unibus-request";
-/// Marks an answer.
+/// Header of the message that carries a reply.
 pub const REPLY: &str = "unibus-reply";
-/// Marks a part of an answer.
+/// Header of a message that carries one part of a reply.
 pub const PART: &str = "unibus-part";
-/// Refuses a question for good.
+/// Header of the message with which a replier refuses a request, and promises never to work on it.
 pub const BUSY: &str = "unibus-busy";
-/// Number of bytes of the answer before a part.
+/// Header that gives the byte offset of a part within its reply.
 pub const OFFSET: &str = "unibus-offset";
-/// The producer that is to work on a question.
+/// Header that names the replier, by its producer id, that is to work on a request.
 pub const TO: &str = "unibus-to";
-/// On an answer, lets the requester send one question without a search.
+/// Header on a reply that invites the requester to send one request directly to this replier, without a search.
 pub const INVITE: &str = "unibus-invite";
-/// Marks a question that follows an invitation.
+/// Header of a request that is sent directly to a replier, in response to [`INVITE`].
 pub const DIRECT: &str = "unibus-direct";
 
-/// The role of a subscriber that receives only the ephemeral messages which this role needs.
+/// Selects, for one requester or replier, the ephemeral messages that it needs. A subscription with a selector receives
+/// no other ephemeral messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Selector {
-    /// A requester.
+    /// Selects the offers, replies and refusals for this requester.
     Requester(RequesterId),
-    /// A replier, by the producer of its offers and answers.
+    /// Selects the searches, offers and requests that concern the replier with this producer id.
     Replier(ProducerId),
 }
 
-/// Subscribers that need the same messages.
+/// The subscribers for whom a message of the request-reply protocol is intended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Audience {
-    /// One requester.
+    /// The requester with this id.
     Requester(RequesterId),
-    /// One replier.
+    /// The replier with this producer id.
     Replier(ProducerId),
     /// All repliers.
     Repliers,
 }
 
 impl RequesterId {
-    /// Returns the requester of a request.
+    /// Extracts the requester's id from a request id.
     pub fn of(request: RequestId) -> Self {
         Self(*request.0.first_chunk().expect("a request id is longer"))
     }
 
-    /// Makes the id of a request. `counter` is big-endian and must rise with each id, so that a replier can recognise
-    /// the repetition of a request that it has forgotten.
+    /// Builds a request id from this requester id and `counter`. The counter is big-endian and must increase with each
+    /// request, so that a replier can recognise a repeated request even after it has forgotten the id.
     pub fn request(self, counter: [u8; 8]) -> RequestId {
         let mut id = [0; 16];
         id[..8].copy_from_slice(&self.0);
@@ -61,7 +63,7 @@ impl RequesterId {
 }
 
 impl Selector {
-    /// Checks a selector of the API.
+    /// Validates and converts a selector from its protobuf form.
     pub fn from_wire(wire: &RequestSelector) -> Result<Self, InvalidId> {
         match (wire.requester.len(), wire.replier.len()) {
             (8, 0) => RequesterId::from_bytes(&wire.requester).map(Self::Requester),
@@ -74,7 +76,7 @@ impl Selector {
         }
     }
 
-    /// Returns the selector as the API takes it.
+    /// Converts the selector to its protobuf form.
     pub fn to_wire(self) -> RequestSelector {
         match self {
             Self::Requester(id) => RequestSelector { requester: id.to_bytes(), ..RequestSelector::default() },
@@ -82,7 +84,7 @@ impl Selector {
         }
     }
 
-    /// Returns the audiences to which the subscriber belongs. No message is for two of them.
+    /// Returns the audiences to which the subscriber belongs. No message is addressed to more than one of them.
     pub fn audiences(self) -> impl Iterator<Item = Audience> {
         let audiences = match self {
             Self::Requester(id) => [Some(Audience::Requester(id)), None],
@@ -111,23 +113,24 @@ pub fn audiences(headers: &[Header]) -> impl Iterator<Item = Audience> + use<> {
     audiences.into_iter().flatten()
 }
 
-/// Returns the header that tells the kind of a message, and the id of its request.
+/// Returns the kind of a request-reply message, as the name of the header that marks it, together with the request's
+/// id. Returns `None` for other messages.
 pub fn kind(headers: &[Header]) -> Option<(&'static str, RequestId)> {
-    [ASK, OFFER, REQUEST, REPLY, PART, BUSY].into_iter().find_map(|kind| Some((kind, parsed(headers, kind)?)))
+    [ASK, OFFER, REQUEST, REPLY, PART, BUSY].into_iter().find_map(|kind| Some((kind, parse_header(headers, kind)?)))
 }
 
-/// Returns whether a message has the mark [`INVITE`] or [`DIRECT`]. A mark names its request, because older programs
-/// pass these headers on to other requests.
+/// Returns whether the header `mark` ([`INVITE`] or [`DIRECT`]) is present and names the request `id`. The id is
+/// compared because older programs copy these headers into other requests.
 pub fn is_marked(headers: &[Header], mark: &str, id: RequestId) -> bool {
-    parsed::<RequestId>(headers, mark) == Some(id)
+    parse_header::<RequestId>(headers, mark) == Some(id)
 }
 
-/// Returns the replier that a question names.
+/// Returns the producer id of the replier to which a request is addressed.
 pub fn addressee(headers: &[Header]) -> Option<ProducerId> {
-    parsed(headers, TO)
+    parse_header(headers, TO)
 }
 
-fn parsed<T: std::str::FromStr>(headers: &[Header], name: &str) -> Option<T> {
+fn parse_header<T: std::str::FromStr>(headers: &[Header], name: &str) -> Option<T> {
     headers.iter().rfind(|header| header.name == name)?.value.parse().ok()
 }
 

@@ -1,5 +1,5 @@
-//! The notice by which a cluster's client authority confirms a restore, and the mark of an authority that a restore has
-//! created.
+//! Proofs of a restore. The cluster's client certificate authority signs a *notice* that confirms a restore. An
+//! authority that a restore has created also carries a *mark* in its certificate.
 
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, UnparsedPublicKey};
@@ -7,22 +7,24 @@ use ring::signature::{ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, Ec
 use crate::id::ClusterId;
 use crate::v1::RestoreNotice;
 
-/// The authority also signs certificates. Those begin with the byte 0x30, so neither passes for the other.
-const CONTEXT: &[u8] = b"unibus/restore-notice/v1\0";
-/// Size of an uncompressed point of P-256, with which the public key of a certificate ends.
+/// Prefix of the signed bytes of a restore notice. The same key signs certificates, which start with the byte 0x30, so
+/// a notice and a certificate cannot be confused.
+const NOTICE_PREFIX: &[u8] = b"unibus/restore-notice/v1\0";
+/// Size of an uncompressed P-256 point, in bytes. A certificate's public key ends with this point.
 const POINT_BYTES: usize = 65;
-/// Start of the URI that marks an authority.
-const MARK: &str = "unibus-restores:";
+/// Prefix of the URI by which an authority's certificate lists the restores that led to it.
+const MARK_PREFIX: &str = "unibus-restores:";
 
 impl RestoreNotice {
     /// The bytes that the signatures cover.
     pub fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
         let numbers = [self.history, self.lost_from_ms, self.lost_until_ms].map(u64::to_be_bytes);
-        [CONTEXT, &cluster.0, numbers.as_flattened()].concat()
+        [NOTICE_PREFIX, &cluster.0, numbers.as_flattened()].concat()
     }
 }
 
-/// Signs with the private key of an authority (PKCS #8, DER). Returns `None` unless it is a key of P-256.
+/// Signs `message` with a certificate authority's private key (PKCS #8, DER). Returns `None` unless the key is a P-256
+/// key.
 pub fn sign(private_key: &[u8], message: &[u8]) -> Option<Vec<u8>> {
     let random = SystemRandom::new();
     let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, private_key, &random).ok()?;
@@ -35,15 +37,15 @@ pub fn verify(public_key_info: &[u8], message: &[u8], signature: &[u8]) -> bool 
     point.is_some_and(|point| UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point).verify(message, signature).is_ok())
 }
 
-/// The URI for the certificate of a client authority that a restore creates. `restores` are the histories that the
-/// backup has been through, oldest first, and then that of this restore.
+/// Builds the URI that marks the certificate of a client authority as created by a restore. `restores` lists the
+/// history ids of the earlier restores in the backup, oldest first, followed by the id of this restore.
 pub fn mark(restores: &[u64]) -> String {
-    format!("{MARK}{};", restores.iter().map(u64::to_string).collect::<Vec<_>>().join("."))
+    format!("{MARK_PREFIX}{};", restores.iter().map(u64::to_string).collect::<Vec<_>>().join("."))
 }
 
-/// The histories in the [`mark`] of a trusted certificate (DER); empty if it has none.
+/// Returns the history ids from the [`mark`] in a trusted certificate (DER), or an empty list if it has no mark.
 pub fn marked_in(certificate: &[u8]) -> Vec<u64> {
     let text = String::from_utf8_lossy(certificate);
-    let list = text.split_once(MARK).and_then(|(_, rest)| rest.split_once(';'));
+    let list = text.split_once(MARK_PREFIX).and_then(|(_, rest)| rest.split_once(';'));
     list.and_then(|(list, _)| list.split('.').map(|history| history.parse().ok()).collect()).unwrap_or_default()
 }

@@ -1,16 +1,17 @@
-//! Ids of message files. The state machine needs them without the layout of the files, which is behind the feature `hash`.
+//! Ids of segment files. They have their own module because the state machine needs them without the file layouts,
+//! which require the Cargo feature `hash`.
 
-/// The id of the file that the rewrite with this number makes of the segments up to `last`.
+/// Returns the id of the file that rewrite number `rewrite` produces from the segments up to `last`.
 pub fn rewritten_id(last: u64, rewrite: u32) -> u64 {
     u64::from(rewrite) << 32 | last
 }
 
-/// The number of the last segment in the file with this id. Files are ordered by it.
+/// Returns the number of the last segment in the file `id`. Segment files are ordered by this number.
 pub fn last_segment(id: u64) -> u64 {
     id & u64::from(u32::MAX)
 }
 
-/// The number of the rewrite that made the file with this id; 0 for a file that was appended to.
+/// Returns the number of the rewrite that produced the file `id`, or 0 if the file was never rewritten.
 pub fn rewrite_number(id: u64) -> u32 {
     (id >> 32) as u32
 }

@@ -13,9 +13,9 @@ use crate::v1::{
     RosterEvent, SessionCert, Signature, Signed, TokenClaims, UserCertificate,
 };
 
-/// A payload type that can be signed. Its name is covered by the signature.
+/// A payload type that can be signed. The signature also covers the type's name.
 pub trait Document: Message + Default {
-    /// The name in [`Signed::type`](Signed).
+    /// The name of the document type, as stored in [`Signed::type`](Signed).
     const TYPE: &'static str;
 }
 
@@ -63,7 +63,7 @@ impl Document for TokenClaims {
 /// The reason why a signed document is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
-    /// It has another type, or one that this version does not know.
+    /// The document has another type than expected, possibly one that this version does not know.
     #[error("document type is {found:?}, expected {expected:?}")]
     WrongType {
         /// The type found.
@@ -74,20 +74,21 @@ pub enum SignatureError {
     /// The payload cannot be decoded.
     #[error("{0} cannot be decoded")]
     Malformed(&'static str),
-    /// A key that must have signed did not.
+    /// The document lacks the signature of a required key.
     #[error("{0} is not signed by the expected key")]
     Missing(&'static str),
-    /// The signature does not match.
+    /// The signature of a required key is invalid.
     #[error("{0} has a signature that does not match")]
     Bad(&'static str),
 }
 
-/// SHA-256.
+/// Returns the SHA-256 hash of `bytes`.
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
 
-/// The device id under which keyrings are wrapped for a user key, while its user has no devices.
+/// Derives a placeholder device id from a user key. While the user has no devices, wraps of keyrings for that user are
+/// stored under this id.
 pub fn stand_in_device(user_key: &[u8]) -> DeviceId {
     DeviceId(*sha256(user_key).first_chunk().expect("a hash is longer"))
 }
@@ -139,7 +140,7 @@ impl Signed {
         Ok(document)
     }
 
-    /// SHA-256 of the payload, which the next document of a chain contains.
+    /// Returns the SHA-256 of the payload. In a hash chain, the next document contains this value.
     pub fn payload_hash(&self) -> [u8; 32] {
         sha256(&self.payload)
     }

@@ -1,5 +1,5 @@
-//! The entries of a room's state: their names, their signatures, and the headers of the messages that schedules publish.
-//! `state.proto` specifies the bytes.
+//! The entries of a room's state: their names, their signatures, and the headers of the messages that schedules
+//! publish. `state.proto` specifies the bytes.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,20 +11,22 @@ use crate::limits::STATE_NAME_BYTES_MAX;
 use crate::signed::{check, sha256};
 use crate::v1::{Header, StateContent, StateEntry, StateKind, StateTerms, Timetable};
 
-/// Bytes that encryption adds to a body: the nonce and the tag.
+/// Number of bytes that encryption adds to the body of a key, lock or schedule: the nonce and the authentication tag.
 pub const SEAL_BYTES: usize = 40;
 
 /// The header with the name of the schedule that has published a message.
 pub const SCHEDULE_HEADER: &str = "unibus-schedule";
 /// The header with the time at which a scheduled message was due, in milliseconds since the Unix epoch.
 pub const DUE_HEADER: &str = "unibus-due";
-/// The header with the number of earlier occurrences that a scheduled message stands for. It is absent if there are none.
+/// The header with the number of earlier occurrences that a schedule missed and that this message replaces. It is
+/// absent if none were missed.
 pub const MISSED_HEADER: &str = "unibus-missed";
-/// The last header of a scheduled message in an encrypted or signed room: its `StateContent` without the body, in base64.
+/// The last header of a scheduled message in an encrypted or signed room: its `StateContent` without the body, in
+/// base64.
 pub const PROOF_HEADER: &str = "unibus-schedule-proof";
 
 impl StateKind {
-    /// The word for the kind in messages.
+    /// Returns the word that error messages use for this kind of entry.
     pub fn noun(self) -> &'static str {
         match self {
             Self::Key => "key",
@@ -34,7 +36,7 @@ impl StateKind {
         }
     }
 
-    /// Checks the name of an entry of this kind. The error is a whole message.
+    /// Validates the name of a key, lock or schedule. The error is a complete message for the user.
     pub fn check_name(self, name: &str) -> Result<(), String> {
         let noun = self.noun();
         if name.is_empty() || name.len() > STATE_NAME_BYTES_MAX {
@@ -47,37 +49,39 @@ impl StateKind {
     }
 }
 
-/// The place for which an entry is signed.
+/// Identifies a key, lock or schedule. A signature covers these fields, so that signed content cannot be moved to
+/// another entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
-    /// The cluster.
+    /// The id of the cluster.
     pub cluster: ClusterId,
-    /// The room.
+    /// The id of the entry's room.
     pub room: RoomId,
-    /// The kind of the entry.
+    /// Whether the entry is a key, a lock or a schedule.
     pub kind: StateKind,
-    /// Its name.
+    /// The entry's name.
     pub name: &'a str,
 }
 
 impl StateContent {
-    /// Signs the terms and the body for a place.
+    /// Signs the terms and the body for the entry that `place` identifies, and stores the signature in `self`.
     pub fn sign(&mut self, place: Place<'_>, device_key: &SigningKey) {
-        self.signature = device_key.sign(&self.covered(place)).to_bytes().to_vec().into();
+        self.signature = device_key.sign(&self.signed_bytes(place)).to_bytes().to_vec().into();
     }
 
-    /// Returns whether a device's public key has signed the content for a place. It does not check whose key that is.
+    /// Returns whether the public key `device_key` has signed this content for the entry that `place` identifies. It
+    /// does not check whose key that is.
     pub fn is_by(&self, place: Place<'_>, device_key: &[u8]) -> bool {
-        check(device_key, &self.covered(place), &self.signature).is_some()
+        check(device_key, &self.signed_bytes(place), &self.signature).is_some()
     }
 
-    fn covered(&self, place: Place<'_>) -> Vec<u8> {
+    fn signed_bytes(&self, place: Place<'_>) -> Vec<u8> {
         let terms = self.terms.as_ref().map(StateTerms::encode_to_vec).unwrap_or_default();
         let hashes = [place.name.as_bytes(), &terms, &self.body].map(sha256).concat();
         [&b"unibus/state/v1\0"[..], &place.cluster.0, &place.room.0, &[place.kind as u8], &hashes].concat()
     }
 
-    /// The header that carries everything but the body.
+    /// Encodes this content without its body as the header [`PROOF_HEADER`].
     pub fn to_proof(&self) -> Header {
         let proof = Self { body: Default::default(), ..self.clone() };
         Header { name: PROOF_HEADER.into(), value: STANDARD.encode(proof.encode_to_vec()) }
@@ -90,18 +94,20 @@ impl StateContent {
 }
 
 impl StateEntry {
-    /// The terms of the entry; `None` if it has none, or was removed.
+    /// Returns the entry's terms, such as its time to live and its timetable. Returns `None` if it has no terms, or was
+    /// removed.
     pub fn terms(&self) -> Option<&StateTerms> {
         self.content.as_ref()?.terms.as_ref()
     }
 
-    /// The times of a schedule.
+    /// Returns the times at which the entry fires, if it is a schedule.
     pub fn timetable(&self) -> Option<&Timetable> {
         self.terms()?.timetable.as_ref()
     }
 }
 
-/// The headers that a schedule adds to those of its author.
+/// Builds the headers that the nodes add to a scheduled message: the schedule's name, the due time, and the number of
+/// missed occurrences if there are any.
 pub fn firing_headers(name: &str, due_ms: u64, missed: u64) -> Vec<Header> {
     let header = |name: &str, value: String| Header { name: name.into(), value };
     let mut headers = vec![header(SCHEDULE_HEADER, name.into()), header(DUE_HEADER, due_ms.to_string())];

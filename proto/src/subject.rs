@@ -5,15 +5,15 @@ use std::str::FromStr;
 
 use crate::limits::{SUBJECT_BYTES_MAX, SUBJECT_TOKENS_MAX};
 
-/// A text that is no subject or filter.
+/// The error for a text that is not a valid subject or filter.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {found:?}: {problem}")]
 pub struct InvalidSubject {
-    /// "subject" or "filter".
+    /// What the text was parsed as: "subject" or "filter".
     pub what: &'static str,
     /// The given text, cut to 80 characters.
     pub found: String,
-    /// The problem, and the allowed form.
+    /// Description of the problem and of the allowed form.
     pub problem: &'static str,
 }
 
@@ -21,29 +21,29 @@ pub struct InvalidSubject {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Subject(Box<str>);
 
-/// Selects subjects: `*` stands for one token, a last `>` for one or more.
+/// A pattern that matches subjects: `*` matches one token, and a final `>` matches one or more.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubjectFilter(Box<str>);
 
 impl Subject {
-    /// The text.
+    /// Returns the subject as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
 impl SubjectFilter {
-    /// The text.
+    /// Returns the filter as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The only subject that it selects, if it has no wildcard.
+    /// Returns the single subject that the filter matches, or `None` if the filter has a wildcard.
     pub fn as_subject(&self) -> Option<Subject> {
         self.0.parse().ok()
     }
 
-    /// Returns whether it selects every subject that `other` selects.
+    /// Returns whether this filter matches every subject that `other` matches.
     pub fn covers(&self, other: &Self) -> bool {
         let mut wanted = self.0.split('.');
         let mut tokens = other.0.split('.');
@@ -57,7 +57,7 @@ impl SubjectFilter {
         }
     }
 
-    /// Returns whether it selects `subject`.
+    /// Returns whether this filter matches `subject`.
     pub fn matches(&self, subject: &Subject) -> bool {
         matches(&self.0, &subject.0)
     }

@@ -1,5 +1,5 @@
-//! The times at which a schedule fires. Replicas and readers must agree on them for ever, so they are computed here from
-//! the compiled [`Calendar`], without a parser or a zone database.
+//! The times at which a schedule fires. Replicas and readers must agree on them for ever, so they are computed here
+//! from the compiled [`Calendar`], without a parser or a zone database.
 
 use crate::limits::SCHEDULE_PERIOD_MIN;
 use crate::v1::timetable::Times;
@@ -9,18 +9,21 @@ const MINUTE_MS: i64 = 60_000;
 const DAY_MINUTES: i64 = 24 * 60;
 const DAY_SECONDS: u32 = 24 * 3_600;
 const ALL_HOURS: u32 = (1 << 24) - 1;
-/// Days that are searched for an occurrence. Two leap days can be eight years apart.
+/// Number of days that are searched for a calendar's next occurrence. Two leap days can be eight years apart.
 const SEARCH_DAYS: i64 = 8 * 366;
-/// Missed occurrences of a calendar that are counted, so that a long outage costs one firing little time.
-const COUNTED_MAX: u64 = 1_000;
-/// Ten years of a zone that changes its offset up to six times a year.
+/// Maximum number of missed occurrences that one firing of a calendar counts, so that a firing after a long outage
+/// stays fast.
+const MISSED_COUNTED_MAX: u64 = 1_000;
+/// Maximum number of UTC offsets in a calendar. It covers ten years of a time zone that changes its offset six times a
+/// year.
 pub const OFFSETS_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 255;
-/// The end of the year 9999. Arithmetic on earlier times cannot overflow.
+/// The latest supported time: the end of the year 9999, in milliseconds since the Unix epoch. Arithmetic on earlier
+/// times cannot overflow.
 pub const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 impl Timetable {
-    /// Checks the fields. The error is a whole message.
+    /// Validates the timetable. The error is a complete message for the user.
     pub fn check(&self) -> Result<(), String> {
         match &self.times {
             None => Err("schedule: it has no times; give a delay, a time, a period or a cron expression".into()),
@@ -40,7 +43,8 @@ impl Timetable {
         matches!(self.times, Some(Times::EveryMs(_) | Times::Calendar(_)))
     }
 
-    /// True if two timetables were made from the same input. The offsets of a zone depend on the day of compiling.
+    /// Returns whether two timetables were compiled from the same rule. The time zone offsets are not compared, because
+    /// they depend on the day on which a calendar was compiled.
     pub fn has_rule_of(&self, other: &Self) -> bool {
         match (&self.times, &other.times) {
             (Some(Times::Calendar(own)), Some(Times::Calendar(other))) => {
@@ -50,7 +54,8 @@ impl Timetable {
         }
     }
 
-    /// The first occurrence of a repeating schedule after a time; `None` if there is none.
+    /// Returns the first occurrence of a repeating schedule after `time_ms`. Returns `None` if there is none, or if the
+    /// schedule does not repeat.
     pub fn next_after(&self, time_ms: u64) -> Option<u64> {
         let time_ms = time_ms.min(TIME_MS_MAX);
         let next = match self.times.as_ref()? {
@@ -61,8 +66,8 @@ impl Timetable {
         next.filter(|next| *next <= TIME_MS_MAX)
     }
 
-    /// The occurrence that fires at `now_ms` if the one at `due_ms` has not fired yet, and the number of earlier ones that
-    /// it stands for.
+    /// Catches up a schedule whose occurrence at `due_ms` has not fired by `now_ms`. Returns the time of the occurrence
+    /// to fire now, and the number of earlier occurrences that it replaces.
     pub fn catch_up(&self, due_ms: u64, now_ms: u64) -> (u64, u64) {
         if let Some(Times::EveryMs(period @ 1..)) = self.times {
             let missed = now_ms.saturating_sub(due_ms) / period;
@@ -70,7 +75,7 @@ impl Timetable {
         }
         let mut latest = due_ms;
         let mut missed = 0;
-        while let Some(next) = self.next_after(latest).filter(|next| *next <= now_ms && missed < COUNTED_MAX) {
+        while let Some(next) = self.next_after(latest).filter(|next| *next <= now_ms && missed < MISSED_COUNTED_MAX) {
             latest = next;
             missed += 1;
         }
@@ -98,8 +103,10 @@ impl Calendar {
         Ok(())
     }
 
-    /// A local time that the clocks skip fires at the end of the gap, and one that they repeat fires once. A calendar of
-    /// all hours follows the clocks instead, so that its intervals stay even.
+    /// Returns the calendar's first occurrence after `time_ms`, in UTC milliseconds.
+    ///
+    /// A local time that a daylight saving change skips fires at the end of the gap, and a repeated local time fires
+    /// once. A calendar that selects every hour follows the clocks instead, so that its intervals stay even.
     fn next_after(&self, time_ms: i64) -> Option<i64> {
         let utc = [ZoneOffset::default()];
         let offsets = if self.offsets.is_empty() { &utc[..] } else { &self.offsets };
@@ -122,7 +129,7 @@ impl Calendar {
         None
     }
 
-    /// The first selected local time from a given one on, both in milliseconds.
+    /// Returns the first local time at or after `from_ms` that the calendar selects. Both times are in milliseconds.
     fn next_local(&self, from_ms: i64) -> Option<i64> {
         let from = (from_ms + MINUTE_MS - 1).div_euclid(MINUTE_MS);
         let today = from.div_euclid(DAY_MINUTES);
@@ -136,7 +143,7 @@ impl Calendar {
         (today..=today + SEARCH_DAYS).filter(|day| self.selects(*day)).find_map(first_of)
     }
 
-    /// Returns whether a day since the Unix epoch is selected.
+    /// Returns whether the calendar selects `day`, which is counted from the Unix epoch.
     fn selects(&self, day: i64) -> bool {
         let (month, day_of_month) = month_and_day(day);
         let has_day = self.days >> day_of_month & 1 == 1;
@@ -244,6 +251,6 @@ mod tests {
             assert_eq!(hourly.catch_up(HOUR, 2 * HOUR - 1), (HOUR, 0));
             assert_eq!(hourly.catch_up(HOUR, 4 * HOUR), (4 * HOUR, 3));
         }
-        assert_eq!(of(daily(ALL_HOURS, 1)).catch_up(0, 1_000 * DAY), (COUNTED_MAX * HOUR, COUNTED_MAX));
+        assert_eq!(of(daily(ALL_HOURS, 1)).catch_up(0, 1_000 * DAY), (MISSED_COUNTED_MAX * HOUR, MISSED_COUNTED_MAX));
     }
 }

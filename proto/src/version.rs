@@ -3,7 +3,7 @@
 /// The version of this build. It ends in `+try` or `+debug` if the build is not fully optimised.
 pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("UNIBUS_BUILD_SUFFIX"));
 
-/// Returns true if `version` is that of a build which is too slow to be measured or to run a real cluster.
+/// Returns whether `version` belongs to an unoptimised build, which is too slow for benchmarks and real clusters.
 pub fn is_unoptimised(version: &str) -> bool {
     version.ends_with("+try") || version.ends_with("+debug")
 }

@@ -1,4 +1,5 @@
-//! Generated code: the protobuf packages, one module each. `UPDATE=1 cargo test --workspace --test generated` writes it.
+//! The generated protobuf code, with one module per package. `UPDATE=1 cargo test --workspace --test generated`
+//! regenerates it.
 
 #![allow(missing_docs, unused_qualifications, clippy::all)]
 

@@ -1,4 +1,4 @@
-//! A file of a backup while it is written.
+//! Writes one data file of a backup.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -6,56 +6,57 @@ use std::path::PathBuf;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
-use super::{BackupError, create, io_at};
+use super::{BackupError, create, io_error};
 use crate::file_hash::{FileHasher, FileSum};
 
-/// Bytes between two syncs, if the disk keeps up. With one sync for a whole file, nodes on the same disk would wait for all
-/// of it with each message.
+/// Number of bytes that are written between two requests to sync the file. A single sync at the end would stall the
+/// nodes on the same disk, whose messages would wait until the whole file is flushed.
 const SYNC_BYTES: usize = 512 << 10;
 
-/// A file that is being written. It gets its name when it is complete, verified and on disk.
+/// A backup's data file that is being written. It gets its final name once it is complete, verified and on disk.
 #[derive(Debug)]
 pub struct NewFile {
     file: File,
-    part: PathBuf,
+    partial_path: PathBuf,
     path: PathBuf,
     expected: FileSum,
     hasher: FileHasher,
-    /// Bytes since the last sync was asked for.
-    unsynced: usize,
-    syncs: Syncs,
+    /// Number of bytes written since the last sync was requested.
+    unsynced_bytes: usize,
+    sync_thread: SyncThread,
 }
 
 impl NewFile {
-    pub(super) fn create(part: PathBuf, path: PathBuf, expected: FileSum) -> Result<Self, BackupError> {
-        let file = create(&part)?;
-        let syncs = file.try_clone().and_then(Syncs::start).map_err(io_at("create", &part))?;
-        Ok(Self { file, part, path, expected, hasher: FileHasher::default(), unsynced: 0, syncs })
+    pub(super) fn create(partial_path: PathBuf, path: PathBuf, expected: FileSum) -> Result<Self, BackupError> {
+        let file = create(&partial_path)?;
+        let sync_thread = file.try_clone().and_then(SyncThread::start).map_err(io_error("create", &partial_path))?;
+        Ok(Self { file, partial_path, path, expected, hasher: FileHasher::default(), unsynced_bytes: 0, sync_thread })
     }
 
     /// Appends bytes.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         self.hasher.update(bytes);
-        self.file.write_all(bytes).map_err(io_at("write", &self.part))?;
-        self.unsynced += bytes.len();
-        if self.unsynced >= SYNC_BYTES {
-            self.unsynced = 0;
-            self.syncs.ask();
+        self.file.write_all(bytes).map_err(io_error("write", &self.partial_path))?;
+        self.unsynced_bytes += bytes.len();
+        if self.unsynced_bytes >= SYNC_BYTES {
+            self.unsynced_bytes = 0;
+            self.sync_thread.request();
         }
         Ok(())
     }
 
-    /// True if all bytes are there, right or wrong.
+    /// Returns whether the expected number of bytes has been written. Does not verify them.
     pub fn is_full(&self) -> bool {
         self.hasher.length() >= self.expected.length
     }
 
-    /// Removes a file that is not wanted after all.
+    /// Abandons the file, and deletes what was written.
     pub fn discard(self) -> Result<(), BackupError> {
-        fs::remove_file(&self.part).map_err(io_at("remove", &self.part))
+        fs::remove_file(&self.partial_path).map_err(io_error("remove", &self.partial_path))
     }
 
-    /// Verifies the file, and makes it durable under its name.
+    /// Verifies the file's hash, syncs the file, and renames it to its final name. A file with the wrong hash is
+    /// deleted.
     pub fn finish(self) -> Result<(), BackupError> {
         if self.hasher.sum() != self.expected {
             let (found, expected) =
@@ -64,41 +65,41 @@ impl NewFile {
             self.discard()?;
             return Err(BackupError::Damaged { path, found, expected });
         }
-        self.syncs.end().and_then(|()| self.file.sync_all()).map_err(io_at("sync", &self.part))?;
-        fs::rename(&self.part, &self.path).map_err(io_at("rename", &self.part))
+        self.sync_thread.join().and_then(|()| self.file.sync_all()).map_err(io_error("sync", &self.partial_path))?;
+        fs::rename(&self.partial_path, &self.path).map_err(io_error("rename", &self.partial_path))
     }
 }
 
-/// A thread that syncs a file while more is written.
+/// A background thread that syncs a file to disk while the caller continues to write.
 #[derive(Debug)]
-struct Syncs {
-    asked: SyncSender<()>,
+struct SyncThread {
+    sender: SyncSender<()>,
     thread: JoinHandle<io::Result<()>>,
 }
 
-impl Syncs {
+impl SyncThread {
     fn start(file: File) -> io::Result<Self> {
-        let (asked, asks) = sync_channel(1);
+        let (sender, receiver) = sync_channel(1);
         let sync = move || {
-            asks.iter().try_for_each(|()| {
+            receiver.iter().try_for_each(|()| {
                 file.sync_data()?;
-                // Nobody reads it soon. In memory it would take the place of what the nodes read.
+                // Nobody reads the backup soon, and in the page cache it would displace the data that the nodes read.
                 crate::os::evict(&file);
                 Ok(())
             })
         };
-        Ok(Self { asked, thread: thread::Builder::new().name("backup-sync".into()).spawn(sync)? })
+        Ok(Self { sender, thread: thread::Builder::new().name("backup-sync".into()).spawn(sync)? })
     }
 
-    /// Asks for a sync. If one is queued already, that one has these bytes too; if the thread has ended, `end` returns
-    /// the reason.
-    fn ask(&self) {
-        self.asked.try_send(()).ok();
+    /// Requests a sync without waiting for it. A sync that is already queued covers the new bytes too. If the thread
+    /// has failed, `join` returns the error.
+    fn request(&self) {
+        self.sender.try_send(()).ok();
     }
 
-    /// Waits for the last sync.
-    fn end(self) -> io::Result<()> {
-        drop(self.asked);
+    /// Waits until the requested syncs are done, and returns the thread's error if it failed.
+    fn join(self) -> io::Result<()> {
+        drop(self.sender);
         self.thread.join().map_err(|_| io::Error::other("the thread that syncs the file has panicked"))?
     }
 }

@@ -1,5 +1,5 @@
-//! A backup as one stream, for pipes: a tar archive with the content of a folder with one backup, its record last. A
-//! stream with a record is therefore whole, and unpacked it is such a folder.
+//! A backup as a single stream, for pipes. The stream is a tar archive of a backup folder with one backup. The backup's
+//! record comes last, so a stream that contains a record is complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -8,54 +8,56 @@ use std::path::{Path, PathBuf};
 use tar::{Archive, Entry, Header};
 
 use super::{
-    BackupDir, BackupError, FILES, NewFile, PIECE_BYTES, SUFFIX, decode, encode, files_of, io_at, is_foreign, time_of,
+    BackupDir, BackupError, FILES_DIR, NewFile, READ_BUFFER_BYTES, RECORD_SUFFIX, decode, encode, files_of, io_error,
+    is_foreign, time_of,
 };
 use crate::file_hash::{FileHasher, FileSum};
 use crate::v1::BackupRecord;
 
-/// Size of the blocks of an archive.
+/// Size of a tar block, in bytes.
 const BLOCK_BYTES: u64 = 512;
-/// Most bytes of a record; one that lists a million files is smaller.
+/// Maximum size of a backup record, in bytes. A record that lists a million files is still smaller.
 const RECORD_BYTES_MAX: u64 = 256 << 20;
 
 /// Writes a backup to a stream.
 #[derive(Debug)]
 pub struct BackupWriter<W> {
     out: W,
-    /// Name of the stream in errors.
+    /// The name by which error messages refer to the stream.
     name: PathBuf,
-    /// Time of all files, in seconds since the Unix epoch.
+    /// Modification time of every file in the archive, in seconds since the Unix epoch.
     time_s: u64,
-    /// Files that were sent whole.
+    /// The files that were written completely.
     sent: BTreeSet<FileSum>,
-    /// The file that is being sent.
+    /// The expected length and hash of the file that is being written, and the hash of its bytes so far.
     current: Option<(FileSum, FileHasher)>,
 }
 
 impl<W: Write> BackupWriter<W> {
-    /// Begins an archive on `out`, which errors call `name`. Its files get the time `time_s`, in seconds since the Unix
-    /// epoch.
+    /// Starts an archive on `out`. Error messages refer to the stream as `name`. Every file gets the modification time
+    /// `time_s`, in seconds since the Unix epoch.
     pub fn new(out: W, name: &str, time_s: u64) -> Self {
         Self { out, name: name.into(), time_s, sent: BTreeSet::new(), current: None }
     }
 
-    /// True if a file was sent.
+    /// Returns whether this file was already written to the archive completely.
     pub fn has(&self, sum: FileSum) -> bool {
         self.sent.contains(&sum)
     }
 
-    /// Begins a file. One that was broken off is filled up with zeros: it is sent again, and the last one counts.
+    /// Starts the next file of the archive. If the previous file is unfinished, it is padded with zeros. The caller
+    /// sends that file again, and readers use the last copy.
     pub fn begin(&mut self, sum: FileSum) -> Result<(), BackupError> {
         if let Some((broken, hasher)) = self.current.take() {
             self.put_zeros(broken.length - hasher.length())?;
             self.put_zeros(padding(broken.length))?;
         }
-        self.put_header(&format!("{FILES}/{}", hex::encode(sum.hash)), sum.length)?;
+        self.put_header(&format!("{FILES_DIR}/{}", hex::encode(sum.hash)), sum.length)?;
         self.current = Some((sum, FileHasher::default()));
         Ok(())
     }
 
-    /// Appends bytes to the file.
+    /// Appends bytes to the current file. Fails if the file would exceed its announced length.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         if let Some((sum, hasher)) = &mut self.current {
             if hasher.length() + bytes.len() as u64 > sum.length {
@@ -66,12 +68,12 @@ impl<W: Write> BackupWriter<W> {
         self.put(bytes)
     }
 
-    /// True if all bytes of the file are there, right or wrong.
+    /// Returns whether the current file has reached its announced length. Does not verify its bytes.
     pub fn is_full(&self) -> bool {
         self.current.as_ref().is_none_or(|(sum, hasher)| hasher.length() >= sum.length)
     }
 
-    /// Ends the file, and verifies it.
+    /// Ends the current file, and verifies its hash.
     pub fn finish(&mut self) -> Result<(), BackupError> {
         let Some((sum, hasher)) = self.current.take() else { return Ok(()) };
         if hasher.sum() != sum {
@@ -82,18 +84,18 @@ impl<W: Write> BackupWriter<W> {
         Ok(())
     }
 
-    /// Ends the archive with the record of a backup whose files were all sent.
+    /// Ends the archive with the backup's record. All data files of the backup must have been written.
     pub fn save(&mut self, name: &str, record: &BackupRecord) -> Result<(), BackupError> {
         let record = encode(record);
-        self.put_header(&format!("{name}{SUFFIX}"), record.len() as u64)?;
+        self.put_header(&format!("{name}{RECORD_SUFFIX}"), record.len() as u64)?;
         self.put(&record)?;
         self.put_zeros(padding(record.len() as u64) + 2 * BLOCK_BYTES)?;
-        self.out.flush().map_err(io_at("write", &self.name))
+        self.out.flush().map_err(io_error("write", &self.name))
     }
 
     fn put_header(&mut self, path: &str, length: u64) -> Result<(), BackupError> {
         let mut header = Header::new_gnu();
-        header.set_path(path).map_err(io_at("name a file in", &self.name))?;
+        header.set_path(path).map_err(io_error("name a file in", &self.name))?;
         header.set_size(length);
         header.set_mode(0o600);
         header.set_mtime(self.time_s);
@@ -102,11 +104,11 @@ impl<W: Write> BackupWriter<W> {
     }
 
     fn put(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
-        self.out.write_all(bytes).map_err(io_at("write", &self.name))
+        self.out.write_all(bytes).map_err(io_error("write", &self.name))
     }
 
     fn put_zeros(&mut self, count: u64) -> Result<(), BackupError> {
-        io::copy(&mut io::repeat(0).take(count), &mut self.out).map(drop).map_err(io_at("write", &self.name))
+        io::copy(&mut io::repeat(0).take(count), &mut self.out).map(drop).map_err(io_error("write", &self.name))
     }
 
     fn wrong_bytes(&self) -> BackupError {
@@ -115,22 +117,22 @@ impl<W: Write> BackupWriter<W> {
     }
 }
 
-/// Bytes from the end of a file to the next block.
+/// Returns the number of zero bytes that pad a file of `length` bytes to a whole tar block.
 fn padding(length: u64) -> u64 {
     length.next_multiple_of(BLOCK_BYTES) - length
 }
 
-/// The backups of a stream.
+/// The backup records and the intact data files that were found in a stream.
 #[derive(Debug, Default)]
 pub struct Streamed {
-    /// The records, by name.
+    /// The backup records, by the name of the backup.
     pub records: BTreeMap<String, BackupRecord>,
-    /// The files that are whole.
+    /// The data files whose content matched their hash.
     pub whole: BTreeSet<FileSum>,
 }
 
 impl Streamed {
-    /// Reads a stream to its end, and verifies each file. With a folder it is unpacked there.
+    /// Reads a stream to its end, and verifies each data file. If `folder` is given, the stream is also unpacked there.
     pub fn read(input: impl Read, name: &str, folder: Option<&BackupDir>) -> Result<Self, BackupError> {
         let (path, mut streamed) = (Path::new(name), Self::default());
         let mut archive = Archive::new(input);
@@ -147,10 +149,11 @@ impl Streamed {
         Ok(streamed)
     }
 
-    /// The backup `name`, or else the newest one.
+    /// Returns the name and record of the backup `name`, or of the newest backup if `name` is `None`. Error messages
+    /// refer to the input as `stream`.
     pub fn choose(&self, name: Option<&str>, stream: &str) -> Result<(&str, &BackupRecord), BackupError> {
         let found = match name {
-            Some(name) => self.records.get_key_value(name.strip_suffix(SUFFIX).unwrap_or(name)),
+            Some(name) => self.records.get_key_value(name.strip_suffix(RECORD_SUFFIX).unwrap_or(name)),
             None => self.records.iter().max_by_key(|(_, record)| time_of(record)),
         };
         found.map(|(name, record)| (name.as_str(), record)).ok_or_else(|| BackupError::None {
@@ -160,7 +163,7 @@ impl Streamed {
         })
     }
 
-    /// The files of a backup that are missing or damaged.
+    /// Returns the files that `record` lists, but that were missing or damaged in the stream.
     pub fn lacks(&self, record: &BackupRecord) -> Result<Vec<FileSum>, String> {
         Ok(files_of(record)?.into_iter().filter(|sum| !self.whole.contains(sum)).collect())
     }
@@ -173,7 +176,7 @@ impl Streamed {
     ) -> Result<(), BackupError> {
         let place = entry.path().map_err(|error| unreadable(path, error))?.into_owned();
         let Some(file) = place.file_name().and_then(|name| name.to_str()) else { return Ok(()) };
-        if let Some(name) = file.strip_suffix(SUFFIX) {
+        if let Some(name) = file.strip_suffix(RECORD_SUFFIX) {
             let mut bytes = Vec::new();
             entry.take(RECORD_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| unreadable(path, error))?;
             if !is_foreign(name, &bytes) {
@@ -181,7 +184,8 @@ impl Streamed {
             }
             return Ok(());
         }
-        let is_file = entry.header().entry_type().is_file() && place.parent().is_some_and(|dir| dir.ends_with(FILES));
+        let is_file =
+            entry.header().entry_type().is_file() && place.parent().is_some_and(|dir| dir.ends_with(FILES_DIR));
         let Some(hash) = hex::decode(file).ok().and_then(|hash| hash.try_into().ok()).filter(|_| is_file) else {
             return Ok(());
         };
@@ -197,9 +201,9 @@ impl Streamed {
     }
 }
 
-/// Reads a file to its end. Returns its length and hash.
+/// Reads `from` to its end, and copies it into `to` if that is given. Returns the length and hash of the bytes.
 fn copy(from: &mut impl Read, path: &Path, mut to: Option<&mut NewFile>) -> Result<FileSum, BackupError> {
-    let (mut hasher, mut piece) = (FileHasher::default(), vec![0; PIECE_BYTES]);
+    let (mut hasher, mut piece) = (FileHasher::default(), vec![0; READ_BUFFER_BYTES]);
     loop {
         let read = from.read(&mut piece).map_err(|error| unreadable(path, error))?;
         if read == 0 {
@@ -212,11 +216,11 @@ fn copy(from: &mut impl Read, path: &Path, mut to: Option<&mut NewFile>) -> Resu
     }
 }
 
-/// The error for a stream that the system cannot read, or that is no archive.
+/// Converts an error from reading the stream: either the operating system failed, or the input is not a tar archive.
 fn unreadable(path: &Path, error: io::Error) -> BackupError {
-    // Those of the archive have no number.
+    // Errors of the tar parser have no OS error code.
     match error.raw_os_error() {
-        Some(_) => io_at("read", path)(error),
+        Some(_) => io_error("read", path)(error),
         None => not_a_backup(path, format!("input that is cut off or is not a tar archive ({error})")),
     }
 }

@@ -15,10 +15,10 @@ use super::{FileError, Identity, Root, identity, write_new};
 use crate::input::text;
 use crate::signed::sha256;
 
-/// The beginning of a bundle of any version.
-const FAMILY: &str = "unibus.credentials.";
+/// The prefix that credential bundles of all format versions share.
+const ANY_VERSION_PREFIX: &str = "unibus.credentials.";
 const PREFIX: &str = "unibus.credentials.v1.";
-/// Length of the checksum. It detects accidents, such as a line that was cut off, and is no signature.
+/// Length of a bundle's checksum, in bytes. The checksum detects accidents such as a truncated line, but not tampering.
 const CHECKSUM_BYTES: usize = 4;
 
 /// An identity with the certificate authority and the nodes of its cluster. It is as secret as the identity.
@@ -27,17 +27,17 @@ const CHECKSUM_BYTES: usize = 4;
 pub struct CredentialBundle {
     /// The identity to sign in with, and its [root](Identity::root).
     pub identity: Identity,
-    /// The certificate authority that the nodes are pinned to, PEM.
+    /// PEM certificate of the authority that must have signed the nodes' certificates.
     pub ca: String,
-    /// host:port of nodes' gRPC listeners; any of them is enough.
+    /// The nodes' gRPC addresses, as `host:port`. One reachable node is enough.
     pub nodes: Vec<String>,
-    /// The text of a trust file.
+    /// The content of a trust file, if the bundle includes one.
     pub trust: Option<String>,
 }
 
-/// The JSON object. Unknown fields are ignored, so that later releases can add some.
+/// The JSON object inside a credential bundle. Unknown fields are ignored, so that later releases can add some.
 #[derive(Serialize, Deserialize)]
-struct Content {
+struct BundleJson {
     /// The text of an identity file.
     identity: String,
     ca: String,
@@ -48,7 +48,7 @@ struct Content {
     root: Option<String>,
 }
 
-impl Drop for Content {
+impl Drop for BundleJson {
     fn drop(&mut self) {
         self.identity.zeroize();
     }
@@ -78,7 +78,7 @@ impl CredentialBundle {
         let Some(encoded) = text.strip_prefix(PREFIX) else {
             let found = match text {
                 "" => "nothing",
-                _ if text.starts_with(FAMILY) => "a bundle of another version",
+                _ if text.starts_with(ANY_VERSION_PREFIX) => "a bundle of another version",
                 _ if identity::is_identity(text) => "an identity file",
                 _ => "other text",
             };
@@ -88,7 +88,7 @@ impl CredentialBundle {
         let first_line = encoded.lines().next().unwrap_or_default();
         let json = decode(first_line).or_else(|| decode(encoded));
         let json = json.ok_or_else(|| malformed("the bundle is cut off or altered: its checksum does not match"))?;
-        let mut content: Content = serde_json::from_slice(&json)
+        let mut content: BundleJson = serde_json::from_slice(&json)
             .map_err(|_| malformed("the bundle lacks its identity, certificate authority or nodes"))?;
         let root = content.root.as_deref().map(str::parse::<Root>).transpose().map_err(|why| malformed(&why))?;
         Ok(Self {
@@ -104,9 +104,9 @@ impl CredentialBundle {
         Self::parse(path, &super::read(path, true)?)
     }
 
-    /// The line, without a line ending. It holds the secret keys.
+    /// Encodes the bundle as one line without a line ending. The result contains the secret keys.
     pub fn to_text(&self) -> Zeroizing<String> {
-        let content = Content {
+        let content = BundleJson {
             identity: self.identity.to_text().to_string(),
             ca: text::pem(&self.ca).to_string(),
             nodes: self.nodes.clone(),
@@ -134,13 +134,14 @@ impl CredentialBundle {
     }
 }
 
-/// Returns whether a text holds a bundle or an identity, so that no error may quote it.
+/// Returns whether `text` contains a credential bundle, a node bundle or an identity. Error messages must not quote
+/// such a text.
 pub fn holds_secret(text: &str) -> bool {
     const NODE_BUNDLE_PREFIX: &str = "unibus.nodes.v1.";
     text.contains(PREFIX) || text.contains(NODE_BUNDLE_PREFIX) || identity::is_identity(text)
 }
 
-/// The JSON in the base64 of a bundle; `None` if the checksum does not match.
+/// Decodes the base64 part of a bundle, and returns the JSON. Returns `None` if the base64 or the checksum is invalid.
 fn decode(encoded: &str) -> Option<Zeroizing<Vec<u8>>> {
     let mut digits = Zeroizing::new(encoded.to_owned());
     digits.retain(|character| !character.is_whitespace() && !matches!(character, '"' | '\''));

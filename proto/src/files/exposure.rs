@@ -1,4 +1,4 @@
-//! The rule for the access rights of secret files, which all programs share.
+//! Checks the permissions of secret files. All unibus programs apply this rule.
 //!
 //! A secret is refused if every user may read it and the program may write it. Any other file may have been mounted
 //! by Kubernetes, Docker or systemd with a mode that the program cannot change, so it causes at most a warning.
@@ -18,15 +18,16 @@ pub(super) const GROUP_BITS: u32 = 0o070;
 pub(super) const OTHERS_READ: u32 = 0o004;
 const OTHERS_BITS: u32 = 0o007;
 const WRITE_BITS: u32 = 0o222;
-const ROOT: u32 = 0;
+const ROOT_UID: u32 = 0;
 
-/// A secret file that more users can access than need to. `Display` gives the problem and its remedy.
+/// A secret file whose permissions let more users access it than necessary. `Display` prints the problem and its
+/// remedy.
 #[derive(Clone, Debug)]
 pub struct Exposure {
     path: PathBuf,
     mode: u32,
     owner: u32,
-    /// The user of this process.
+    /// The effective user id of this process.
     user: u32,
     is_writable: bool,
     is_on_read_only_mount: bool,
@@ -51,15 +52,16 @@ impl Exposure {
     fn is_exposed(&self) -> bool {
         let is_own = self.owner == self.user;
         // Orchestrators mount secrets as readable for all, and rely on the container to keep other users out.
-        if self.is_on_read_only_mount && (self.owner == ROOT || !is_own) {
+        if self.is_on_read_only_mount && (self.owner == ROOT_UID || !is_own) {
             return false;
         }
-        // Another user grants access through the group or an access control list, whose mask appears in the same bits.
+        // If another user owns the file, this process may need the group bits, which also hold the mask of an access
+        // control list.
         let needless = if is_own { GROUP_BITS | OTHERS_BITS } else { OTHERS_BITS };
         self.mode & needless != 0
     }
 
-    /// Returns whether the file must not be used. Otherwise it deserves a warning.
+    /// Returns whether the file is so exposed that it must not be used. A lesser exposure causes only a warning.
     pub fn is_refused(&self) -> bool {
         self.mode & OTHERS_READ != 0 && self.is_writable
     }
@@ -69,12 +71,12 @@ impl Exposure {
         self.mode
     }
 
-    /// A way to protect the file that leaves it readable for this program.
+    /// Returns advice on how to protect the file so that this program can still read it.
     pub fn remedy(&self) -> String {
         let path = self.path.display();
         if self.is_on_read_only_mount {
             "it is mounted read-only, so give its source the mode 600".into()
-        } else if self.user == self.owner || self.user == ROOT {
+        } else if self.user == self.owner || self.user == ROOT_UID {
             format!("run: chmod 600 {path}")
         } else {
             format!("run as root: chgrp {} {path} && chmod 640 {path}", getegid().as_raw())
@@ -98,7 +100,8 @@ impl fmt::Display for Exposure {
     }
 }
 
-/// Fails if a secret file is [refused](Exposure::is_refused), and warns once on standard error of a lesser exposure.
+/// Checks the permissions of a secret file. Fails if the file is [refused](Exposure::is_refused). A lesser exposure
+/// prints one warning on standard error.
 pub fn check_secret(path: &Path) -> Result<(), FileError> {
     let Some(exposure) = Exposure::of(path) else { return Ok(()) };
     if exposure.is_refused() {
@@ -108,7 +111,7 @@ pub fn check_secret(path: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Like [`check_secret`], for the kinds of secrets that are accepted with any mode.
+/// Warns once on standard error if other users can access a secret file. Unlike [`check_secret`], it never fails.
 pub fn warn_if_exposed(path: &Path) {
     if let Some(exposure) = Exposure::of(path) {
         exposure.warn();

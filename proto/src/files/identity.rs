@@ -29,7 +29,7 @@ pub struct Identity {
     pub user_key: VerifyingKey,
     /// Signs tokens and roster events.
     pub device_key: SigningKey,
-    /// The kind of the device's user.
+    /// Whether the device belongs to a person, a service or an agent.
     pub kind: DeviceKind,
     /// The user who is responsible for the device; only agents have one.
     pub owner: Option<Handle>,
@@ -45,9 +45,9 @@ pub struct Identity {
 /// The proof that a device belongs to its user.
 #[derive(Clone)]
 enum Proof {
-    /// The user's key, which signs the device's bundle.
+    /// The user's private key, with which the device signs its own bundle for any cluster.
     Key(SigningKey),
-    /// A bundle for one cluster, which the user's key signed elsewhere.
+    /// A device bundle that was signed with the user key on another machine. It is valid for one cluster only.
     Bundle(Signed),
 }
 
@@ -71,7 +71,7 @@ struct IdentityFile {
     created_ms: u64,
     #[serde(default, skip_serializing_if = "is_zero")]
     expires_ms: u64,
-    /// Secret. If it is missing, the next two are set.
+    /// The user's private key. A device without it has `public_user_key` and `bundle` instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     user_key: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -100,17 +100,17 @@ pub(super) fn is_identity(text: &str) -> bool {
     text.contains(FORMAT) || sealed::is_sealed(text)
 }
 
-/// 32 bytes from `fill`, which must be fit for keys.
-fn secret(fill: &mut impl FnMut(&mut [u8])) -> Zeroizing<[u8; 32]> {
+/// Generates a 32-byte secret. `fill` must be a cryptographically secure random source.
+fn random_secret(fill: &mut impl FnMut(&mut [u8])) -> Zeroizing<[u8; 32]> {
     let mut bytes = Zeroizing::new([0; 32]);
     fill(&mut *bytes);
     bytes
 }
 
 impl Identity {
-    /// Creates a user with a first device from `fill`, which must be fit for keys.
+    /// Generates a new user key and a first device. `fill` must be a cryptographically secure random source.
     pub fn generate(handle: Handle, kind: DeviceKind, now_ms: u64, mut fill: impl FnMut(&mut [u8])) -> Self {
-        let user = SigningKey::from_bytes(&secret(&mut fill));
+        let user = SigningKey::from_bytes(&random_secret(&mut fill));
         Self::with_user_key(handle, user, kind, now_ms, fill)
     }
 
@@ -125,19 +125,19 @@ impl Identity {
         Self {
             handle,
             user_key: user.verifying_key(),
-            device_key: SigningKey::from_bytes(&secret(&mut fill)),
+            device_key: SigningKey::from_bytes(&random_secret(&mut fill)),
             kind,
             owner: None,
             created_ms: now_ms,
             expires_ms: 0,
-            curve25519_secret: secret(&mut fill),
+            curve25519_secret: random_secret(&mut fill),
             proof: Proof::Key(user),
             root: None,
         }
     }
 
-    /// Creates another device of the same user for one cluster, without the user's key. `None` if this device does
-    /// not have the key either. `describe` sets the kind and owner of the new device.
+    /// Creates another device of the same user, valid for one cluster. The new device does not get the user's private
+    /// key. `describe` sets its kind and owner. Returns `None` if this device lacks the user's private key.
     pub fn add_device(
         &self,
         cluster: ClusterId,
@@ -146,7 +146,8 @@ impl Identity {
         describe: impl FnOnce(&mut Self),
     ) -> Option<Self> {
         let proof = self.proof.clone();
-        let (device_key, curve25519_secret) = (SigningKey::from_bytes(&secret(&mut fill)), secret(&mut fill));
+        let (device_key, curve25519_secret) =
+            (SigningKey::from_bytes(&random_secret(&mut fill)), random_secret(&mut fill));
         let mut device = Self { device_key, curve25519_secret, created_ms: now_ms, proof, ..self.clone() };
         describe(&mut device);
         device.user_signer()?;
@@ -154,18 +155,19 @@ impl Identity {
         Some(device)
     }
 
-    /// The root against which clients of this identity verify certificates.
+    /// Returns the root of trust against which this identity's clients verify certificates.
     pub fn root(&self) -> Option<Root> {
         self.root
     }
 
-    /// Sets the root. A bundle includes it, but an identity file does not: see [`Root::save_beside`].
+    /// Sets the root of trust. A credential bundle stores the root, but an identity file does not: see
+    /// [`Root::save_beside`].
     #[must_use]
     pub fn with_root(self, root: Option<Root>) -> Self {
         Self { root, ..self }
     }
 
-    /// The user's key, if this device has it.
+    /// Returns the user's private key, if this device has it.
     pub fn user_signer(&self) -> Option<&SigningKey> {
         match &self.proof {
             Proof::Key(key) => Some(key),
@@ -173,18 +175,19 @@ impl Identity {
         }
     }
 
-    /// Reads an identity file and the root beside it. Fails if the identity is sealed, or if other users may read it.
+    /// Reads an identity file and the `.root` file next to it. Fails if the identity is encrypted with a passphrase, or
+    /// if other users may read it.
     pub fn load(path: &Path) -> Result<Self, FileError> {
         Self::load_with(path, || None)
     }
 
-    /// Like [`load`](Self::load), but asks `passphrase` if the file is sealed.
+    /// Like [`load`](Self::load), but calls `passphrase` if the file is encrypted.
     pub fn load_with(path: &Path, passphrase: impl FnOnce() -> Option<Zeroizing<String>>) -> Result<Self, FileError> {
         Ok(Self::parse(path, &read(path, true)?, passphrase)?.with_root(Root::load_beside(path)?))
     }
 
-    /// Parses the text of an identity file, and asks `passphrase` if it is sealed. `path` only names the text's source
-    /// in errors.
+    /// Parses the text of an identity file, and calls `passphrase` if the text is encrypted. `path` is used only in
+    /// error messages.
     pub fn parse(
         path: &Path,
         text: &str,
@@ -237,7 +240,8 @@ impl Identity {
         write_new(path, &self.to_text())
     }
 
-    /// Replaces the identity's file, sealed if there is a passphrase; `fill` must be fit for keys.
+    /// Replaces the identity's file atomically, and encrypts it if `passphrase` is given. `fill` must be a
+    /// cryptographically secure random source.
     pub fn replace(&self, path: &Path, passphrase: Option<&str>, fill: impl FnMut(&mut [u8])) -> Result<(), FileError> {
         let mut text = self.to_text();
         if let Some(passphrase) = passphrase {
@@ -273,13 +277,13 @@ impl Identity {
         DeviceId::of_keys(self.device_key.verifying_key().as_bytes(), &self.curve25519_key())
     }
 
-    /// The device with its user. Keep the result for many messages: each call computes the id, which is a hash of
-    /// keys.
+    /// Returns the user's handle and the device's id. Each call hashes the device's keys, so reuse the result for many
+    /// messages.
     pub fn device_name(&self) -> DeviceName {
         DeviceName { user: self.handle.to_string(), device_id: self.device_id().to_bytes() }
     }
 
-    /// The secret half of the device's Curve25519 key, with which its Olm account begins.
+    /// Returns the device's private Curve25519 key, from which its Olm account is created.
     pub fn curve25519_secret(&self) -> &[u8; 32] {
         &self.curve25519_secret
     }
@@ -316,7 +320,8 @@ impl Identity {
         Signed::sign(cluster, &bundle, &[&self.device_key, signer])
     }
 
-    /// The user's first device list, with only this device, and its bundle; `None` without the user's key.
+    /// Signs the user's first device list, which names only this device. Returns the list and the device's bundle, or
+    /// `None` if this device lacks the user's private key.
     pub fn device_list(&self, cluster: ClusterId) -> Option<(Signed, Vec<Signed>)> {
         let (signer, bundle) = (self.user_signer()?, self.bundle(cluster));
         let list = DeviceList {

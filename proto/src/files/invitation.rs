@@ -14,13 +14,13 @@ use crate::id::{ClusterId, Handle};
 pub struct InvitationToken {
     /// The invited user.
     pub user: Handle,
-    /// The cluster.
+    /// The cluster to which the user is invited.
     pub cluster: ClusterId,
-    /// The certificates of the authorities of the nodes' client ports, PEM.
+    /// PEM certificates of the authorities that sign the certificates of the nodes' client ports.
     pub ca: String,
-    /// host:port of the nodes' client ports.
+    /// The addresses of the nodes' client ports, as `host:port`.
     pub nodes: Vec<String>,
-    /// The invitation's key.
+    /// The private key with which the invited user signs the acceptance.
     pub key: SigningKey,
 }
 
@@ -31,7 +31,7 @@ impl fmt::Debug for InvitationToken {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Fields {
+struct TokenFields {
     user: String,
     cluster: String,
     nodes: Vec<String>,
@@ -39,7 +39,7 @@ struct Fields {
     key: String,
 }
 
-impl Drop for Fields {
+impl Drop for TokenFields {
     fn drop(&mut self) {
         self.key.zeroize();
     }
@@ -49,7 +49,7 @@ impl InvitationToken {
     /// The beginning of every token's text.
     pub const PREFIX: &'static str = "unibus-invitation-1.";
 
-    /// Creates a token with a new key; `fill` must be fit for keys.
+    /// Generates a token with a new key. `fill` must be a cryptographically secure random source.
     pub fn generate(
         user: Handle,
         cluster: ClusterId,
@@ -62,9 +62,9 @@ impl InvitationToken {
         Self { user, cluster, ca, nodes, key: SigningKey::from_bytes(&secret) }
     }
 
-    /// The token as one word that needs no quotes in a shell.
+    /// Encodes the token as a single word that needs no quotes in a shell.
     pub fn to_text(&self) -> Zeroizing<String> {
-        let fields = Fields {
+        let fields = TokenFields {
             user: self.user.to_string(),
             cluster: self.cluster.to_string(),
             nodes: self.nodes.clone(),
@@ -90,7 +90,7 @@ impl InvitationToken {
 
     fn decode(encoded: &str) -> Option<Self> {
         let json = Zeroizing::new(URL_SAFE_NO_PAD.decode(encoded).ok()?);
-        let fields: Fields = serde_json::from_slice(&json).ok()?;
+        let fields: TokenFields = serde_json::from_slice(&json).ok()?;
         let mut secret = Zeroizing::new([0; 32]);
         hex::decode_to_slice(&fields.key, &mut *secret).ok()?;
         Some(Self {

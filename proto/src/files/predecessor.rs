@@ -1,6 +1,6 @@
-//! Identity files for `identity new --from`: JSON with a signing key (Ed25519) and a key for agreement, both in
-//! base64 or hexadecimal. The signing key becomes the user's key; the other one belonged to a device, and devices are
-//! created anew.
+//! Imports the key files of other programs, for `identity new --from`. Such a file is JSON with an Ed25519 signing key
+//! and a key-agreement key, in base64 or hexadecimal. The signing key becomes the user key. The key-agreement key is
+//! ignored, because each new device generates its own.
 
 use std::path::Path;
 
@@ -13,26 +13,28 @@ use zeroize::Zeroizing;
 use super::{FileError, read};
 use crate::input::text;
 
-/// Words in the names of fields with a signing key.
-const SIGNS: [&str; 2] = ["sign", "ed25519"];
-/// Words in the names of fields with a public key.
-const PUBLIC: [&str; 2] = ["pub", "verify"];
+/// A JSON field whose name contains one of these words holds a signing key.
+const SIGNING_KEY_WORDS: [&str; 2] = ["sign", "ed25519"];
+/// A JSON field whose name contains one of these words holds a public key.
+const PUBLIC_KEY_WORDS: [&str; 2] = ["pub", "verify"];
 
-/// Reads the signing key of such a file, which other users must not be able to read.
+/// Reads the Ed25519 signing key from another program's JSON key file. Fails if other users may read the file.
 pub fn predecessors_key(path: &Path) -> Result<SigningKey, FileError> {
     let text = read(path, true)?;
-    text::parse(&text, find).map_err(|problem| FileError::Malformed { path: path.into(), problem })
+    text::parse(&text, find_signing_key).map_err(|problem| FileError::Malformed { path: path.into(), problem })
 }
 
-/// Finds the only secret signing key, whatever the exact name of its field is.
-fn find(text: &str) -> Result<SigningKey, String> {
+/// Finds the secret signing key in a JSON text by the words in its field's name. Fails unless there is exactly one.
+fn find_signing_key(text: &str) -> Result<SigningKey, String> {
     let value: Value = serde_json::from_str(text)
         .map_err(|error| format!("line {}, column {}: this is not valid JSON", error.line(), error.column()))?;
     let mut fields = Vec::new();
-    collect("", &value, &mut fields);
+    collect_keys("", &value, &mut fields);
     let named = |name: &str, words: &[&str]| words.iter().any(|word| name.contains(word));
-    let (public, secret): (Vec<_>, Vec<_>) =
-        fields.iter().filter(|(name, _)| named(name, &SIGNS)).partition(|(name, _)| named(name, &PUBLIC));
+    let (public, secret): (Vec<_>, Vec<_>) = fields
+        .iter()
+        .filter(|(name, _)| named(name, &SIGNING_KEY_WORDS))
+        .partition(|(name, _)| named(name, &PUBLIC_KEY_WORDS));
     let [(name, secret)] = &secret[..] else {
         let names: Vec<&str> = fields.iter().map(|(name, _)| name.as_str()).collect();
         return Err(format!(
@@ -54,13 +56,13 @@ fn find(text: &str) -> Result<SigningKey, String> {
     }
 }
 
-/// Collects all fields that hold a key, with their names in lower case, preceded by those of the fields around them.
-fn collect(name: &str, value: &Value, fields: &mut Vec<(String, Zeroizing<Vec<u8>>)>) {
+/// Collects every JSON field whose value decodes as a key. Each field is named by its dotted path, in lower case.
+fn collect_keys(name: &str, value: &Value, fields: &mut Vec<(String, Zeroizing<Vec<u8>>)>) {
     match value {
         Value::Object(object) => {
             for (key, value) in object {
                 let name = if name.is_empty() { key.to_lowercase() } else { format!("{name}.{}", key.to_lowercase()) };
-                collect(&name, value, fields);
+                collect_keys(&name, value, fields);
             }
         }
         Value::String(text) => fields.extend(decode(text).map(|bytes| (name.to_owned(), bytes))),
@@ -68,8 +70,8 @@ fn collect(name: &str, value: &Value, fields: &mut Vec<(String, Zeroizing<Vec<u8
     }
 }
 
-/// Decodes 32 or 64 bytes from hexadecimal, or from base64 of either alphabet, with or without padding. The length of
-/// the text tells the two apart.
+/// Decodes a key of 32 or 64 bytes from hexadecimal, or from standard or URL-safe base64 with optional padding. The
+/// length of the text determines the encoding.
 fn decode(text: &str) -> Option<Zeroizing<Vec<u8>>> {
     let digits = text.trim().trim_end_matches('=');
     let bytes = match digits.len() {
@@ -98,7 +100,11 @@ mod tests {
                     "kex_pub": engine.encode([8; 32]),
                     "kex_priv": engine.encode([9; 32]),
                 });
-                assert_eq!(find(&text.to_string()).as_ref().map(SigningKey::to_bytes), Ok([0xfb; 32]), "{text}");
+                assert_eq!(
+                    find_signing_key(&text.to_string()).as_ref().map(SigningKey::to_bytes),
+                    Ok([0xfb; 32]),
+                    "{text}"
+                );
             }
         }
     }
@@ -114,7 +120,7 @@ mod tests {
             format!(r#"{{"sign":{{"secret":"{seed}","public":"{public}"}},"kex":{{"secret":"{kex}"}}}}"#),
         ];
         for text in good {
-            assert_eq!(find(&text).as_ref().map(SigningKey::to_bytes), Ok([7; 32]), "{text}");
+            assert_eq!(find_signing_key(&text).as_ref().map(SigningKey::to_bytes), Ok([7; 32]), "{text}");
         }
         let bad = [
             ("rubbish".into(), "not valid JSON"),
@@ -125,7 +131,7 @@ mod tests {
             (format!(r#"{{"sign":"{seed}","sign_pub":"{kex}"}}"#), "does not belong"),
         ];
         for (text, expected) in bad {
-            let problem = find(&text).expect_err("refused");
+            let problem = find_signing_key(&text).expect_err("refused");
             assert!(problem.contains(expected) && !problem.contains(&seed), "{problem}");
         }
     }

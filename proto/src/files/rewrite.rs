@@ -49,7 +49,8 @@ pub fn rewrite(path: &Path, content: &[u8], new_mode: u32) -> io::Result<()> {
 /// Gives `fresh` the owner, group, mode and access control list of the file at `old`, which it is about to replace.
 /// Does nothing if there is no such file.
 ///
-/// Only root can give a file away. For other users this fails if the old owner or group could no longer read the file.
+/// Only root can change a file's owner. For other users, this function fails if the old owner or group would lose read
+/// access.
 pub fn inherit_access(fresh: &File, old: &Path) -> io::Result<()> {
     let before = match fs::metadata(old) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -63,7 +64,7 @@ pub fn inherit_access(fresh: &File, old: &Path) -> io::Result<()> {
 }
 
 fn inherit_owner(fresh: &File, before: &Metadata) -> io::Result<()> {
-    // A sandboxed service may not call chown at all, so it is called only for a difference.
+    // A sandboxed service may be forbidden to call chown, so it is called only if the owner or group differs.
     let now = fresh.metadata()?;
     let has_owner = now.uid() == before.uid() || fchown(fresh, Some(before.uid()), None).is_ok();
     let has_group = now.gid() == before.gid() || fchown(fresh, None, Some(before.gid())).is_ok();

@@ -1,25 +1,26 @@
-//! The root of trust, as credentials name it.
+//! The fingerprint of the root of trust, which clients store next to their identity or in a credential bundle.
 
 use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use super::{FileError, Identity, PUBLIC_MODE, beside, read, rewrite};
+use super::{FileError, Identity, PUBLIC_MODE, read, rewrite, sibling_path};
 use crate::signed::sha256;
 
-/// The SHA-256 of the user key to which all certificates lead. It is no secret, but it must never come from a node.
+/// The fingerprint (SHA-256) of the root's user key, to which all certificates lead. It is not secret, but a client
+/// must never accept it from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Root(pub [u8; 32]);
 
 impl Root {
-    /// The root whose key is this identity's own user key.
+    /// Returns the fingerprint of this identity's user key as a root.
     pub fn of(identity: &Identity) -> Self {
         Self(sha256(identity.user_key.as_bytes()))
     }
 
-    /// Reads the root beside an identity file. Only a missing file gives `None`, because a program must not run without
-    /// its root by accident.
+    /// Reads the `.root` file next to an identity file. Returns `None` only if that file is missing. Any other problem
+    /// is an error, so that a program never runs without its root by accident.
     pub fn load_beside(identity: &Path) -> Result<Option<Self>, FileError> {
         let path = root_path(identity);
         let text = match read(&path, false) {
@@ -32,7 +33,7 @@ impl Root {
         })
     }
 
-    /// Writes the root beside an identity file, and replaces an earlier one atomically.
+    /// Writes the `.root` file next to an identity file, and replaces an existing one atomically.
     pub fn save_beside(&self, identity: &Path) -> Result<(), FileError> {
         let path = root_path(identity);
         rewrite(&path, format!("{self}\n").as_bytes(), PUBLIC_MODE).map_err(|error| FileError::Io { path, error })
@@ -61,7 +62,7 @@ impl FromStr for Root {
     }
 }
 
-/// The file of an identity's root: `NAME.root` beside `NAME.identity`.
+/// Returns the path of an identity's root file: `NAME.root` next to `NAME.identity`.
 pub fn root_path(identity: &Path) -> PathBuf {
-    beside(identity, "root")
+    sibling_path(identity, "root")
 }

@@ -1,4 +1,5 @@
-//! Join tokens, with which hosts become nodes, and the letters between a host and the token's maker.
+//! Join tokens, with which a host joins the cluster as a node. The host and the token's creator authenticate their
+//! messages to each other with the token's secret.
 
 use std::fmt;
 use std::path::Path;
@@ -13,17 +14,17 @@ use crate::input::text;
 use crate::v1::{Letter, NodeAdmission, NodeApplication};
 
 const FORMAT: &str = "unibus.join.v1";
-const CONTEXT: &[u8] = b"unibus/enroll/v1\0";
-/// Longest line that is read as a token.
+const MAC_PREFIX: &[u8] = b"unibus/enroll/v1\0";
+/// Maximum length of a token's line, in bytes.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// A join token: one line of JSON, secret.
+/// A secret with which a host applies to become a node. It is encoded as one line of JSON.
 pub struct JoinToken {
-    /// Names the letters that belong together (16 bytes).
+    /// Random id that links the host's application to the answer of the token's creator.
     pub id: [u8; 16],
-    /// The certificates of the authorities of the nodes' client ports, PEM.
+    /// PEM certificates of the authorities that sign the certificates of the nodes' client ports.
     pub ca: String,
-    /// host:port of the nodes' client ports.
+    /// The addresses of the nodes' client ports, as `host:port`.
     pub nodes: Vec<String>,
     secret: Zeroizing<[u8; 32]>,
 }
@@ -53,9 +54,10 @@ impl Drop for TokenLine {
     }
 }
 
-/// A message that is sent with a token.
+/// A message between a joining host and the creator of its join token, which the token's secret authenticates.
 pub trait Correspondence: Message + Default {
-    /// Its direction: from the host or from the token's maker.
+    /// Label that the MAC covers, so that a message from the host cannot pass for one from the token's creator, or the
+    /// reverse.
     const DIRECTION: &'static str;
 }
 
@@ -67,7 +69,7 @@ impl Correspondence for NodeAdmission {
 }
 
 impl JoinToken {
-    /// A new token; `fill` must be fit for keys.
+    /// Generates a token. `fill` must be a cryptographically secure random source.
     pub fn generate(ca: String, nodes: Vec<String>, mut fill: impl FnMut(&mut [u8])) -> Self {
         let mut token = Self { id: [0; 16], ca, nodes, secret: Zeroizing::new([0; 32]) };
         fill(&mut token.id);
@@ -75,7 +77,7 @@ impl JoinToken {
         token
     }
 
-    /// The token as one line, without its end.
+    /// Encodes the token as one line of JSON, without a line ending.
     pub fn to_line(&self) -> Zeroizing<String> {
         let line = TokenLine {
             format: FORMAT.into(),
@@ -87,7 +89,7 @@ impl JoinToken {
         Zeroizing::new(serde_json::to_string(&line).expect("strings always serialize"))
     }
 
-    /// Reads a token. The error contains none of its values.
+    /// Parses a token. The error never quotes the token's values.
     pub fn from_line(line: &str) -> Result<Self, String> {
         let malformed = || {
             format!(
@@ -118,17 +120,17 @@ impl JoinToken {
         write_new(path, &Zeroizing::new(format!("{}\n", *self.to_line())))
     }
 
-    /// Writes a letter to the other holder of the secret.
+    /// Encodes `message` for the other holder of the token, and authenticates it with an HMAC under the token's secret.
     pub fn write<T: Correspondence>(&self, message: &T) -> Letter {
         let payload = message.encode_to_vec();
-        let mac = hmac::sign(&self.key(), &self.covered::<T>(&payload));
+        let mac = hmac::sign(&self.key(), &self.mac_input::<T>(&payload));
         Letter { mac: mac.as_ref().to_vec().into(), payload: payload.into() }
     }
 
-    /// The message of the other holder of the secret; `None` if the letter was written without the secret, or for
-    /// another purpose.
+    /// Verifies and decodes a message from the other holder of the token. Returns `None` if it was written without this
+    /// token's secret, or is of another message type.
     pub fn read<T: Correspondence>(&self, letter: &Letter) -> Option<T> {
-        hmac::verify(&self.key(), &self.covered::<T>(&letter.payload), &letter.mac).ok()?;
+        hmac::verify(&self.key(), &self.mac_input::<T>(&letter.payload), &letter.mac).ok()?;
         T::decode(letter.payload.clone()).ok()
     }
 
@@ -136,8 +138,8 @@ impl JoinToken {
         hmac::Key::new(hmac::HMAC_SHA256, &*self.secret)
     }
 
-    fn covered<T: Correspondence>(&self, payload: &[u8]) -> Vec<u8> {
-        [CONTEXT, T::DIRECTION.as_bytes(), b"\0", &self.id, payload].concat()
+    fn mac_input<T: Correspondence>(&self, payload: &[u8]) -> Vec<u8> {
+        [MAC_PREFIX, T::DIRECTION.as_bytes(), b"\0", &self.id, payload].concat()
     }
 }
 

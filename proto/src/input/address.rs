@@ -1,17 +1,18 @@
-//! Hosts and ports as people write them.
+//! Parses and normalizes the host names, IP addresses and ports that users type.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::text::word;
 
-/// Bytes of a name in DNS, and of one of its labels (RFC 1035, section 2.3.4).
+/// Maximum length of a DNS name, in bytes (RFC 1035, section 2.3.4).
 const NAME_BYTES_MAX: usize = 253;
+/// Maximum length of one label of a DNS name, in bytes.
 const LABEL_BYTES_MAX: usize = 63;
 
 /// Normalizes a host: a DNS name in lower case, or an IP address without brackets.
 ///
 /// # Errors
-/// A sentence with the value found, its kind, and the expected form.
+/// Fails if `text` is not a single host. The message quotes the value, and says what is wrong and what was expected.
 pub fn host(text: &str) -> Result<String, String> {
     let found = word(text);
     let wrong = |what: &str| Err(format!("found {text:?}, {what}"));
@@ -20,7 +21,7 @@ pub fn host(text: &str) -> Result<String, String> {
     }
     if let Some((scheme, rest)) = found.split_once("://") {
         let bare = rest.split(['/', '?']).next().unwrap_or_default();
-        let bare = port_of(bare).map_or(bare, |(host, _)| host);
+        let bare = split_port(bare).map_or(bare, |(host, _)| host);
         return wrong(&format!(
             "which is a URL ({scheme}), expected a DNS name or an IP address; write {bare:?} instead"
         ));
@@ -38,7 +39,7 @@ pub fn host(text: &str) -> Result<String, String> {
     }
     let bare = found.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(&found);
     if let Ok(address) = bare.parse::<IpAddr>() {
-        return usable(address).map_err(|why| format!("found {text:?}, {why}"));
+        return check_unicast(address).map_err(|why| format!("found {text:?}, {why}"));
     }
     if let Some((address, zone)) = bare.split_once('%')
         && address.parse::<Ipv6Addr>().is_ok()
@@ -48,7 +49,7 @@ pub fn host(text: &str) -> Result<String, String> {
              use a global IPv6 address, without the % suffix"
         ));
     }
-    if let Some((host, port)) = port_of(&found) {
+    if let Some((host, port)) = split_port(&found) {
         return wrong(&format!(
             "which has a port, expected only the host; write {host:?} here, and give the port {port} separately"
         ));
@@ -56,13 +57,14 @@ pub fn host(text: &str) -> Result<String, String> {
     if found.contains(':') {
         return wrong("which is not an IPv6 address; expected one such as fd00::1, a DNS name or an IPv4 address");
     }
-    name(bare.trim_end_matches('.').to_lowercase()).map_err(|why| format!("found {text:?}, {why}"))
+    check_dns_name(bare.trim_end_matches('.').to_lowercase()).map_err(|why| format!("found {text:?}, {why}"))
 }
 
-/// Normalizes `host:port`, with brackets around an IPv6 address, as it is stored and dialled.
+/// Normalizes `host:port` to the form that is stored and dialled, which has brackets around an IPv6 address.
 ///
 /// # Errors
-/// A sentence with the value found, its kind, and the expected form.
+/// Fails if `text` is not a single `host:port`. The message quotes the value, and says what is wrong and what was
+/// expected.
 pub fn host_port(text: &str) -> Result<String, String> {
     let found = word(text);
     let wrong = |what: &str| Err(format!("found {text:?}, {what}"));
@@ -84,7 +86,7 @@ pub fn host_port(text: &str) -> Result<String, String> {
             _ => wrong(&format!("which has no port, expected [{address}]:PORT")),
         };
     }
-    let Some((bare, port)) = port_of(&found) else { return wrong(example) };
+    let Some((bare, port)) = split_port(&found) else { return wrong(example) };
     match port.parse::<u16>() {
         Ok(port @ 1..) => host(bare).map(|host| join(&host, port)),
         _ => wrong(&format!("whose port is {port:?}, {example}")),
@@ -102,15 +104,17 @@ pub fn split(address: &str) -> Option<(&str, u16)> {
     Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
 }
 
-/// The parts before and after the colon of a port, valid or not.
-fn port_of(text: &str) -> Option<(&str, &str)> {
+/// Splits `host:port` at the colon before the port, without validating either part. Returns `None` if there is no such
+/// colon.
+fn split_port(text: &str) -> Option<(&str, &str)> {
     let (host, port) = text.rsplit_once(':')?;
     let is_one = !host.is_empty() && (!host.contains(':') || (host.starts_with('[') && host.ends_with(']')));
     is_one.then_some((host, port))
 }
 
-/// Checks that an address can be reached from other hosts.
-fn usable(address: IpAddr) -> Result<String, String> {
+/// Returns an IP address in canonical form. Fails for wildcard, multicast and broadcast addresses, which name no single
+/// host.
+fn check_unicast(address: IpAddr) -> Result<String, String> {
     let address = address.to_canonical();
     let is_broadcast = address == IpAddr::V4(Ipv4Addr::BROADCAST);
     match address {
@@ -126,7 +130,7 @@ fn usable(address: IpAddr) -> Result<String, String> {
     }
 }
 
-fn name(name: String) -> Result<String, String> {
+fn check_dns_name(name: String) -> Result<String, String> {
     let labels: Vec<&str> = name.split('.').collect();
     let is_number = |label: &&str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_digit());
     if let Some(foreign) = name.chars().find(|c| !c.is_ascii()) {

@@ -1,45 +1,48 @@
-//! Text as people and their programs save it: UTF-8 with or without a byte-order mark, UTF-16 with one, quoted by a
-//! mail program, with typographic quotes and dashes where only plain ones can be meant.
+//! Reads text in the forms in which people and their programs save it: UTF-8 with or without a byte-order mark, and
+//! UTF-16 with one. It also undoes the quoting of mail programs, and replaces typographic quotes and dashes where only
+//! ASCII ones can be meant.
 
 use std::borrow::Cow;
 use std::io::{self, BufRead, Read};
 
 use zeroize::Zeroizing;
 
-/// The marks before and after quoted text in Markdown.
+/// The fence that opens and closes a code block in Markdown.
 const FENCE: &str = "```";
-const MARK_UTF8: &[u8] = b"\xef\xbb\xbf";
-const MARK_LITTLE: &[u8] = b"\xff\xfe";
-const MARK_BIG: &[u8] = b"\xfe\xff";
-/// Size of the buffer for a line with a secret, which does not move while the line fits.
+const BOM_UTF8: &[u8] = b"\xef\xbb\xbf";
+const BOM_UTF16_LE: &[u8] = b"\xff\xfe";
+const BOM_UTF16_BE: &[u8] = b"\xfe\xff";
+/// Initial capacity of a line buffer, in bytes. A line that fits causes no reallocation, which would leave a copy of a
+/// secret in memory.
 const LINE_BYTES: usize = 4 << 10;
-/// Longest secret or token.
+/// Maximum number of bytes that are read for one secret or token.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
 /// The reason why bytes are not text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotText {
-    /// An 8-bit encoding, as older Windows programs write it.
+    /// The bytes are not UTF-8. They are probably in an 8-bit encoding, as older Windows programs write it.
     #[error("line {line} is not UTF-8: save the file again as UTF-8 (it may be Windows-1252 or Latin-1)")]
     Encoding {
-        /// The line, from 1.
+        /// Number of the first invalid line, counted from 1.
         line: usize,
     },
-    /// UTF-16 of unknown byte order, or cut off.
+    /// The bytes are UTF-16 that cannot be decoded: the byte-order mark is missing, a character is invalid, or the text
+    /// is cut off.
     #[error("it is UTF-16 {0}: save the file again as UTF-8")]
     Utf16(&'static str),
-    /// A file of another kind.
+    /// The bytes are a known format other than plain text, such as a PDF or a zip archive.
     #[error("it is {found}, expected plain text: {remedy}")]
     Kind {
-        /// The kind of file.
+        /// Description of the format that was found.
         found: &'static str,
-        /// The way to get text out of it.
+        /// Advice on how to convert the file to plain text.
         remedy: &'static str,
     },
 }
 
 impl NotText {
-    /// Bytes that stop being UTF-8 at `place`.
+    /// Builds the error for `bytes` whose first invalid UTF-8 is at the offset `place`.
     fn of(bytes: &[u8], place: usize) -> Self {
         Self::Encoding { line: 1 + bytes[..place].iter().filter(|&&byte| byte == b'\n').count() }
     }
@@ -56,8 +59,8 @@ impl From<NotText> for io::Error {
 #[derive(Debug, Default)]
 pub struct Decoder {
     encoding: Encoding,
-    /// Bytes that may be the beginning of a mark, or of a UTF-16 character.
-    held: Vec<u8>,
+    /// Buffered bytes that may be the start of a byte-order mark or of a UTF-16 character.
+    pending: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,19 +69,19 @@ enum Encoding {
     Unknown,
     Bytes,
     Utf16 {
-        big: bool,
+        is_big_endian: bool,
     },
 }
 
 impl Decoder {
-    /// Returns whether all bytes from now on pass unchanged.
+    /// Returns whether the stream needs no more conversion, so that all further bytes are copied unchanged.
     pub fn passes(&self) -> bool {
-        self.encoding == Encoding::Bytes && self.held.is_empty()
+        self.encoding == Encoding::Bytes && self.pending.is_empty()
     }
 
-    /// Returns whether a character has begun and has not ended.
+    /// Returns whether the input so far ends in the middle of a UTF-16 character or of a byte-order mark.
     pub fn is_halfway(&self) -> bool {
-        !self.held.is_empty()
+        !self.pending.is_empty()
     }
 
     /// Decodes the next piece of the stream and appends it to `out`.
@@ -87,7 +90,7 @@ impl Decoder {
             out.extend_from_slice(piece);
             return Ok(());
         }
-        let bytes = Zeroizing::new([&std::mem::take(&mut self.held)[..], piece].concat());
+        let bytes = Zeroizing::new([&std::mem::take(&mut self.pending)[..], piece].concat());
         let rest = match self.encoding {
             Encoding::Unknown => match Self::mark(&bytes) {
                 Some((encoding, length)) => {
@@ -95,14 +98,14 @@ impl Decoder {
                     &bytes[length..]
                 }
                 None => {
-                    self.held = bytes.to_vec();
+                    self.pending = bytes.to_vec();
                     return Ok(());
                 }
             },
             _ => &bytes[..],
         };
         match self.encoding {
-            Encoding::Utf16 { big } => self.decode_utf16(rest, big, out),
+            Encoding::Utf16 { is_big_endian } => self.decode_utf16(rest, is_big_endian, out),
             _ => {
                 out.extend_from_slice(rest);
                 Ok(())
@@ -110,24 +113,25 @@ impl Decoder {
         }
     }
 
-    /// Ends the stream.
+    /// Ends the stream, and appends any buffered bytes to `out`. Fails if UTF-16 ends in the middle of a character.
     pub fn finish(&mut self, out: &mut Vec<u8>) -> Result<(), NotText> {
-        let held = std::mem::take(&mut self.held);
+        let pending = std::mem::take(&mut self.pending);
         match self.encoding {
-            Encoding::Utf16 { .. } if !held.is_empty() => Err(NotText::Utf16("that breaks off")),
+            Encoding::Utf16 { .. } if !pending.is_empty() => Err(NotText::Utf16("that breaks off")),
             _ => {
-                out.extend_from_slice(&held);
+                out.extend_from_slice(&pending);
                 Ok(())
             }
         }
     }
 
-    /// The encoding and the length of its mark; `None` while more bytes are needed.
+    /// Detects the encoding from the first bytes of a stream. Returns it with the length of its byte-order mark, or
+    /// `None` if more bytes are needed.
     fn mark(bytes: &[u8]) -> Option<(Encoding, usize)> {
         let marks = [
-            (MARK_UTF8, Encoding::Bytes),
-            (MARK_LITTLE, Encoding::Utf16 { big: false }),
-            (MARK_BIG, Encoding::Utf16 { big: true }),
+            (BOM_UTF8, Encoding::Bytes),
+            (BOM_UTF16_LE, Encoding::Utf16 { is_big_endian: false }),
+            (BOM_UTF16_BE, Encoding::Utf16 { is_big_endian: true }),
         ];
         if let Some((mark, encoding)) = marks.iter().find(|(mark, _)| bytes.starts_with(mark)) {
             return Some((*encoding, mark.len()));
@@ -136,27 +140,27 @@ impl Decoder {
         (!may_become_one).then_some((Encoding::Bytes, 0))
     }
 
-    fn decode_utf16(&mut self, bytes: &[u8], big: bool, out: &mut Vec<u8>) -> Result<(), NotText> {
+    fn decode_utf16(&mut self, bytes: &[u8], is_big_endian: bool, out: &mut Vec<u8>) -> Result<(), NotText> {
         let (pairs, half) = bytes.as_chunks::<2>();
-        let unit = |pair: &[u8; 2]| if big { u16::from_be_bytes(*pair) } else { u16::from_le_bytes(*pair) };
-        // The first half of a character with two units waits for the other one.
+        let unit = |pair: &[u8; 2]| if is_big_endian { u16::from_be_bytes(*pair) } else { u16::from_le_bytes(*pair) };
+        // A high surrogate at the end waits for its low surrogate in the next piece.
         let is_open = pairs.last().is_some_and(|pair| (0xd800..0xdc00).contains(&unit(pair)));
         let (whole, open) = pairs.split_at(pairs.len() - usize::from(is_open));
         for character in char::decode_utf16(whole.iter().map(unit)) {
             let character = character.map_err(|_| NotText::Utf16("with an invalid character"))?;
             out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
         }
-        self.held = [open.as_flattened(), half].concat();
+        self.pending = [open.as_flattened(), half].concat();
         Ok(())
     }
 }
 
-/// The text of a whole file.
+/// Decodes a whole file as text.
 ///
 /// # Errors
-/// Fails on files of another kind; the error says how to get text out of them.
+/// Fails if the file is in another format or encoding. The error says how to convert it.
 pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
-    if let Some(kind) = kind(bytes) {
+    if let Some(kind) = detect_other_format(bytes) {
         return Err(kind);
     }
     // Space for the longest result, so that no copy of a secret stays behind.
@@ -177,8 +181,8 @@ pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
     }
 }
 
-/// Recognizes files that are mistaken for text.
-fn kind(bytes: &[u8]) -> Option<NotText> {
+/// Recognizes formats that users mistake for plain text, such as PDF and RTF, and returns the error for them.
+fn detect_other_format(bytes: &[u8]) -> Option<NotText> {
     let is = |found, remedy| Some(NotText::Kind { found, remedy });
     match bytes {
         [b'P', b'K', 3, 4, ..] => is("an office document or a zip archive", "save it as plain text"),
@@ -190,7 +194,8 @@ fn kind(bytes: &[u8]) -> Option<NotText> {
     }
 }
 
-/// Reads whole lines until `is_enough` accepts them or the stream ends, and no further, as the writer may continue.
+/// Reads whole lines until `is_enough` accepts the text so far, or the stream ends. It never reads further, because the
+/// writer may keep the stream open.
 ///
 /// # Errors
 /// Fails if reading fails or the bytes are not text.
@@ -218,7 +223,7 @@ pub fn read_lines(mut from: impl BufRead, is_enough: impl Fn(&str) -> bool) -> i
     }
 }
 
-/// The first line without its end; `None` if it is missing or empty.
+/// Reads the first line, without its line ending. Returns `None` if the line is missing or empty.
 ///
 /// # Errors
 /// Fails if reading fails or the line is not text.
@@ -228,11 +233,11 @@ pub fn first_line(from: impl BufRead) -> io::Result<Option<Zeroizing<String>>> {
     Ok((!line.is_empty()).then(|| Zeroizing::new(line.to_owned())))
 }
 
-/// Parses text of a format whose own characters are all ASCII (JSON, TOML). If that fails, it parses the result of
-/// [`mend`]; if that fails too, it returns the first error.
+/// Runs `parse` on text in a format whose syntax is all ASCII, such as JSON or TOML. If that fails, it retries with the
+/// text as repaired by [`mend`].
 ///
 /// # Errors
-/// The first one of `parse`.
+/// If both attempts fail, returns the error of the first.
 pub fn parse<T, E>(text: &str, parse: impl Fn(&str) -> Result<T, E>) -> Result<T, E> {
     parse(text).or_else(|error| match mend(text) {
         Cow::Owned(mended) => parse(&Zeroizing::new(mended)).map_err(|_| error),
@@ -259,12 +264,12 @@ pub fn mend(text: &str) -> Cow<'_, str> {
                 c if is_single_quote(c) => inside = Some(|c| c == '\'' || is_single_quote(c)),
                 _ => {}
             }
-            mended.extend(plain(character));
+            mended.extend(to_ascii_form(character));
             continue;
         };
         if !is_escaped && ends(character) {
             inside = None;
-            mended.extend(plain(character));
+            mended.extend(to_ascii_form(character));
         } else {
             mended.push(character);
         }
@@ -273,27 +278,28 @@ pub fn mend(text: &str) -> Cow<'_, str> {
     if mended == text { Cow::Borrowed(text) } else { Cow::Owned(mended) }
 }
 
-/// A word that can only be ASCII, such as an address or a name, without surrounding characters that were typed or
-/// pasted, and with plain dashes.
+/// Cleans up a pasted value that can only be ASCII, such as an address or a name. Removes surrounding spaces and quotes
+/// and all invisible characters, and replaces typographic dashes.
 pub fn word(text: &str) -> String {
-    let plain: String = text.chars().filter_map(plain).collect();
+    let plain: String = text.chars().filter_map(to_ascii_form).collect();
     plain.trim().trim_matches(['"', '\'']).trim().to_owned()
 }
 
-/// The option meant by an argument with a typographic dash, which word processors make of two plain ones.
+/// If a command-line argument starts with a typographic dash, returns the option that was meant, such as `--name`. Word
+/// processors turn `--` into such a dash.
 pub fn option(argument: &str) -> Option<String> {
-    let is_typographic = argument.starts_with(|c: char| c != '-' && plain(c) == Some('-'));
-    let name = argument.trim_start_matches(|c: char| plain(c) == Some('-'));
+    let is_typographic = argument.starts_with(|c: char| c != '-' && to_ascii_form(c) == Some('-'));
+    let name = argument.trim_start_matches(|c: char| to_ascii_form(c) == Some('-'));
     let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic());
     (is_typographic && is_name).then(|| if name.len() == 1 { format!("-{name}") } else { format!("--{name}") })
 }
 
-/// Certificates and keys in the form of PEM: lines without indentation or quoting, and five plain dashes around their
-/// headings.
+/// Repairs pasted PEM certificates and keys. Removes indentation and mail quoting, and restores the five ASCII dashes
+/// around the `BEGIN` and `END` lines.
 pub fn pem(text: &str) -> Zeroizing<String> {
     let mut lines = Zeroizing::new(String::with_capacity(text.len() + 64));
     for line in unquote(text).lines() {
-        let is_dash = |c: char| plain(c) == Some('-');
+        let is_dash = |c: char| to_ascii_form(c) == Some('-');
         let line = line.trim();
         let heading = line.trim_matches(is_dash).trim();
         if line.starts_with(is_dash) && (heading.starts_with("BEGIN ") || heading.starts_with("END ")) {
@@ -306,7 +312,7 @@ pub fn pem(text: &str) -> Zeroizing<String> {
     lines
 }
 
-/// Removes the marks with which mail programs and chats quote, if the first line has one. Lines keep their numbers.
+/// Removes mail quoting (`> `) or Markdown fences, if the text starts with one of them. Line numbers stay the same.
 fn unquote(text: &str) -> Cow<'_, str> {
     let lines = text.split_inclusive('\n');
     if text.trim_start().starts_with('>') {
@@ -326,8 +332,9 @@ fn is_single_quote(c: char) -> bool {
     matches!(c, '\u{2018}'..='\u{201b}')
 }
 
-/// The ASCII character that is meant by a typographic one; `None` for invisible ones.
-fn plain(c: char) -> Option<char> {
+/// Maps a typographic quote, dash or space to its ASCII form, and an invisible character to `None`. Other characters
+/// stay unchanged.
+fn to_ascii_form(c: char) -> Option<char> {
     match c {
         c if is_double_quote(c) => Some('"'),
         c if is_single_quote(c) => Some('\''),
@@ -351,14 +358,15 @@ pub fn shell_word(word: &str) -> String {
 mod tests {
     use super::*;
 
-    fn utf16(text: &str, big: bool) -> Vec<u8> {
-        let units = text.encode_utf16().flat_map(|unit| if big { unit.to_be_bytes() } else { unit.to_le_bytes() });
-        let mark = if big { MARK_BIG } else { MARK_LITTLE };
+    fn utf16(text: &str, is_big_endian: bool) -> Vec<u8> {
+        let units =
+            text.encode_utf16().flat_map(|unit| if is_big_endian { unit.to_be_bytes() } else { unit.to_le_bytes() });
+        let mark = if is_big_endian { BOM_UTF16_BE } else { BOM_UTF16_LE };
         mark.iter().copied().chain(units).collect()
     }
 
     fn forms(text: &str) -> [Vec<u8>; 4] {
-        let marked = [MARK_UTF8, text.as_bytes()].concat();
+        let marked = [BOM_UTF8, text.as_bytes()].concat();
         [text.into(), marked, utf16(text, false), utf16(text, true)]
     }
 

@@ -1,5 +1,5 @@
-//! The footer of a sealed segment file: its rooms and the places of their records. It is read in parts when a
-//! room is looked up, so that memory does not grow with the log.
+//! The footer of a sealed segment file, which indexes the file's records by room. A lookup reads only the parts of the
+//! footer that it needs, so that memory use does not grow with the stored data.
 //!
 //! ```text
 //! runs      offset, bytes, records                         (12 bytes each, room by room)
@@ -9,7 +9,7 @@
 //! summary   bytes of header and records, runs, rooms, blocks, CRC of blocks, first room of each page; CRC
 //! trailer   length of the summary, magic
 //! ```
-//! Each CRC also covers the place of its bytes.
+//! Each CRC also covers the location of its bytes: the cluster, group, segment and offset.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,7 +24,7 @@ use crate::position::Sequence;
 const MAGIC: &[u8; 8] = b"UNIBSEGF";
 /// Size of the trailer: the length of the summary and the magic.
 pub const TRAILER_BYTES: u64 = 16;
-/// Rooms per page, for pages of about 4 KiB.
+/// Number of rooms per page of the footer's index, which makes a page about 4 KiB.
 const PAGE_ROOMS: usize = 100;
 const ROOM_BYTES: u64 = 40;
 const RUN_BYTES: u64 = 12;
@@ -42,14 +42,14 @@ pub struct RunAt {
     pub count: u32,
 }
 
-/// The records of a room in a file.
+/// The locations of one room's records in a segment file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoomRuns {
     /// Sequence of the first record.
     pub first: Sequence,
     /// Number of records.
     pub count: u32,
-    /// The places of the records, in order.
+    /// The runs of adjacent records, in the order of their sequences.
     pub runs: Vec<RunAt>,
 }
 
@@ -59,7 +59,8 @@ impl RoomRuns {
         Sequence(self.first.0 + u64::from(self.count))
     }
 
-    /// The runs in the file `segment` from the one with `from` on, each with its first sequence.
+    /// Iterates over the runs, starting with the run that contains the sequence `from`. Yields each run with its first
+    /// sequence. `segment` is the id of the file.
     pub fn from(&self, segment: u64, from: Sequence) -> impl Iterator<Item = (Sequence, Run)> + '_ {
         let mut next = self.first;
         self.runs.iter().filter_map(move |run| {
@@ -71,31 +72,31 @@ impl RoomRuns {
     }
 }
 
-/// A room's entry in a page.
+/// One room's entry in an index page of a segment file's footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoomEntry {
-    /// The room.
+    /// The room's id.
     pub room: RoomId,
-    /// Sequence of its first record.
+    /// Sequence of the room's first record in the file.
     pub first: Sequence,
-    /// Number of its records.
+    /// Number of the room's records in the file.
     pub count: u32,
-    runs_at: u32,
+    first_run: u32,
     runs: u32,
     crc: u32,
 }
 
-/// The summary, from which the places of the other parts of a footer follow.
+/// The summary at the end of a segment file's footer. The offsets of the footer's other parts are computed from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// Size of header and records.
+    /// Total size of the file's header and records, in bytes. The footer starts at this offset.
     pub data_bytes: u64,
     runs: u32,
     rooms: u32,
     blocks: u32,
     blocks_crc: u32,
-    /// The first room of each page.
-    fences: Vec<RoomId>,
+    /// The id of the first room on each index page.
+    page_first_rooms: Vec<RoomId>,
 }
 
 /// Encodes the footer of the file `segment`, whose header and records take `data_bytes`.
@@ -108,7 +109,7 @@ pub fn encode(
 ) -> (Summary, Bytes) {
     let mut out = BytesMut::new();
     let mut entries = Vec::with_capacity(rooms.len());
-    let mut runs_at = 0;
+    let mut first_run = 0;
     for (room, index) in rooms {
         let begin = out.len();
         for run in &index.runs {
@@ -118,8 +119,8 @@ pub fn encode(
         }
         let crc = owner.index_crc(segment, data_bytes + begin as u64, &out[begin..]);
         let runs = index.runs.len() as u32;
-        entries.push(RoomEntry { room: *room, first: index.first, count: index.count, runs_at, runs, crc });
-        runs_at += runs;
+        entries.push(RoomEntry { room: *room, first: index.first, count: index.count, first_run, runs, crc });
+        first_run += runs;
     }
     for page in entries.chunks(PAGE_ROOMS) {
         let begin = out.len();
@@ -129,9 +130,10 @@ pub fn encode(
     let begin = out.len();
     blocks.iter().for_each(|block| out.put_slice(block));
     let blocks_crc = owner.index_crc(segment, data_bytes + begin as u64, &out[begin..]);
-    let fences = entries.iter().step_by(PAGE_ROOMS).map(|entry| entry.room).collect();
+    let page_first_rooms = entries.iter().step_by(PAGE_ROOMS).map(|entry| entry.room).collect();
     let rooms = entries.len() as u32;
-    let summary = Summary { data_bytes, runs: runs_at, rooms, blocks: blocks.len() as u32, blocks_crc, fences };
+    let summary =
+        Summary { data_bytes, runs: first_run, rooms, blocks: blocks.len() as u32, blocks_crc, page_first_rooms };
     summary.encode(owner, segment, &mut out);
     (summary, out.freeze())
 }
@@ -141,7 +143,7 @@ impl RoomEntry {
         out.put_slice(&self.room.0);
         out.put_u64_le(self.first.0);
         out.put_u32_le(self.count);
-        out.put_u32_le(self.runs_at);
+        out.put_u32_le(self.first_run);
         out.put_u32_le(self.runs);
         out.put_u32_le(self.crc);
     }
@@ -150,16 +152,17 @@ impl RoomEntry {
         let mut room = [0; 16];
         bytes.copy_to_slice(&mut room);
         let first = Sequence(bytes.get_u64_le());
-        let (count, runs_at) = (bytes.get_u32_le(), bytes.get_u32_le());
-        Self { room: RoomId(room), first, count, runs_at, runs: bytes.get_u32_le(), crc: bytes.get_u32_le() }
+        let (count, first_run) = (bytes.get_u32_le(), bytes.get_u32_le());
+        Self { room: RoomId(room), first, count, first_run, runs: bytes.get_u32_le(), crc: bytes.get_u32_le() }
     }
 
-    /// The sequence after its last record.
+    /// Returns the sequence after the room's last record in the file.
     pub fn end(&self) -> Sequence {
         Sequence(self.first.0 + u64::from(self.count))
     }
 
-    /// Decodes its runs from the bytes in the range of [`Summary::runs_of`].
+    /// Verifies and decodes the room's runs. `bytes` is the range that [`Summary::runs_of`] returns, and `at` is its
+    /// offset in the file.
     pub fn decode_runs(&self, owner: FileOwner, segment: u64, at: u64, mut bytes: &[u8]) -> Result<RoomRuns, String> {
         if owner.index_crc(segment, at, bytes) != self.crc {
             return Err("an index of runs whose checksum does not match".into());
@@ -181,13 +184,13 @@ impl Summary {
         out.put_u32_le(self.rooms);
         out.put_u32_le(self.blocks);
         out.put_u32_le(self.blocks_crc);
-        self.fences.iter().for_each(|room| out.put_slice(&room.0));
+        self.page_first_rooms.iter().for_each(|room| out.put_slice(&room.0));
         out.put_u32_le(owner.index_crc(segment, self.data_bytes + begin as u64, &out[begin..]));
         out.put_u64_le((out.len() - begin) as u64);
         out.put_slice(MAGIC);
     }
 
-    /// The range of the summary in a file of `length` bytes, from the last 16 bytes of the file.
+    /// Returns the byte range of the summary in a file of `length` bytes. `trailer` must be the file's last 16 bytes.
     pub fn find(length: u64, trailer: &[u8]) -> Result<Range<u64>, String> {
         if trailer.len() as u64 != TRAILER_BYTES || &trailer[8..] != MAGIC {
             return Err("no footer".into());
@@ -208,9 +211,10 @@ impl Summary {
         let data_bytes = body.get_u64_le();
         let (runs, rooms, blocks) = (body.get_u32_le(), body.get_u32_le(), body.get_u32_le());
         let blocks_crc = body.get_u32_le();
-        let fences = body.chunks_exact(16).map(|room| RoomId(room.try_into().expect("16 bytes"))).collect();
-        let summary = Self { data_bytes, runs, rooms, blocks, blocks_crc, fences };
-        let fits = summary.fences.len() == (rooms as usize).div_ceil(PAGE_ROOMS) && summary.blocks_range().end == at;
+        let page_first_rooms = body.chunks_exact(16).map(|room| RoomId(room.try_into().expect("16 bytes"))).collect();
+        let summary = Self { data_bytes, runs, rooms, blocks, blocks_crc, page_first_rooms };
+        let fits =
+            summary.page_first_rooms.len() == (rooms as usize).div_ceil(PAGE_ROOMS) && summary.blocks_range().end == at;
         if fits && u64::from(blocks) == data_bytes.div_ceil(BLOCK_BYTES) { Ok(summary) } else { Err(OTHER.into()) }
     }
 
@@ -223,17 +227,17 @@ impl Summary {
         self.pages_begin() + rooms * ROOM_BYTES + (page as u64 + 1) * CRC_BYTES
     }
 
-    /// Number of pages.
+    /// Returns the number of index pages.
     pub fn pages(&self) -> usize {
-        self.fences.len()
+        self.page_first_rooms.len()
     }
 
-    /// The page that would contain `room`.
+    /// Returns the number of the index page on which `room` would be listed, or `None` if it sorts before all pages.
     pub fn page_of(&self, room: RoomId) -> Option<usize> {
-        self.fences.partition_point(|first| *first <= room).checked_sub(1)
+        self.page_first_rooms.partition_point(|first| *first <= room).checked_sub(1)
     }
 
-    /// The range of a page.
+    /// Returns the byte range of an index page in the file.
     pub fn page(&self, page: usize) -> Range<u64> {
         let begin = page.checked_sub(1).map_or(self.pages_begin(), |before| self.page_end(before));
         begin..self.page_end(page)
@@ -248,15 +252,15 @@ impl Summary {
         Ok(body.chunks_exact(ROOM_BYTES as usize).map(RoomEntry::decode).collect())
     }
 
-    /// The range of a room's runs.
+    /// Returns the byte range of a room's list of runs in the file.
     pub fn runs_of(&self, entry: &RoomEntry) -> Range<u64> {
-        let begin = self.data_bytes + u64::from(entry.runs_at) * RUN_BYTES;
+        let begin = self.data_bytes + u64::from(entry.first_run) * RUN_BYTES;
         begin..begin + u64::from(entry.runs) * RUN_BYTES
     }
 
-    /// The range of the block hashes.
+    /// Returns the byte range of the block hashes in the file.
     pub fn blocks_range(&self) -> Range<u64> {
-        let pages = self.fences.len() as u64;
+        let pages = self.page_first_rooms.len() as u64;
         let begin = self.pages_begin() + u64::from(self.rooms) * ROOM_BYTES + pages * CRC_BYTES;
         begin..begin + u64::from(self.blocks) * 32
     }

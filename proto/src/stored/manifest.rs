@@ -27,7 +27,7 @@ pub fn encode(message: &SnapshotManifest) -> Bytes {
     out.freeze()
 }
 
-/// Decodes a manifest file, which must be of `owner`.
+/// Verifies and decodes a manifest file. Fails if it belongs to another cluster or group than `owner`.
 pub fn decode(owner: FileOwner, bytes: &Bytes) -> Result<SnapshotManifest, String> {
     let body = bytes.len().checked_sub(HASH_BYTES).filter(|body| *body >= PREFIX_BYTES);
     let body = body.ok_or_else(|| format!("{} bytes", bytes.len()))?;

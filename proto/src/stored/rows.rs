@@ -12,12 +12,12 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::FileOwner;
 
-/// Rows, ascending by key.
+/// The keys and values of consecutive rows, in ascending order of key.
 pub type RowPage = Vec<(Bytes, Bytes)>;
 
-/// Size from which on a file ends with the current block.
+/// Size in bytes at which a file of rows is closed after its current block.
 pub const FILE_BYTES: u64 = 8 << 20;
-/// Average distance between rows that end a file, in a snapshot of many rows.
+/// Average number of bytes between the rows at which [`ends_file`] ends a file, in a large snapshot.
 pub const END_DISTANCE_BYTES: u64 = 2 << 20;
 /// Size of the header, before the first block.
 pub const HEADER_BYTES: usize = 40;
@@ -25,10 +25,10 @@ const BLOCK_BYTES: usize = 64 << 10;
 const BLOCK_HEAD_BYTES: usize = 12;
 const MAGIC: &[u8; 8] = b"UNIBROWS";
 const VERSION: u32 = 1;
-/// Takes the place of the segment id in the checksums of segment files.
-const ROWS: u64 = u64::MAX;
+/// The value that the checksums of row files use where those of segment files use the segment id.
+const ROWS_SEGMENT_ID: u64 = u64::MAX;
 
-/// Encodes the header of each file.
+/// Encodes the header with which every file of rows starts.
 pub fn header(owner: FileOwner) -> Bytes {
     let mut out = BytesMut::with_capacity(HEADER_BYTES);
     out.put_slice(MAGIC);
@@ -52,8 +52,11 @@ pub fn check_header(owner: FileOwner, bytes: &[u8]) -> Result<(), String> {
     Err("the header of another file, or an altered one".into())
 }
 
-/// True if a file with `row_bytes` ends with this row, as one row in `distance` bytes does. The rows choose the ends, so
-/// a change in one file seldom moves the ends of the following files, and those stay as they are.
+/// Returns whether a file that holds `row_bytes` bytes of rows should end after this row. On average, one row in every
+/// `distance` bytes qualifies.
+///
+/// The boundaries depend on the rows themselves, so a change in one file rarely moves the boundaries of later files,
+/// and those files stay identical.
 pub fn ends_file(row_bytes: u64, distance: u64, key: &[u8], value: &[u8]) -> bool {
     row_bytes >= distance / 4 && u64::from(crc32c::crc32c(key)) % distance < (key.len() + value.len()) as u64
 }
@@ -80,12 +83,12 @@ impl BlockBuilder {
         self.payload.len() >= BLOCK_BYTES
     }
 
-    /// Number of rows so far.
+    /// Returns the number of rows in the current block.
     pub fn rows(&self) -> u32 {
         self.rows
     }
 
-    /// Encodes the block for offset `offset`, and empties the builder.
+    /// Encodes the collected rows as the block at `offset` in the file, and empties the builder.
     pub fn take(&mut self, owner: FileOwner, offset: u64) -> Bytes {
         let payload = self.payload.split();
         let rows = std::mem::take(&mut self.rows);
@@ -99,7 +102,7 @@ impl BlockBuilder {
 }
 
 fn crc(owner: FileOwner, offset: u64, rows: u32, payload: &[u8]) -> u32 {
-    crc32c::crc32c_append(owner.index_crc(ROWS, offset, &rows.to_le_bytes()), payload)
+    crc32c::crc32c_append(owner.index_crc(ROWS_SEGMENT_ID, offset, &rows.to_le_bytes()), payload)
 }
 
 /// Decodes the block at the start of `bytes`, which is at `offset` in the file. Returns its rows and its

@@ -4,12 +4,11 @@
 //! header (64 bytes)  magic, version, group, cluster, segment, CRC
 //! record             length, CRC, room, sequence, at_ms, bytes      (repeated)
 //! ```
-//! A record's CRC-32C also covers cluster, group, segment and offset, so that a record from a wrong place
-//! does not pass. Everything is little-endian and depends only on what was appended, so replicas have
-//! identical files.
+//! A record's CRC-32C also covers the cluster, group, segment and offset, so a record in the wrong place fails the
+//! check. All numbers are little-endian. The bytes depend only on what was appended, so replicas have identical files.
 //!
-//! A file is named by its id. The id of a file that was appended to is the number of its segment. A rewritten file has
-//! the same layout, holds one or more segments, and has a new id ([`rewritten_id`]).
+//! A file is named by its id. The id of an original file is the number of its segment. A rewritten file has the same
+//! layout, holds one or more segments, and has a new id ([`rewritten_id`]).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -25,23 +24,23 @@ pub const HEADER_BYTES: u64 = 64;
 /// Size of a record before its body.
 pub const RECORD_HEAD_BYTES: usize = 40;
 
-/// Size of cluster, group, segment and offset.
-const PLACE_BYTES: usize = 36;
+/// Size in bytes of the location that a checksum covers: cluster id, group, segment and offset.
+const LOCATION_BYTES: usize = 36;
 const MAGIC: &[u8; 8] = b"UNIBSEG1";
 
-/// The cluster and shard of a file, which are part of every checksum.
+/// The cluster and Raft group to which a stored file belongs. Every checksum in the file covers both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileOwner {
-    /// The cluster.
+    /// The id of the cluster.
     pub cluster: ClusterId,
-    /// The shard.
+    /// The Raft group whose data the file holds.
     pub group: GroupId,
 }
 
 /// Consecutive records of one room that are adjacent in a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// The file.
+    /// The id of the segment file.
     pub segment: u64,
     /// Offset of the first record.
     pub offset: u64,
@@ -58,14 +57,14 @@ impl Run {
     }
 }
 
-/// A record that was read back.
+/// A record that was decoded from a segment file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Its room.
+    /// The room to which the entry belongs.
     pub room: RoomId,
-    /// The delivery.
+    /// The stored entry.
     pub delivery: StoredDelivery,
-    /// Size in the file, in bytes.
+    /// Size of the record in the file, in bytes.
     pub size: u64,
 }
 
@@ -135,29 +134,29 @@ impl FileOwner {
 
     /// Checksum of a part of the footer at `offset`.
     pub fn index_crc(&self, segment: u64, offset: u64, bytes: &[u8]) -> u32 {
-        crc32c::crc32c_append(self.place_crc(segment, offset), bytes)
+        crc32c::crc32c_append(self.location_crc(segment, offset), bytes)
     }
 
-    fn place_crc(&self, segment: u64, offset: u64) -> u32 {
-        crc32c::crc32c(&self.place_bytes(segment, offset))
+    fn location_crc(&self, segment: u64, offset: u64) -> u32 {
+        crc32c::crc32c(&self.location_bytes(segment, offset))
     }
 
-    /// The place that a checksum covers besides the bytes.
-    fn place_bytes(&self, segment: u64, offset: u64) -> [u8; PLACE_BYTES] {
-        let mut place = [0; PLACE_BYTES];
-        place[..16].copy_from_slice(&self.cluster.0);
-        place[16..20].copy_from_slice(&self.group.0.to_le_bytes());
-        place[20..28].copy_from_slice(&segment.to_le_bytes());
-        place[28..].copy_from_slice(&offset.to_le_bytes());
-        place
+    /// Encodes the location that a checksum covers in addition to the data: cluster, group, segment and offset.
+    fn location_bytes(&self, segment: u64, offset: u64) -> [u8; LOCATION_BYTES] {
+        let mut location = [0; LOCATION_BYTES];
+        location[..16].copy_from_slice(&self.cluster.0);
+        location[16..20].copy_from_slice(&self.group.0.to_le_bytes());
+        location[20..28].copy_from_slice(&segment.to_le_bytes());
+        location[28..].copy_from_slice(&offset.to_le_bytes());
+        location
     }
 
     fn record_crc(&self, segment: u64, offset: u64, length: u32, body: &[u8], bytes: &[u8]) -> u32 {
-        // A single call for all small parts, since each call costs more than hashing them.
-        let mut head = [0; PLACE_BYTES + RECORD_HEAD_BYTES - 4];
-        head[..PLACE_BYTES].copy_from_slice(&self.place_bytes(segment, offset));
-        head[PLACE_BYTES..PLACE_BYTES + 4].copy_from_slice(&length.to_le_bytes());
-        head[PLACE_BYTES + 4..].copy_from_slice(body);
+        // The small parts are hashed in one call, because the overhead of a call exceeds the cost of hashing them.
+        let mut head = [0; LOCATION_BYTES + RECORD_HEAD_BYTES - 4];
+        head[..LOCATION_BYTES].copy_from_slice(&self.location_bytes(segment, offset));
+        head[LOCATION_BYTES..LOCATION_BYTES + 4].copy_from_slice(&length.to_le_bytes());
+        head[LOCATION_BYTES + 4..].copy_from_slice(body);
         crc32c::crc32c_append(crc32c::crc32c(&head), bytes)
     }
 }
