@@ -1,4 +1,4 @@
-//! The machine, and the dispatch of commands to the files that handle them. Nothing else is decided here.
+//! Defines [`Machine`], and dispatches each command to the module that handles it.
 
 use unibus_proto::id::{ClusterId, GroupId};
 use unibus_proto::limits::SEGMENT_BYTES;
@@ -39,7 +39,7 @@ use crate::rows::Rows;
 use crate::state;
 use crate::step::{CommandReply, Step};
 
-/// The replicated rules of one group over its rows.
+/// The replicated state machine of one Raft group. It applies committed log entries to the group's rows.
 #[derive(Clone, Debug)]
 pub struct Machine<R> {
     pub(crate) group: GroupId,
@@ -55,18 +55,19 @@ impl<R: Rows> Machine<R> {
         Self { group, cluster, rows, segment_bytes_max: SEGMENT_BYTES, limits: Limits::default() }
     }
 
-    /// Sets the size at which segments are cut. All replicas of a cluster must use the same one.
+    /// Sets the size in bytes at which a segment is completed and a new one is started. All replicas of a cluster must
+    /// use the same size.
     pub fn with_segment_bytes(self, segment_bytes_max: u64) -> Self {
         Self { segment_bytes_max, ..self }
     }
 
-    /// Replaces the internal limits.
+    /// Overrides the internal limits, as simulations do. All replicas of a cluster must use the same limits.
     pub fn with_limits(self, limits: Limits) -> Self {
         Self { limits, ..self }
     }
 
-    /// Applies the next entry of the group's log. A refused command changes nothing but log time, and removes the
-    /// entries of state that it has found expired by that time.
+    /// Applies the next entry of the group's log, and returns the reply and the events. A rejected command changes
+    /// nothing, except that log time advances and any expired keys or locks that the command came across are removed.
     pub fn apply(&mut self, entry: Entry, proposal: Proposal) -> Applied {
         debug_assert_eq!(entry.group, self.group, "an entry of another group's log");
         let mut step = Step::begin(self, proposal.at_ms);
@@ -74,7 +75,8 @@ impl<R: Rows> Machine<R> {
         state::note_start(&mut step.group);
         let started = step.group.state;
         let answer = dispatch(&mut step, proposal.command).unwrap_or_else(|reject| {
-            // The revision and the totals of such a removal must stay.
+            // A rejected command must not count as the first entry after a restore. If it has removed an expired key or
+            // lock, however, the revision and the totals of that removal must stay.
             if step.group.state == started {
                 step.group.state = unstarted;
             }
@@ -83,27 +85,28 @@ impl<R: Rows> Machine<R> {
         step.finish(answer)
     }
 
-    /// Checks the invariants of the rows; the error names the first that does not hold. Reads all rows.
+    /// Checks the invariants of the rows, which requires reading all of them. The error names the first violated
+    /// invariant.
     pub fn check(&self) -> Result<(), String> {
         invariants::check(self)
     }
 
-    /// The log time from which on a `Tick` has something to do; `None` when nothing can expire.
+    /// Returns the earliest log time at which a `Tick` has work to do, or `None` if nothing can expire.
     pub fn next_deadline(&self) -> Option<u64> {
         expiry::next_deadline(&self.rows)
     }
 
-    /// The rows.
+    /// Returns the rows that hold the machine's state.
     pub fn rows(&self) -> &R {
         &self.rows
     }
 
-    /// The rows, for the store that writes them. Nobody else may change them.
+    /// Returns the rows mutably. Only the store that persists the rows may use this.
     pub fn rows_mut(&mut self) -> &mut R {
         &mut self.rows
     }
 
-    /// Returns the rows.
+    /// Consumes the machine, and returns its rows.
     pub fn into_rows(self) -> R {
         self.rows
     }
@@ -111,7 +114,7 @@ impl<R: Rows> Machine<R> {
 
 pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>) -> Result<CommandReply, Reject> {
     let command = command.ok_or_else(|| invalid("proposal without a command, or of a kind unknown to this version"))?;
-    check_group(step.id, &command)?;
+    check_group(step.group_id, &command)?;
     match command {
         Command::ClusterInit(init) => cluster::init(step, init),
         Command::UserAdd(add) => user::add(step, add),
@@ -137,15 +140,15 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
         Command::NodeAdd(add) => node::add(step, add),
         Command::NodeDrain(drain) => node::drain(step, drain),
         Command::NodeRekey(rekey) => node::rekey(step, &rekey),
-        Command::ClusterFound(found) => spare::found(step, &found),
+        Command::ClusterFound(found) => spare::add_first_admin(step, &found),
         Command::SparesSet(set) => spare::set(step, &set),
         Command::NodeHeal(heal) => spare::heal(step, &heal),
         Command::NodeMove(moved) => node::change_addresses(step, moved),
         Command::NodeRemove(remove) => node::remove(step, remove),
-        Command::NodeGone(gone) => node::gone(step, &gone),
+        Command::NodeGone(gone) => node::mark_removed(step, &gone),
         Command::GrantChange(change) => grant::change(step, change),
-        Command::AccessChanged(told) => grant::tell(step, told),
-        Command::AccessSettled(settled) => grant::settle(step, &settled),
+        Command::AccessChanged(told) => grant::store_in_shard(step, told),
+        Command::AccessSettled(settled) => grant::clear_pending(step, &settled),
         Command::KeysPublish(publish) => keys::publish(step, publish),
         Command::KeysClaim(claim) => keys::claim(step, &claim),
         Command::MailSend(send) => mailbox::send(step, &send),
@@ -154,7 +157,7 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
         Command::BackupPut(put) => backup::put(step, put),
         Command::EpochBumps(bumps) => epoch::bump(step, &bumps),
         Command::RevocationSettled(settled) => epoch::settle(step, &settled),
-        Command::Recovery(recovery) => recovery::go_on(step, &recovery),
+        Command::Recovery(recovery) => recovery::apply(step, &recovery),
         Command::RestoreNoticePut(put) => recovery::put_notice(step, &put),
         Command::ConsumerPut(put) => consumer::put(step, put),
         Command::ConsumerRestore(restore) => consumer::restore::apply(step, restore),
@@ -164,10 +167,10 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
         Command::FilterChange(change) => consumer::filter::change(step, change),
         Command::FeatureLevel(raise) => cluster::raise_level(step, raise),
         Command::RoomForget(forget) => closing::forget_in_directory(step, &forget),
-        Command::RoomFree(free) => room::abandoned::free(step, &free),
+        Command::RoomFree(free) => room::abandoned::remove_room(step, &free),
         Command::ConsumerHandOver(command) => consumer::hand_over(step, &command),
         Command::RoomPurge(purge) => closing::purge(step, &purge),
-        Command::RoomReclaim(reclaim) => closing::reclaim(step, &reclaim),
+        Command::RoomReclaim(reclaim) => closing::purge_as_cluster_admin(step, &reclaim),
         Command::KeyringPut(put) => keyring::put(step, put),
         Command::InviteeSet(set) => keyring::invitees::set(step, set),
         Command::WrapsAdd(add) => keyring::add_wraps(step, add),
@@ -182,7 +185,7 @@ pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>
     }
 }
 
-/// The groups that take a command.
+/// The kind of Raft group in whose log a command is valid.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GroupKind {
     Meta,

@@ -1,5 +1,5 @@
-//! Several commands in one entry. They are applied one after another at the same log time, each with its own
-//! answer, as if each had its own entry. A refused command changes nothing and does not stop the others.
+//! Applies several commands from one log entry. They run in order at the same log time, and each gets its own reply, as
+//! if it had its own entry. A rejected command changes nothing and does not stop the others.
 
 use unibus_proto::limits::COMMANDS_PER_ENTRY_MAX;
 use unibus_proto::log::proposal::Command;

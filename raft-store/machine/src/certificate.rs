@@ -1,5 +1,5 @@
-//! Verifies certificates, which state whose key a user key is and under which subjects it creates rooms for services.
-//! Nodes and devices run the same check.
+//! Verifies user certificates. A certificate states to which user a key belongs, and under which subjects services
+//! accept that user's rooms. Nodes and devices run the same check.
 
 use std::fmt;
 
@@ -13,27 +13,29 @@ use unibus_proto::v1::{Acceptance, CertificateLink, CertificatePath, DeviceBundl
 use crate::meta::device::verify_bundle;
 use crate::signatures;
 
-/// Limit for a signed certificate; each of its filters takes at most 258 bytes.
+/// Maximum size of a signed certificate, in bytes. Each of its filters takes at most 258 bytes.
 const CERTIFICATE_BYTES_MAX: usize = 18 << 10;
-/// Digits of the suffix that the subject of an agent's answers gets once either side has a new key.
+/// Number of hexadecimal digits in the suffix of `agent.NAME.to.USER.SUFFIX`. The room for an agent's answers gets this
+/// suffix once either user has a new key.
 const ANSWERS_SUFFIX_DIGITS: usize = 8;
 
-/// The name and the rights that certificates give a key.
+/// The user name and the rights that certificates confirm for a user key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Certified {
-    /// The key's user.
+    /// The user to whom the key belongs.
     pub user: Handle,
-    /// The key certifies others, and creates rooms under any subject.
+    /// Whether the key may certify other keys, and create rooms under any subject.
     pub is_admin: bool,
-    /// The filters under which services accept the key's rooms.
+    /// Services accept a room that this key has created if its subject matches one of these filters.
     pub creates: Vec<SubjectFilter>,
-    /// The key is the root, and is to be an admin of new rooms.
+    /// Whether the key is the root of trust and should be added as the spare admin of new rooms.
     pub is_spare_admin: bool,
 }
 
 impl Certified {
-    /// Returns whether services accept a room that this key has created. `agent.NAME.to.USER` belongs to those two alone.
+    /// Returns whether services accept a room with this subject that this key has created. Only the agent `NAME` and
+    /// the user `USER` may create `agent.NAME.to.USER`.
     pub fn may_create(&self, subject: &Subject) -> bool {
         let answers = subject.as_str().strip_prefix("agent.").and_then(|rest| rest.split_once(".to."));
         let Some((agent, asker)) = answers else {
@@ -46,7 +48,7 @@ impl Certified {
             || asker.rsplit_once('.').is_some_and(|(name, end)| name == user && is_suffix(end))
     }
 
-    /// Returns whether the key may create rooms under all of a filter.
+    /// Returns whether the key may create a room under every subject that `filter` matches.
     pub(crate) fn covers(&self, filter: &SubjectFilter) -> bool {
         self.is_admin || self.creates.iter().any(|held| held.covers(filter))
     }
@@ -56,7 +58,7 @@ impl Certified {
         (self.is_admin || !other.is_admin) && other.creates.iter().all(|filter| self.covers(filter))
     }
 
-    /// The statement of one certificate, whose signature is not checked here.
+    /// Extracts the user and the rights that one certificate states. Does not check its signature.
     pub(crate) fn stated_by(certificate: &UserCertificate) -> Result<Self, CertificateError> {
         let creates = certificate.creates.iter().map(|filter| filter.parse().map_err(forged));
         Ok(Self {
@@ -76,7 +78,7 @@ pub enum CertificateError {
     Missing,
     /// There are too many paths, or a path or a certificate is too long.
     Overlong,
-    /// A certificate names another root.
+    /// A certificate was issued under another root of trust.
     OtherRoot,
     /// A signature is wrong, or the links do not lead from the key to the root.
     Forged(String),
@@ -107,8 +109,8 @@ fn require(holds: bool, problem: &str) -> Result<(), CertificateError> {
     if holds { Ok(()) } else { Err(forged(problem)) }
 }
 
-/// Verifies the paths from a key to the root, both given by their fingerprints, and returns the union of their rights.
-/// An honest node stores no bad path, so one of them fails the whole answer.
+/// Verifies the certificate paths from a user key to the root, and returns the union of their rights. `root` and `key`
+/// are fingerprints. One invalid path fails the whole check, because an honest node never stores one.
 pub fn verify_certificates(
     cluster: ClusterId,
     root: &[u8; 32],
@@ -147,7 +149,7 @@ fn verify_path(
     Certified::stated_by(&certificate)
 }
 
-/// Verifies that links lead to the root, and returns the certificate of the first.
+/// Verifies that a chain of certificates leads to `root`, and returns the first certificate of the chain.
 pub(crate) fn verify_links(
     cluster: ClusterId,
     root: &[u8; 32],
@@ -198,7 +200,8 @@ fn verify_link(
     Ok((certificate, issuer))
 }
 
-/// The fingerprint of the user key that the holder of a certified invitation has chosen.
+/// Verifies the acceptance of a certified invitation, and returns the fingerprint of the user key that the invited user
+/// chose.
 fn accepted_key(
     cluster: ClusterId,
     certificate: &UserCertificate,

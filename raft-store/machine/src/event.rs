@@ -1,5 +1,6 @@
-//! The input and output of the machine: an [`Entry`] names a place in the log, [`Applied`] holds the results.
-//! Events are in the past tense; a node updates its files and its subscribers by them.
+//! The input and output of the state machine. An [`Entry`] identifies a position in the Raft log, and [`Applied`] holds
+//! the result of applying it. Events report what has happened, so that the node can update its files and notify its
+//! subscribers.
 
 pub use unibus_proto::delivery::StoredDelivery;
 use unibus_proto::id::{GroupId, Handle, RoomId};
@@ -9,11 +10,11 @@ use unibus_proto::{log, v1};
 
 use crate::deletion::rewrite::Rewrite;
 
-/// The place of a proposal in the log. Its time is the proposal's `at_ms`; the machine never lets log time go
-/// back.
+/// The position of a proposal in a Raft log. The entry's time is the proposal's `at_ms`, except that log time never
+/// decreases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The group whose log it is.
+    /// The Raft group whose log contains the entry.
     pub group: GroupId,
     /// Raft index.
     pub index: u64,
@@ -21,7 +22,7 @@ pub struct Entry {
     pub term: u64,
 }
 
-/// The result of an entry, the same on every replica.
+/// The result of applying a log entry. It is the same on every replica.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
     /// The answer for the proposer.
@@ -33,90 +34,91 @@ pub struct Applied {
 /// A change that the node acts on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Consecutive entries of one room, for the open segment of the shard.
+    /// Consecutive entries were added to one room. The node must append them to the shard's open segment.
     Appended {
-        /// The open segment.
+        /// Number of the open segment.
         segment: u64,
-        /// The room.
+        /// The room that got the entries.
         room: RoomId,
         /// The entries, ascending by sequence.
         deliveries: Vec<StoredDelivery>,
     },
     /// The segment is complete; everything that follows goes to `segment + 1`.
     SegmentCut {
-        /// The complete segment.
+        /// Number of the completed segment.
         segment: u64,
     },
-    /// The log sealed a segment; the node compares its own file with it.
+    /// The length and hash of a complete segment were committed. The node must compare its own file with them.
     SegmentSealed {
-        /// The sealed segment.
+        /// Number of the sealed segment.
         segment: u64,
-        /// Bytes of the file.
+        /// Length of the segment file, in bytes.
         length: u64,
-        /// BLAKE3 of the file.
+        /// BLAKE3 hash of the segment file.
         hash: [u8; 32],
     },
     /// All entries of a sealed segment are below the floors of their rooms: nobody reads the file any more.
     SegmentDropped {
-        /// The dropped segment; the last one of a rewritten file.
+        /// Number of the dropped segment. For a rewritten file, this is its last segment.
         segment: u64,
     },
-    /// Sealed files were replaced by one, which each node writes from them.
+    /// Sealed segment files were replaced by a single rewritten file. Each node writes that file from its own copies of
+    /// the old ones.
     SegmentsRewritten(Box<Rewrite>),
-    /// A member joined, left or got another role (shard).
+    /// A member joined, left or got another role. Shards only.
     MemberChanged {
-        /// The room.
+        /// The room whose membership changed.
         room: RoomId,
-        /// The member.
+        /// The user who joined, left or got another role.
         user: Handle,
         /// The new role; `None` if the user is no longer a member.
         role: Option<v1::RoomRole>,
     },
-    /// A room was created (shard).
+    /// A room was created. Shards only.
     RoomCreated {
         /// The new room.
         room: RoomId,
     },
-    /// A room was removed: nothing follows (shard).
+    /// A room was removed, and will get no further entries. Shards only.
     RoomClosed {
         /// The removed room.
         room: RoomId,
     },
-    /// A key, a lock or a schedule was put or removed (shard).
+    /// A key, a lock or a schedule was put or removed. Shards only.
     StateChanged {
-        /// The room.
+        /// The room whose state changed.
         room: RoomId,
-        /// The kind of the entry.
+        /// Whether the entry is a key, a lock or a schedule.
         kind: v1::StateKind,
-        /// Its name.
+        /// The name of the key, lock or schedule.
         name: String,
         /// The revision of the change.
         revision: u64,
     },
-    /// A room was reserved or became active (meta).
+    /// A room was reserved or became active. Meta only.
     DirectoryChanged {
-        /// The room.
+        /// The room's id.
         room: RoomId,
-        /// Its subject.
+        /// The room's subject.
         subject: Subject,
-        /// The shard that orders it.
+        /// The shard that stores the room.
         shard: GroupId,
-        /// True once the shard has created it.
+        /// Whether the shard has created the room. False while the room is only reserved.
         active: bool,
     },
-    /// A user was added or changed (meta).
+    /// A user was added or changed. Meta only.
     UserChanged {
-        /// The user.
+        /// The user who was added or changed.
         user: Handle,
     },
-    /// The access of a user or a role changed (shard).
+    /// The access of a user or a role changed. Shards only.
     AccessChanged {
-        /// The user or role.
+        /// The user or role whose access changed.
         principal: Principal,
     },
-    /// A user's key was pinned, or their devices changed (shard).
+    /// A user's key was registered or replaced in this shard, or the user's devices changed. Shards only.
     DevicesChanged {
-        /// The user.
+        /// The user whose key or devices changed.
         user: Handle,
     },
 }

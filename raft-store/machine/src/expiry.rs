@@ -1,6 +1,6 @@
-//! Deadlines, driven by the leader's `Tick`: deletes remembered answers that are due, retires producers and ids,
-//! collects keyrings, continues sweeps, takes expired messages out of backlogs, and has `retention.rs` check rooms whose
-//! entries have become too old.
+//! Handles the deadlines that the leader's `Tick` command drives. A tick deletes expired request answers, producers and
+//! message ids, collects unused keyrings, continues the sweeps of filters, removes expired messages from backlogs, and
+//! runs retention in the rooms that are due.
 
 use unibus_proto::log::Tick;
 use unibus_proto::v1::Reject;
@@ -15,21 +15,24 @@ use crate::room::retention;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
-const KINDS: [u8; 4] = [ordinal::REQUEST_EXPIRY, ordinal::PRODUCER_EXPIRY, ordinal::TICKET_DUE, ordinal::KEYRING_DUE];
+const DEADLINE_KINDS: [u8; 4] =
+    [ordinal::REQUEST_EXPIRY, ordinal::PRODUCER_EXPIRY, ordinal::TICKET_DUE, ordinal::KEYRING_DUE];
 
 pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<CommandReply, Reject> {
     step.tick(tick.in_doubt);
-    let mut work = retention::Work::default();
-    for kind in KINDS {
+    let mut budget = retention::DeletionBudget::default();
+    for kind in DEADLINE_KINDS {
         let (from, _) = range_of_kind(kind);
-        let to = [&[kind], &step.aged_ms().saturating_add(1).to_be_bytes()[..]].concat();
+        let to = [&[kind], &step.expiry_clock_ms().saturating_add(1).to_be_bytes()[..]].concat();
         for (key, _) in step.rows.scan(&from, &to, step.limits.tick_rows) {
             step.rows.delete(&key);
             match Key::parse(&key) {
                 Some(Key::RequestExpiry(_, id)) => request::forget(step, id),
                 Some(Key::ProducerExpiry(_, room, producer)) => producer::expire(step, room, producer),
-                Some(Key::TicketDue(_, room, keyring, session)) => keyring::review_ticket(step, room, keyring, session),
-                Some(Key::KeyringDue(_, room, keyring)) => keyring::review(step, room, keyring, &mut work),
+                Some(Key::TicketDue(_, room, keyring, session)) => {
+                    keyring::collect_ticket(step, room, keyring, session)
+                }
+                Some(Key::KeyringDue(_, room, keyring)) => keyring::collect_keyring(step, room, keyring, &mut budget),
                 other => unreachable!("{other:?} among the deadlines"),
             }
         }
@@ -38,7 +41,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<Comman
     filter::tick(step);
     retention::tick(step);
     for (room, expired) in backlog::tick(step) {
-        if step.knows_jobs() {
+        if step.has_jobs_level() {
             deleted::settle_marked(step, room, &expired);
         }
     }
@@ -58,5 +61,9 @@ pub(crate) fn next_deadline<R: Rows>(rows: &R) -> Option<u64> {
             _ => None,
         }
     };
-    KINDS.into_iter().chain([ordinal::IDS_DUE, ordinal::RETENTION_DUE, ordinal::EXPIRING]).filter_map(first).min()
+    DEADLINE_KINDS
+        .into_iter()
+        .chain([ordinal::IDS_DUE, ordinal::RETENTION_DUE, ordinal::EXPIRING])
+        .filter_map(first)
+        .min()
 }

@@ -1,4 +1,4 @@
-//! Conversions from the fields of a command to checked types, and the rejects for bad fields.
+//! Converts the fields of a command to validated types, and builds the rejections for invalid fields.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -9,17 +9,18 @@ use unibus_proto::v1::Reject;
 
 use crate::signatures;
 
-/// Makes a reject with this code.
+/// Builds a rejection with this error code and message.
 pub(crate) fn reject(code: ErrorCode, message: impl Into<String>) -> Reject {
     Reject::new(code, message)
 }
 
-/// Makes the reject for a malformed field or document.
+/// Builds the rejection for a malformed field or document.
 pub(crate) fn invalid(problem: impl Display) -> Reject {
     Reject::new(ErrorCode::Invalid, problem.to_string())
 }
 
-/// The reject for a caller without the right to read; the same whether or not the room exists.
+/// Builds the rejection for a missing room. A caller who may not read a room gets the same one, and so cannot tell
+/// whether the room exists.
 pub(crate) fn room_not_found(room: RoomId) -> Reject {
     reject(
         ErrorCode::RoomNotFound,
@@ -33,13 +34,13 @@ pub(crate) fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, Reject> {
 }
 
 /// Parses a field of 32 bytes.
-pub(crate) fn hash(bytes: &[u8], what: &str) -> Result<[u8; 32], Reject> {
+pub(crate) fn parse_hash(bytes: &[u8], what: &str) -> Result<[u8; 32], Reject> {
     bytes.try_into().map_err(|_| invalid(format!("{what}: found {} bytes, expected 32", bytes.len())))
 }
 
 /// Parses an Ed25519 key, and refuses keys under which signatures cannot be trusted.
-pub(crate) fn public_key(bytes: &[u8], what: &str) -> Result<[u8; 32], Reject> {
-    let key = hash(bytes, what)?;
+pub(crate) fn parse_public_key(bytes: &[u8], what: &str) -> Result<[u8; 32], Reject> {
+    let key = parse_hash(bytes, what)?;
     match signatures::is_usable(&key) {
         true => Ok(key),
         false => {
@@ -48,7 +49,7 @@ pub(crate) fn public_key(bytes: &[u8], what: &str) -> Result<[u8; 32], Reject> {
     }
 }
 
-/// Bounds the length of a list or text.
+/// Rejects a count or length `found` that exceeds `max`. `what` names the quantity in the error message.
 pub(crate) fn at_most(found: usize, max: usize, what: &str) -> Result<(), Reject> {
     if found <= max { Ok(()) } else { Err(invalid(format!("{what}: found {found}, expected at most {max}"))) }
 }

@@ -1,8 +1,8 @@
-//! The replicated rules of unibus: users, rooms, devices, timelines, producers.
+//! The replicated state machine of unibus, with the rules for users, rooms, devices, timelines and producers.
 //!
-//! Pure: no I/O, no clock, no randomness, no threads. Every replica applies the same log and gets the same
-//! rows, byte for byte. Time is part of the proposal and ids are part of the command; a refusal is a reply
-//! like any other.
+//! The machine is pure: it uses no I/O, clock, randomness or threads. Every replica applies the same log and gets the
+//! same rows, byte for byte. Time is part of the proposal, and ids are part of the command. A rejection is a reply like
+//! any other.
 //!
 //! ```
 //! use unibus_machine::{Entry, Event, Machine, MemoryRows};
@@ -53,8 +53,8 @@
 //! | `state/` | keys, locks and schedules |
 //! | `invariants/` | the checks of all rows, for tests and the simulator |
 //!
-//! Admission runs the public checks ([`verify_create`], [`verify_roster`], [`verify_bundle`], [`verify_device_list`])
-//! before it proposes.
+//! A node runs the public checks ([`verify_create`], [`verify_roster`], [`verify_bundle`], [`verify_device_list`])
+//! before it proposes a command. That stage is called *admission*.
 
 mod apply;
 mod backlog;

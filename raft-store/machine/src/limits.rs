@@ -6,9 +6,10 @@ use unibus_proto::limits::WAITING_MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Places in a consumer's row for jobs that wait for another delivery.
+    /// Maximum number of slots in a consumer's main row for jobs that wait for another delivery.
     pub waiting: u32,
-    /// Rows of each kind that one tick handles, so that it cannot hold up the group. The rest is due at once.
+    /// Maximum number of rows of each kind that one tick handles, so that a tick cannot stall the Raft group. The
+    /// remaining rows stay due for the next tick.
     pub tick_rows: usize,
 }
 

@@ -1,103 +1,109 @@
-//! Planted bugs for the mutation gate: the checkers must catch each one. Without the feature `mutants`, which
-//! no release enables, they compile to `false`.
+//! Deliberately planted bugs for mutation testing: the simulator's checkers must catch each one. No release enables the
+//! Cargo feature `mutants`, and without it every check for a bug compiles to `false`.
 
-/// Assigns sequences to the groups of a batch in the order of a randomly keyed hash, so replicas differ.
+/// Planted bug: assigns sequences to the groups of a batch in a random order, so that replicas differ.
 pub const HASH_ORDER_IN_APPLY: &str = "hash-order-in-apply";
 
-/// Hands out a one-time key and leaves it in the pool.
+/// Planted bug: hands out a one-time key, but leaves it in the pool.
 pub const KEY_TWICE: &str = "key-twice";
 
-/// Stores a message a second time when it is sent again.
+/// Planted bug: stores a retried message a second time.
 pub const STORED_AGAIN: &str = "stored-again";
 
-/// Answers a retried message with another sequence than the first time.
+/// Planted bug: answers a retried message with a different sequence than the first time.
 pub const RETRY_ANSWERED_OTHERWISE: &str = "retry-answered-otherwise";
 
-/// Forgets requests, so that a retry is decided again.
+/// Planted bug: does not remember the answers to requests, so that a retry is executed again.
 pub const REQUEST_FORGOTTEN: &str = "request-forgotten";
 
-/// Writes a value into a row that differs between replicas.
+/// Planted bug: writes a random value into a row, so that replicas differ.
 pub const NOISE_IN_A_ROW: &str = "noise-in-a-row";
 
-/// Makes shards ignore a change that takes access away.
+/// Planted bug: makes shards ignore a change that takes access away.
 pub const ACCESS_CHANGE_IGNORED: &str = "access-change-ignored";
 
-/// Skips one of 50 sequences of a timeline.
+/// Planted bug: leaves a gap after every 50th sequence of a room.
 pub const SEQUENCE_SKIPPED: &str = "sequence-skipped";
 
-/// Makes a consumer ignore acknowledgements.
+/// Planted bug: makes a consumer ignore acknowledgements.
 pub const ACK_FORGOTTEN: &str = "ack-forgotten";
 
-/// Makes a consumer drop entries that are due again instead of handing them out.
+/// Planted bug: makes a consumer drop the entries that are due for redelivery.
 pub const REDELIVERY_DROPPED: &str = "redelivery-dropped";
 
-/// Makes a consumer count a delivery whose answer was lost.
+/// Planted bug: makes a consumer count a delivery whose reply never reached the worker.
 pub const LOST_DELIVERY_COUNTED: &str = "lost-delivery-counted";
 
-/// Makes a consumer with a key hand out all messages at once.
+/// Planted bug: makes a consumer ignore its ordering key, and hand out all messages at once.
 pub const KEY_IGNORED: &str = "key-ignored";
 
-/// Purges what the fastest consumer has finished, and not the slowest.
+/// Planted bug: makes a work queue delete the jobs that its fastest consumer has finished, without waiting for the
+/// slowest.
 pub const SLOWEST_IGNORED: &str = "slowest-ignored";
 
-/// Appends the event that removes a room, and leaves the room as it was.
+/// Planted bug: appends the roster event that removes a room, but does not remove the room.
 pub const REMOVAL_IGNORED: &str = "removal-ignored";
 
-/// Answers a purge, and deletes nothing.
+/// Planted bug: confirms a purge, but deletes nothing.
 pub const PURGE_IGNORED: &str = "purge-ignored";
 
-/// Lets one-time keys survive a recovery, although they may have been handed out since.
+/// Planted bug: keeps one-time keys after a recovery, although they may already have been handed out.
 pub const KEYS_SURVIVE_RESTORE: &str = "keys-survive-restore";
 
-/// Resumes subscribers at their old positions after a restore.
+/// Planted bug: resumes subscribers at their old positions after a restore.
 pub const CUT_IGNORED: &str = "cut-ignored";
 
-/// Accepts the acknowledgement of a job from before a restore, whose sequence may name another job.
+/// Planted bug: accepts the acknowledgement of a job from before a restore, although its sequence may now name another
+/// job.
 pub const LOST_JOB_ACKNOWLEDGED: &str = "lost-job-acknowledged";
 
-/// Gives the sequences of letters that a restore has lost to new letters.
+/// Planted bug: reuses the sequences of letters that a restore has lost.
 pub const LETTER_SEQUENCES_REUSED: &str = "letter-sequences-reused";
 
-/// Lets a device give keys to members whose removal a restore has lost.
+/// Planted bug: lets a device give keys to a removed member after a restore has lost the removal.
 pub const LOST_REMOVAL_FORGOTTEN: &str = "lost-removal-forgotten";
 
-/// Accepts messages under a keyring that was made for an earlier roster, which a new member cannot open.
+/// Planted bug: accepts messages under a keyring that was made for an earlier roster, which a new member cannot
+/// decrypt.
 pub const OLD_KEYRING_ACCEPTED: &str = "old-keyring-accepted";
 
-/// Forgets message ids at the next tick.
+/// Planted bug: forgets message ids at the next tick.
 pub const IDS_FORGOTTEN_EARLY: &str = "ids-forgotten-early";
 
-/// Gives a new room none of the consumers whose filters select it.
+/// Planted bug: creates no consumers in a new room for the filters that match it.
 pub const LATE_ROOM_IGNORED: &str = "late-room-ignored";
 
-/// Leaves a room that has got a message out of the index of rooms with work.
+/// Planted bug: does not add a room to the index of rooms with work when it receives a message.
 pub const WORK_NOT_INDEXED: &str = "work-not-indexed";
 
-/// Drops dead letters that are to be tried again.
+/// Planted bug: drops dead letters that were queued for a retry.
 pub const REVIVED_DROPPED: &str = "revived-dropped";
 
-/// Lets a work queue delete the jobs that a mere reader's consumer has skipped.
+/// Planted bug: lets a work queue delete jobs that were skipped by a user who may not purge.
 pub const READER_DELETES_JOBS: &str = "reader-deletes-jobs";
 
-/// Answers an erase, and leaves the message as it was.
+/// Planted bug: confirms an erase, but leaves the message unchanged.
 pub const ERASE_IGNORED: &str = "erase-ignored";
 
-/// Forgets the answers of writes of state, so that a retry is judged again.
+/// Planted bug: does not remember the answers to writes of keys, locks and schedules, so that a retry is executed
+/// again.
 pub const WRITE_JUDGED_AGAIN: &str = "write-judged-again";
 
-/// Removes expired keys without telling watchers.
+/// Planted bug: removes expired keys without telling watchers.
 pub const SILENT_EXPIRY: &str = "silent-expiry";
 
-/// Counts revisions from 1 on, so that fencing tokens repeat after a restore.
+/// Planted bug: counts revisions from 1 instead of deriving them from the time, so that fencing tokens repeat after a
+/// restore.
 pub const REVISIONS_COUNTED: &str = "revisions-counted";
 
-/// Accepts a write whose lock was lost.
+/// Planted bug: accepts a fenced write although its lock was lost.
 pub const FENCE_UNCHECKED: &str = "fence-unchecked";
 
-/// Leaves a schedule at the occurrence that has just fired, once in three firings.
+/// Planted bug: does not advance a schedule after every third firing.
 pub const SCHEDULE_NOT_ADVANCED: &str = "schedule-not-advanced";
 
-/// True if the bug of this name is on.
+/// Returns whether the planted bug with this name is enabled. Always false, because this build lacks the feature
+/// `mutants`.
 #[cfg(not(feature = "mutants"))]
 pub const fn is(_name: &str) -> bool {
     false
@@ -114,17 +120,17 @@ mod planted {
 
     static ENABLED: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
-    /// Turns on the bug of this name, for the whole process.
+    /// Enables the planted bug with this name in the whole process.
     pub fn enable(name: &str) {
         ENABLED.write().expect("no holder panics").insert(name.into());
     }
 
-    /// Turns all bugs off.
+    /// Disables all planted bugs.
     pub fn disable_all() {
         ENABLED.write().expect("no holder panics").clear();
     }
 
-    /// True if the bug of this name is on.
+    /// Returns whether the planted bug with this name is enabled.
     pub fn is(name: &str) -> bool {
         ENABLED.read().expect("no holder panics").contains(name)
     }

@@ -1,4 +1,5 @@
-//! Remembered answers: a command with the id of an earlier one gets the same answer for a day.
+//! Deduplicates retried commands. For a day, a command with the request id of an earlier one gets that command's answer
+//! again.
 
 use std::time::Duration;
 
@@ -23,25 +24,27 @@ const fn millis(duration: Duration) -> u64 {
     duration.as_millis() as u64
 }
 
-/// Decides an audited command once. A retry with the same id gets the first answer again, also a refusal.
+/// Runs `decide` for an audited command at most once, and records the result in the audit log. A retry with the same
+/// request id gets the first answer again, even if that was a rejection.
 ///
-/// The answer is stored in a row, with the text of a refusal. So these texts must stay as released: replicas of
-/// two versions would differ otherwise.
-pub(crate) fn once<R: Rows, D: AuditedCommand>(
+/// The answer is stored in a row, including the text of a rejection. These texts must therefore stay as released, or
+/// replicas that run different versions would diverge.
+pub(crate) fn audit_once<R: Rows, D: AuditedCommand>(
     step: &mut Step<'_, R>,
     audited: &D,
     decide: impl FnOnce(&mut Step<'_, R>) -> Result<CommandReply, Reject>,
 ) -> Result<CommandReply, Reject> {
     let command = audited.without_origin().encode_to_vec();
-    remember(step, audited.audit_line().request_id, D::NAME, &command, |step| {
+    deduplicate(step, audited.audit_line().request_id, D::NAME, &command, |step| {
         let answer = decide(step).unwrap_or_else(CommandReply::Rejected);
         audit::record(step, audited.audit_line(), &answer);
         answer
     })
 }
 
-/// Decides a command once. `name` distinguishes commands of different kinds that have the same bytes.
-pub(crate) fn remember<R: Rows>(
+/// Runs `decide` at most once per `request_id`, and stores its answer for retries. `name` distinguishes commands of
+/// different types that have the same bytes.
+pub(crate) fn deduplicate<R: Rows>(
     step: &mut Step<'_, R>,
     request_id: &[u8],
     name: &str,
@@ -63,12 +66,12 @@ pub(crate) fn remember<R: Rows>(
     let at_ms = step.now();
     let reply = Some(Reply { at_ms, reply: Some(answer.clone()) });
     rows::put(step.rows, &Key::Request(id), &RequestRow { reply, at_ms, command_hash: hash.to_vec().into() });
-    step.rows.put(Key::RequestExpiry(expires(at_ms), id).encode(), Default::default());
+    step.rows.put(Key::RequestExpiry(expires_ms(at_ms), id).encode(), Default::default());
     Ok(answer)
 }
 
 /// The log time at which an answer given at `at_ms` is forgotten.
-pub(crate) fn expires(at_ms: u64) -> u64 {
+pub(crate) fn expires_ms(at_ms: u64) -> u64 {
     at_ms.saturating_add(LIFETIME_MS)
 }
 

@@ -1,6 +1,6 @@
-//! A cache of verified signatures and keys. An event is checked at admission, in meta and in its shard, and
-//! each event carries the same device bundle. The cache holds digests over everything that a result depends
-//! on, so results are the same with and without it.
+//! A cache of verified signatures and public keys. A roster event is verified before it is proposed, in meta, and in
+//! its shard, and all events of a device carry the same bundle. The cache stores a digest of every input of a check, so
+//! the results are the same with and without it.
 
 #![expect(clippy::disallowed_types, reason = "parking_lot needs an operating system")]
 
@@ -13,21 +13,21 @@ use unibus_proto::id::ClusterId;
 use unibus_proto::signed::{Document, SignatureError, sha256};
 use unibus_proto::v1::Signed;
 
-/// Capacity of the cache, in digests of the most recently verified documents.
-const KEPT_MAX: usize = 8_192;
+/// Maximum number of digests in the cache. The oldest are evicted first.
+const CACHE_CAPACITY: usize = 8_192;
 
 #[derive(Default)]
-struct Known {
+struct Cache {
     digests: BTreeSet<[u8; 32]>,
     order: VecDeque<[u8; 32]>,
 }
 
-static KNOWN: Mutex<Option<Known>> = Mutex::new(None);
+static CACHE: Mutex<Option<Cache>> = Mutex::new(None);
 
 /// Checks that each of `keys` has signed the document, and decodes it.
 pub(crate) fn verify<D: Document>(cluster: ClusterId, signed: &Signed, keys: &[&[u8]]) -> Result<D, SignatureError> {
     let digest = digest::<D>(cluster, signed, keys);
-    if is_known(&digest) {
+    if is_cached(&digest) {
         return signed.decode_unverified();
     }
     let document = signed.verify(cluster, keys)?;
@@ -35,10 +35,11 @@ pub(crate) fn verify<D: Document>(cluster: ClusterId, signed: &Signed, keys: &[&
     Ok(document)
 }
 
-/// True if signatures under this Ed25519 key can be trusted: it is a point, and not one of small order.
+/// Returns whether an Ed25519 public key is safe for verifying signatures: it is a valid curve point, and not of small
+/// order.
 pub(crate) fn is_usable(key: &[u8; 32]) -> bool {
     let digest = sha256(&[&b"key"[..], key].concat());
-    if is_known(&digest) {
+    if is_cached(&digest) {
         return true;
     }
     let usable = VerifyingKey::from_bytes(key).is_ok_and(|point| !point.is_weak());
@@ -48,28 +49,28 @@ pub(crate) fn is_usable(key: &[u8; 32]) -> bool {
     usable
 }
 
-fn is_known(digest: &[u8; 32]) -> bool {
-    with_known(|known| known.digests.contains(digest))
+fn is_cached(digest: &[u8; 32]) -> bool {
+    with_cache(|cache| cache.digests.contains(digest))
 }
 
 fn remember(digest: [u8; 32]) {
-    with_known(|known| {
-        if known.digests.insert(digest) {
-            known.order.push_back(digest);
+    with_cache(|cache| {
+        if cache.digests.insert(digest) {
+            cache.order.push_back(digest);
         }
-        if known.order.len() > KEPT_MAX
-            && let Some(oldest) = known.order.pop_front()
+        if cache.order.len() > CACHE_CAPACITY
+            && let Some(oldest) = cache.order.pop_front()
         {
-            known.digests.remove(&oldest);
+            cache.digests.remove(&oldest);
         }
     });
 }
 
-fn with_known<T>(read: impl FnOnce(&mut Known) -> T) -> T {
-    read(KNOWN.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default())
+fn with_cache<T>(read: impl FnOnce(&mut Cache) -> T) -> T {
+    read(CACHE.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default())
 }
 
-/// Digest over all inputs, each with its length before it.
+/// Computes the cache key of a signature check: a SHA-256 over all its inputs, each preceded by its length.
 fn digest<D: Document>(cluster: ClusterId, signed: &Signed, keys: &[&[u8]]) -> [u8; 32] {
     let signatures = signed.signatures.iter().flat_map(|one| [&one.public_key[..], &one.signature[..]]);
     let parts = [&cluster.0[..], D::TYPE.as_bytes(), signed.r#type.as_bytes(), &signed.payload[..]];

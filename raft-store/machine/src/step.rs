@@ -1,4 +1,4 @@
-//! One application of a command: the state that the handlers work on.
+//! The context in which the command handlers apply one log entry.
 
 use unibus_proto::feature::{JOBS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
 use unibus_proto::id::{ClusterId, GroupId};
@@ -11,41 +11,42 @@ use crate::key::Key;
 use crate::limits::Limits;
 use crate::rows::{self, Rows};
 
-/// The answer to a command that was not refused.
+/// The reply to a command.
 pub(crate) type CommandReply = log::reply::Reply;
 
-/// The rows, the group's own row, and the events so far.
+/// The context for applying one log entry: the rows, a working copy of the group's row, and the events so far.
 pub(crate) struct Step<'a, R> {
     pub(crate) rows: &'a mut R,
-    pub(crate) id: GroupId,
+    pub(crate) group_id: GroupId,
     pub(crate) cluster: ClusterId,
     pub(crate) segment_bytes_max: u64,
     pub(crate) limits: Limits,
-    /// Written back once, at the end.
+    /// Working copy of the group's row. It is written back once, when the step finishes.
     pub(crate) group: GroupRow,
     pub(crate) events: Vec<Event>,
     before: GroupRow,
-    /// The proposal's time.
-    said_ms: u64,
-    /// The time that most clocks agree on; 0 unless this entry is a tick.
+    /// The time that the proposal states, in milliseconds. Unlike log time, it can be earlier than the previous
+    /// entry's.
+    proposed_ms: u64,
+    /// The time on which most clocks agree, in milliseconds. It is 0 unless this log entry is a tick.
     agreed_ms: u64,
 }
 
 impl<'a, R: Rows> Step<'a, R> {
-    /// Begins an entry. Log time moves on to `at_ms`, and never back.
+    /// Starts to apply a log entry. Log time advances to `at_ms`, but never decreases.
     pub(crate) fn begin(machine: &'a mut Machine<R>, at_ms: u64) -> Self {
         let before = machine.group_row();
         let group = GroupRow { at_ms: at_ms.max(before.at_ms), ..before.clone() };
         Self {
             rows: &mut machine.rows,
-            id: machine.group,
+            group_id: machine.group,
             cluster: machine.cluster,
             segment_bytes_max: machine.segment_bytes_max,
             limits: machine.limits,
             group,
             events: Vec::new(),
             before,
-            said_ms: at_ms,
+            proposed_ms: at_ms,
             agreed_ms: 0,
         }
     }
@@ -55,37 +56,38 @@ impl<'a, R: Rows> Step<'a, R> {
         self.group.at_ms
     }
 
-    /// True if the rules of keyrings hold in this shard.
-    pub(crate) fn knows_keyrings(&self) -> bool {
+    /// Returns whether this shard's feature level supports keyrings.
+    pub(crate) fn has_keyrings_level(&self) -> bool {
         self.group.feature_level >= KEYRINGS_LEVEL
     }
 
     /// True if this shard has consumers over filters, and keeps dead letters in rows of their own.
-    pub(crate) fn knows_work_queues(&self) -> bool {
+    pub(crate) fn has_work_queues_level(&self) -> bool {
         self.group.feature_level >= WORK_QUEUES_LEVEL
     }
 
     /// True if consumers of this shard follow the rules of [`JOBS_LEVEL`].
-    pub(crate) fn knows_jobs(&self) -> bool {
+    pub(crate) fn has_jobs_level(&self) -> bool {
         self.group.feature_level >= JOBS_LEVEL
     }
 
     /// True if this shard rewrites its segments, and wipes deleted bytes.
-    pub(crate) fn knows_wipes(&self) -> bool {
+    pub(crate) fn has_wipes_level(&self) -> bool {
         self.group.feature_level >= WIPES_LEVEL
     }
 
-    /// The time by which ages are judged, in ms. This is log time, unless that is in doubt. Then it is the
-    /// time that most clocks agree on, which only ticks carry; in other entries nothing is old.
-    pub(crate) fn aged_ms(&self) -> u64 {
+    /// Returns the time against which ages and expiries are measured, in milliseconds. This is normally log time. While
+    /// log time is in doubt, it is the time on which most clocks agree. Only ticks carry that time, so for other log
+    /// entries it is then 0, and nothing expires.
+    pub(crate) fn expiry_clock_ms(&self) -> u64 {
         if self.group.time_in_doubt { self.agreed_ms } else { self.now() }
     }
 
-    /// Takes the time from a tick: whether log time is in doubt and, if it is, the time that most clocks
-    /// agree on.
+    /// Records what a tick reports about time: whether log time is in doubt, and the time on which most clocks agree,
+    /// which is the proposal's time.
     pub(crate) fn tick(&mut self, in_doubt: bool) {
         self.group.time_in_doubt = in_doubt;
-        self.agreed_ms = self.said_ms;
+        self.agreed_ms = self.proposed_ms;
     }
 
     /// Writes the group's row and returns the answer with the events.

@@ -21,16 +21,17 @@ use crate::room::retention;
 use crate::room::timeline;
 use crate::rows::{self, Rows};
 
-/// Limits of one page of letters: their number and their bytes.
-const MAIL_PAGE: usize = 256;
+/// Maximum number of letters in one page of a mailbox.
+const MAIL_PAGE_LETTERS_MAX: usize = 256;
+/// Size in bytes at which a page of a mailbox takes no further letter.
 const MAIL_PAGE_BYTES: usize = 1 << 20;
-/// Keys per page of a backup: at most 1 MiB.
-const BACKUP_PAGE: usize = 1_000;
-/// Part of a full segment that an open one must have reached to be cut early, when none of its entries is
-/// read any more.
-const SPENT_PART: u64 = 16;
+/// Maximum number of keys in one page of a key backup, which keeps the page within 1 MiB.
+const BACKUP_PAGE_KEYS_MAX: usize = 1_000;
+/// An open segment whose entries are all deleted is completed early, but only once it has reached the full segment size
+/// divided by this number.
+const EARLY_CUT_DIVISOR: u64 = 16;
 
-/// Decoded rows of a key range, with their keys.
+/// Reads and decodes the first `limit` rows of a key range, and returns them with their keys.
 fn scan<R: Rows, M: Message + Default>(rows: &R, range: (Vec<u8>, Vec<u8>), limit: usize) -> Vec<(Bytes, M)> {
     let found = rows.scan(&range.0, &range.1, limit);
     let decode = |(key, value): (Bytes, Bytes)| {
@@ -46,7 +47,7 @@ fn handle(name: &str) -> Handle {
 }
 
 impl<R: Rows> Machine<R> {
-    /// The group.
+    /// Returns the id of this machine's Raft group.
     pub fn group(&self) -> GroupId {
         self.group
     }
@@ -56,12 +57,13 @@ impl<R: Rows> Machine<R> {
         self.group_row().at_ms
     }
 
-    /// The number of rooms: those in the directory (meta), or those that the shard orders.
+    /// Returns the number of rooms. In meta, these are all rooms in the directory; in a shard, the rooms that it
+    /// stores.
     pub fn room_count(&self) -> u64 {
         self.group_row().rooms
     }
 
-    /// The group's own state: time, counts, open segment.
+    /// Returns the Raft group's own state: log time, counters, and the open segment.
     pub fn group_row(&self) -> GroupRow {
         rows::get(&self.rows, &Key::Group).unwrap_or_default()
     }
@@ -73,24 +75,24 @@ impl<R: Rows> Machine<R> {
         row.restores.last().map_or(row.recoveries, |restore| restore.history)
     }
 
-    /// The cluster, once it is initialised (meta).
+    /// Returns the cluster's row, or `None` until the cluster is initialised. Meta only.
     pub fn cluster(&self) -> Option<ClusterRow> {
         rows::get(&self.rows, &Key::Cluster)
     }
 
-    /// The nodes that are not removed, ascending by id (meta).
+    /// The nodes that are not removed, ascending by id. Meta only.
     pub fn nodes(&self) -> Vec<PlannedNode> {
         let present = |row: &NodeRow| row.state() != NodeState::Removed;
         self.node_rows().into_iter().filter(present).filter_map(|row| row.node).collect()
     }
 
-    /// All nodes with their wanted states, including removed ones, ascending by id (meta).
+    /// All nodes with their wanted states, including removed ones, ascending by id. Meta only.
     pub fn node_rows(&self) -> Vec<NodeRow> {
         node::all(&self.rows)
     }
 
-    /// The session and the index of the newest message that a device has sealed for a room; `None` after a
-    /// day without one (shard).
+    /// Returns the Megolm session id and message index of the newest message that a device has encrypted for a room.
+    /// Returns `None` if the device has sent none for a day. Shards only.
     pub fn last_sealed(&self, room: RoomId, device: DeviceId) -> Option<(Bytes, u32)> {
         let producers = scan::<_, ProducerRow>(&self.rows, key::range_of_producers(room), usize::MAX);
         let of_device = producers.into_iter().map(|(_, row)| row).filter(|row| row.device_id == device.0[..]);
@@ -99,13 +101,14 @@ impl<R: Rows> Machine<R> {
         Some((newest.sealed_session, newest.sealed_index))
     }
 
-    /// The letters of a device after this sequence, in order: up to 1 MiB, but at least one if there is any
-    /// (shard).
+    /// The letters of a device after this sequence, in order: up to 1 MiB, but at least one if there is any. Shards
+    /// only.
     pub fn mail(&self, user: &Handle, device: DeviceId, after: u64) -> Vec<v1::Mail> {
         let from = key::after(&Key::Letter(user.as_str(), device, after));
         let (_, to) = key::range_of_device(ordinal::LETTER, user.as_str(), device);
         let mut bytes = 0;
-        let letters = scan::<_, v1::Mail>(&self.rows, (from, to), MAIL_PAGE).into_iter().map(|(_, mail)| mail);
+        let letters =
+            scan::<_, v1::Mail>(&self.rows, (from, to), MAIL_PAGE_LETTERS_MAX).into_iter().map(|(_, mail)| mail);
         letters
             .take_while(|mail| {
                 let fits = bytes < MAIL_PAGE_BYTES;
@@ -115,35 +118,39 @@ impl<R: Rows> Machine<R> {
             .collect()
     }
 
-    /// The backup of a user's room keys (shard).
+    /// The backup of a user's room keys. Shards only.
     pub fn key_backup(&self, user: &Handle) -> Option<KeyBackupRow> {
         rows::get(&self.rows, &Key::KeyBackup(user.as_str()))
     }
 
-    /// Keys of a backup after the given session, by session id (shard).
+    /// Returns one page of the keys in a user's key backup, sorted by session id, starting after the session `after`.
+    /// Shards only.
     pub fn backed_up_keys(&self, user: &Handle, version: u64, after: Option<[u8; 32]>) -> Vec<v1::BackedUpKey> {
         let (first, to) = key::range_of_backups(user.as_str(), version, version + 1);
         let from = after.map_or(first, |session| key::after(&Key::BackedUpKey(user.as_str(), version, session)));
-        scan::<_, v1::BackedUpKey>(&self.rows, (from, to), BACKUP_PAGE).into_iter().map(|(_, key)| key).collect()
+        scan::<_, v1::BackedUpKey>(&self.rows, (from, to), BACKUP_PAGE_KEYS_MAX)
+            .into_iter()
+            .map(|(_, key)| key)
+            .collect()
     }
 
-    /// The version of the registry of nodes, which each change raises (meta).
+    /// Returns the version of the node registry, which increases with each change. Meta only.
     pub fn nodes_version(&self) -> u64 {
         self.cluster().map_or(0, |cluster| cluster.nodes_version)
     }
 
-    /// A node that was not removed (meta).
+    /// Returns a node from the registry, unless it was removed. Meta only.
     pub fn node(&self, node: NodeId) -> Option<PlannedNode> {
         let row: NodeRow = rows::get(&self.rows, &Key::Node(node))?;
         (row.state() != NodeState::Removed).then_some(row.node)?
     }
 
-    /// A user (meta).
+    /// Returns the user with this handle. Meta only.
     pub fn user(&self, user: &Handle) -> Option<v1::User> {
         rows::get::<UserRow>(&self.rows, &Key::User(user.as_str()))?.user
     }
 
-    /// Users in ascending order of handle, after the given one (meta).
+    /// Users in ascending order of handle, after the given one. Meta only.
     pub fn users(&self, after: Option<&Handle>, limit: usize) -> Vec<v1::User> {
         let (mut from, to) = key::range_of_kind(ordinal::USER);
         if let Some(after) = after {
@@ -152,18 +159,19 @@ impl<R: Rows> Machine<R> {
         scan::<_, UserRow>(&self.rows, (from, to), limit).into_iter().filter_map(|(_, row)| row.user).collect()
     }
 
-    /// The access of a user or cluster role beside room memberships: as meta granted it, or as the shard was
-    /// told.
+    /// Returns the grants, status and role of a user or cluster role, without room memberships. Meta returns the
+    /// original, and a shard returns its copy.
     pub fn access(&self, principal: &Principal) -> AccessRow {
         access::row(&self.rows, self.group.is_meta(), &principal.to_string())
     }
 
-    /// The user with everything that access decisions depend on, except memberships.
+    /// Returns a user's status, cluster role and grants: everything that access decisions need, except room
+    /// memberships.
     pub fn standing(&self, user: &Handle) -> Standing {
         Standing::of(&self.rows, self.group.is_meta(), user.as_str())
     }
 
-    /// Users and cluster roles whose access was ever changed, in ascending order, after the given one (meta).
+    /// Users and cluster roles whose access was ever changed, in ascending order, after the given one. Meta only.
     pub fn access_page(&self, after: Option<&Principal>, limit: usize) -> Vec<(Principal, AccessRow)> {
         let (mut from, to) = key::range_of_kind(ordinal::ACCESS);
         if let Some(after) = after {
@@ -177,14 +185,14 @@ impl<R: Rows> Machine<R> {
         page.into_iter().filter_map(of).collect()
     }
 
-    /// Entries of the audit log from a sequence on (meta).
+    /// Returns up to `limit` entries of the audit log, starting at the sequence `from`. Meta only.
     pub fn audit(&self, from: u64, limit: usize) -> Vec<v1::AuditEntry> {
         let (_, to) = key::range_of_kind(ordinal::AUDIT);
         let found = scan::<_, AuditRow>(&self.rows, (Key::Audit(from).encode(), to), limit);
         found.into_iter().filter_map(|(_, row)| row.entry).collect()
     }
 
-    /// Users and cluster roles whose access some shard has not been told of yet (meta).
+    /// Users and cluster roles whose access some shard has not been told of yet. Meta only.
     pub fn pending_access(&self, limit: usize) -> Vec<Principal> {
         let (from, to) = key::range_of_kind(ordinal::PENDING_ACCESS);
         let of = |(key, _): &(Bytes, Bytes)| match Key::parse(key)? {
@@ -194,17 +202,19 @@ impl<R: Rows> Machine<R> {
         self.rows.scan(&from, &to, limit).iter().filter_map(of).collect()
     }
 
-    /// The room and the rights of a user in it (shard); `None` if there is no such room, or no longer.
+    /// Returns a room's row and the user's rights in it, or `None` if the room does not exist or was removed. Shards
+    /// only.
     pub fn room_access(&self, room: RoomId, user: &Handle) -> Option<(RoomRow, RoomAccess)> {
         self.any_room_access(room, user).filter(|(row, _)| !closing::is_closed(row))
     }
 
-    /// A removed room whose roster is still kept, with the rights that the user would have in it (shard).
+    /// A removed room whose roster is still kept, with the rights that the user would have in it. Shards only.
     pub fn removed_room_access(&self, room: RoomId, user: &Handle) -> Option<(RoomRow, RoomAccess)> {
         self.any_room_access(room, user).filter(|(row, _)| closing::is_closed(row))
     }
 
-    /// Refuses a member of an encrypted or signed room whose user key was replaced since the room added them (shard).
+    /// Refuses a member of an encrypted or signed room whose user key was replaced since the room added them. Shards
+    /// only.
     #[deprecated(note = "use `RoomAccess::decide`")]
     pub fn check_member_key(&self, room: &RoomRow, access: &RoomAccess, user: &Handle) -> Result<(), v1::Reject> {
         access::check_key(&self.rows, room, access, user.as_str())
@@ -216,7 +226,8 @@ impl<R: Rows> Machine<R> {
         Some((row, access))
     }
 
-    /// Removed rooms that the directory may still have, by id (shard).
+    /// Lists up to `limit` removed rooms that may still have to be deleted from meta's directory, sorted by id. Shards
+    /// only.
     pub fn pending_removals(&self, limit: usize) -> Vec<RoomId> {
         let (from, to) = key::range_of_kind(ordinal::PENDING_REMOVAL);
         let of = |(key, _): &(Bytes, Bytes)| match Key::parse(key)? {
@@ -226,18 +237,18 @@ impl<R: Rows> Machine<R> {
         self.rows.scan(&from, &to, limit).iter().filter_map(of).collect()
     }
 
-    /// The room of a subject (meta).
+    /// Returns the id of the room with this subject. Meta only.
     pub fn room_of(&self, subject: &Subject) -> Option<RoomId> {
         let row: SubjectRow = rows::get(&self.rows, &Key::Subject(subject.as_str()))?;
         RoomId::from_bytes(&row.room_id).ok()
     }
 
-    /// A room of the directory (meta).
+    /// Returns a room's entry in the room directory. Meta only.
     pub fn directory(&self, room: RoomId) -> Option<DirectoryRow> {
         rows::get(&self.rows, &Key::Directory(room))
     }
 
-    /// Subjects and their rooms in ascending order of subject, after the given one (meta).
+    /// Subjects and their rooms in ascending order of subject, after the given one. Meta only.
     pub fn directory_page(&self, after: Option<&Subject>, limit: usize) -> Vec<(Subject, RoomId)> {
         let (mut from, to) = key::range_of_kind(ordinal::SUBJECT);
         if let Some(after) = after {
@@ -252,7 +263,7 @@ impl<R: Rows> Machine<R> {
             .collect()
     }
 
-    /// Reserved rooms that their shard has not confirmed, by id (meta).
+    /// Reserved rooms that their shard has not confirmed, by id. Meta only.
     pub fn pending_rooms(&self, limit: usize) -> Vec<(RoomId, DirectoryRow)> {
         let (from, to) = key::range_of_kind(ordinal::PENDING_ROOM);
         let pending = self.rows.scan(&from, &to, limit);
@@ -265,17 +276,17 @@ impl<R: Rows> Machine<R> {
             .collect()
     }
 
-    /// A room (shard).
+    /// Returns a room's row. The room may have been removed. Shards only.
     pub fn room(&self, room: RoomId) -> Option<RoomRow> {
         rows::get(&self.rows, &Key::Room(room))
     }
 
-    /// A member of a room (shard).
+    /// Returns a user's membership in a room, if the user is a member. Shards only.
     pub fn member(&self, room: RoomId, user: &Handle) -> Option<MemberRow> {
         rows::get(&self.rows, &Key::Member(room, user.as_str()))
     }
 
-    /// Members of a room in ascending order of handle, after the given one (shard).
+    /// Members of a room in ascending order of handle, after the given one. Shards only.
     pub fn members(&self, room: RoomId, after: Option<&Handle>, limit: usize) -> Vec<(Handle, MemberRow)> {
         let (mut from, to) = key::range_of(&Key::Member(room, "").encode());
         if let Some(after) = after {
@@ -290,22 +301,22 @@ impl<R: Rows> Machine<R> {
             .collect()
     }
 
-    /// Roster events of a room, ascending from `from_height` on (shard).
+    /// Roster events of a room, ascending from `from_height` on. Shards only.
     pub fn roster(&self, room: RoomId, from_height: u64, limit: usize) -> Vec<v1::RosterEntry> {
         let (_, to) = key::range_of(&[&[ordinal::ROSTER], &room.0[..]].concat());
         let from = Key::Roster(room, from_height).encode();
         scan::<_, RosterRow>(&self.rows, (from, to), limit).into_iter().filter_map(|(_, row)| row.entry).collect()
     }
 
-    /// Epochs of a room that began without a roster event, ascending from `from_epoch` on (shard).
+    /// Epochs of a room that began without a roster event, ascending from `from_epoch` on. Shards only.
     pub fn epoch_bumps(&self, room: RoomId, from_epoch: u64, limit: usize) -> Vec<v1::EpochBump> {
         let (_, to) = key::range_of(&[&[ordinal::EPOCH_BUMP], &room.0[..]].concat());
         let from = Key::EpochBump(room, from_epoch).encode();
         scan::<_, v1::EpochBump>(&self.rows, (from, to), limit).into_iter().map(|(_, bump)| bump).collect()
     }
 
-    /// The user's encrypted rooms among the next `limit` rooms by id after the given one, and the room to
-    /// continue after if there are more (shard).
+    /// Scans up to `limit` rooms by id, starting after `after`, and returns the encrypted ones of which `user` is a
+    /// member. If more rooms may follow, also returns the id to pass as `after` next time. Shards only.
     pub fn encrypted_rooms_of(
         &self,
         user: &Handle,
@@ -331,13 +342,13 @@ impl<R: Rows> Machine<R> {
         (found.into_iter().filter_map(of).collect(), last)
     }
 
-    /// The revocation of a user, or of one of their devices, that some of their rooms have not followed yet
-    /// (the user's shard).
+    /// Returns the number of a pending revocation of a user or of one of their devices. A revocation is pending until
+    /// all the user's rooms have started a new epoch. Call it on the user's shard.
     pub fn revocation(&self, user: &Handle) -> Option<u64> {
         Some(rows::get::<RevocationRow>(&self.rows, &Key::Revocation(user.as_str()))?.number)
     }
 
-    /// Users with such a revocation, in ascending order (the users' shard).
+    /// Lists up to `limit` users of this shard who have a pending [revocation](Self::revocation), in ascending order.
     pub fn pending_revocations(&self, limit: usize) -> Vec<Handle> {
         let (from, to) = key::range_of_kind(ordinal::REVOCATION);
         let of = |(key, _): &(Bytes, Bytes)| match Key::parse(key)? {
@@ -347,35 +358,37 @@ impl<R: Rows> Machine<R> {
         self.rows.scan(&from, &to, limit).iter().filter_map(of).collect()
     }
 
-    /// A user's pinned key and newest device list (shard of the user).
+    /// Returns a user's registered key and newest device list. Call it on the user's shard.
     pub fn devices(&self, user: &Handle) -> Option<DeviceListRow> {
         rows::get(&self.rows, &Key::DeviceList(user.as_str()))
     }
 
-    /// The bundle of a live device (shard of the user).
+    /// Returns the signed bundle (the public keys) of an active device. Call it on the user's shard.
     pub fn device(&self, user: &Handle, device: DeviceId) -> Option<v1::Signed> {
         rows::get::<DeviceRow>(&self.rows, &Key::Device(user.as_str(), device))?.bundle
     }
 
-    /// The bundles of all live devices of a user, by device id (shard of the user).
+    /// Returns the signed bundles of all active devices of a user, sorted by device id. Call it on the user's shard.
     pub fn device_bundles(&self, user: &Handle) -> Vec<v1::Signed> {
         let devices = scan::<_, DeviceRow>(&self.rows, key::range_of_devices(user.as_str()), usize::MAX);
         devices.into_iter().filter_map(|(_, row)| row.bundle).collect()
     }
 
-    /// A segment that is sealed and not dropped (shard).
+    /// Returns the row of a segment, if the segment is sealed and has not been dropped. Shards only.
     pub fn sealed_segment(&self, segment: u64) -> Option<SegmentRow> {
         rows::get(&self.rows, &Key::Segment(segment)).filter(retention::is_sealed)
     }
 
-    /// The open segment, if it is worth cutting early: none of its entries is read any more (shard).
+    /// Returns the number of the open segment if it should be completed early, because it is large enough and all its
+    /// entries are deleted. Shards only.
     pub fn spent_segment(&self) -> Option<u64> {
         let group = self.group_row();
-        let is_worth_it = group.segment_bytes >= self.segment_bytes_max / SPENT_PART;
-        (is_worth_it && timeline::is_spent(&group)).then_some(group.segment)
+        let is_worth_it = group.segment_bytes >= self.segment_bytes_max / EARLY_CUT_DIVISOR;
+        (is_worth_it && timeline::is_open_segment_deleted(&group)).then_some(group.segment)
     }
 
-    /// Complete segments from `from` on that are not dropped, each with whether it is sealed (shard).
+    /// Lists up to `limit` complete segment files from the segment `from` on. Returns each file's last segment number,
+    /// and whether the file is sealed. Shards only.
     pub fn complete_segments(&self, from: u64, limit: usize) -> Vec<(u64, bool)> {
         self.segment_files(from, limit).iter().map(|(last, row)| (*last, retention::is_sealed(row))).collect()
     }

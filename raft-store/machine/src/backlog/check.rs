@@ -1,4 +1,4 @@
-//! The invariants of the rows that backlogs are counted in.
+//! Checks the invariants of the rows from which backlogs are counted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::row::{ExpiringRow, RoomRow, RosterRow, SkipPageRow};
 
 use super::expiring::end;
-use super::skips::{self, PAGE_ENTRIES, end_of_sum, page_of};
+use super::skips::{self, PAGE_ENTRIES, page_of, sum_range_end};
 use crate::invariants::{Result, count, each_row, ensure};
 use crate::key::{Key, ordinal};
 use crate::rows::{self, Rows};
@@ -52,7 +52,7 @@ fn marks_are_summed_up<R: Rows>(rows: &R, id: RoomId, pages: &BTreeMap<u64, Skip
     ensure(marks.last() < Some(&room.next_sequence), || "an entry above the head is marked".into())?;
 
     for page in page_of(room.floor) + 1..=page_of(room.next_sequence) {
-        let found = marks.range(page * PAGE_ENTRIES..end_of_sum(page) * PAGE_ENTRIES).count() as u64;
+        let found = marks.range(page * PAGE_ENTRIES..sum_range_end(page) * PAGE_ENTRIES).count() as u64;
         let sum = pages.get(&page).map_or(0, |row| row.sum);
         ensure(found == sum, || format!("page {page} sums up {found} marks as {sum}"))?;
     }

@@ -1,6 +1,6 @@
-//! Messages with a time to live, until a tick marks them as skipped. Each page of [`skips`] that has such messages has
-//! one row for them, under the time at which the first one expires. Times are rounded up to whole seconds, the interval
-//! of ticks, so that a busy room has few runs.
+//! Tracks messages with a time to live until they expire and a tick marks them as skipped. Each page of [`skips`] that
+//! has such messages has one row for them, keyed by the earliest expiry time. Times are rounded up to whole seconds,
+//! the interval of ticks, so that a busy room has few runs.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,11 +14,11 @@ use crate::rows::{self, Rows};
 use crate::step::Step;
 
 const SECOND_MS: u64 = 1_000;
-/// Pages that one tick looks at, so that it cannot hold up the group.
+/// Maximum number of pages that one tick processes, so that a tick cannot stall the Raft group.
 const TICK_PAGES_MAX: usize = 256;
 
-/// The run of one message.
-pub(super) fn run(sequence: u64, expires_ms: u64) -> ExpiringRun {
+/// Creates a run that holds a single message, with its expiry time rounded up to a whole second.
+pub(super) fn single_run(sequence: u64, expires_ms: u64) -> ExpiringRun {
     let expires_ms = expires_ms.div_ceil(SECOND_MS).saturating_mul(SECOND_MS);
     ExpiringRun { first_sequence: sequence, count: 1, expires_ms }
 }
@@ -28,15 +28,15 @@ pub(super) fn end(run: &ExpiringRun) -> u64 {
     run.first_sequence + run.count
 }
 
-/// Appends a run, joined with the last one if it follows that and expires with it.
-pub(super) fn push(runs: &mut Vec<ExpiringRun>, run: ExpiringRun) {
+/// Appends `run` to `runs`, or merges it into the last run if the two are adjacent and expire at the same time.
+pub(super) fn push_run(runs: &mut Vec<ExpiringRun>, run: ExpiringRun) {
     match runs.last_mut() {
         Some(last) if end(last) == run.first_sequence && last.expires_ms == run.expires_ms => last.count += run.count,
         _ => runs.push(run),
     }
 }
 
-/// Adds the runs of a room's newest messages to their pages.
+/// Adds runs of newly stored messages with a time to live to the rows of their pages.
 pub(super) fn add<R: Rows>(rows: &mut R, id: RoomId, runs: &[ExpiringRun]) {
     let mut parts = Vec::new();
     for run in runs {
@@ -47,16 +47,16 @@ pub(super) fn add<R: Rows>(rows: &mut R, id: RoomId, runs: &[ExpiringRun]) {
 
     for of_page in parts.chunk_by(|(one, _), (other, _)| one == other) {
         let page = of_page[0].0;
-        let key = Key::Expiring(skips::read(rows, id, page).due_ms, id, page);
+        let key = Key::Expiring(skips::read_page(rows, id, page).due_ms, id, page);
         let mut runs = rows::get::<ExpiringRow>(rows, &key).unwrap_or_default().runs;
-        of_page.iter().for_each(|(_, run)| push(&mut runs, *run));
-        replace(rows, id, page, runs);
+        of_page.iter().for_each(|(_, run)| push_run(&mut runs, *run));
+        replace_runs(rows, id, page, runs);
     }
 }
 
-/// Stores the runs of a page in place of its earlier ones.
-fn replace<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<ExpiringRun>) {
-    let mut row = skips::read(rows, id, page);
+/// Replaces the expiring runs of a page, and moves their row to the key of the new earliest expiry time.
+fn replace_runs<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<ExpiringRun>) {
+    let mut row = skips::read_page(rows, id, page);
     let due_ms = runs.iter().map(|run| run.expires_ms).min().unwrap_or(0);
     if due_ms != row.due_ms {
         if row.due_ms != 0 {
@@ -70,10 +70,10 @@ fn replace<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<ExpiringRun>)
     }
 }
 
-/// Marks the messages that have expired, and returns them by room.
+/// Marks the messages that have expired as skipped. Returns their sequence ranges by room.
 pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) -> BTreeMap<RoomId, Vec<Range<u64>>> {
     let mut expired = BTreeMap::<_, Vec<_>>::new();
-    let now_ms = step.aged_ms();
+    let now_ms = step.expiry_clock_ms();
     let (from, _) = range_of_kind(ordinal::EXPIRING);
     let to = [&[ordinal::EXPIRING], &now_ms.saturating_add(1).to_be_bytes()[..]].concat();
     for (key, value) in step.rows.scan(&from, &to, TICK_PAGES_MAX) {
@@ -86,7 +86,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) -> BTreeMap<RoomId, Vec<Rang
             skips::mark(step.rows, (id, &room), run.first_sequence..end(&run));
             expired.entry(id).or_default().push(run.first_sequence.max(room.floor)..end(&run));
         }
-        replace(step.rows, id, page, runs);
+        replace_runs(step.rows, id, page, runs);
     }
     expired
 }

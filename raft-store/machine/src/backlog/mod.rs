@@ -1,10 +1,10 @@
-//! Backlogs: the number of jobs that a room has from a sequence on. A job is an entry that consumers deliver. They skip
-//! roster events, parts of blobs, searches for a replier, and messages whose time to live is over.
+//! Counts backlogs: the number of jobs that a room has from a given sequence on. A job is an entry that consumers
+//! deliver. Consumers skip roster events, parts of blobs, messages that search for a replier, and expired messages.
 //!
-//! Roster events have rows already, in which a binary search counts them. [`skips`] marks all other entries that are
-//! skipped, and [`expiring`] holds messages with a time to live until they are to be marked. A message without a time to
-//! live writes nothing here. Marking begins with feature level 9, so earlier entries count as jobs unless they are roster
-//! events.
+//! Roster events already have rows, so a binary search counts them. [`skips`] marks all other skipped entries, and
+//! [`expiring`] tracks messages with a time to live until they expire and are marked. An ordinary message without a
+//! time to live writes nothing here. Marking begins with feature level 9, so earlier entries count as jobs unless they
+//! are roster events.
 
 mod check;
 mod expiring;
@@ -18,51 +18,57 @@ use unibus_proto::v1::{Header, OutgoingMessage};
 
 pub(crate) use self::check::check;
 pub(crate) use self::expiring::tick;
-pub(crate) use self::skips::{by_page, forget, is_marked, marked_in, page_of};
+pub(crate) use self::skips::{by_page, delete_pages_below, is_marked, marked_in, page_of};
 use crate::apply::Machine;
 use crate::key::Key;
 use crate::room::retention;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Headers of requests that look for a free replier (`client/src/request/protocol.rs`).
-const SEARCHES: [&str; 2] = ["unibus-ask", "unibus-offer"];
+/// Names of the headers that mark a message as part of the search for a free replier
+/// (`client/src/request/protocol.rs`).
+const SEARCH_HEADERS: [&str; 2] = ["unibus-ask", "unibus-offer"];
 
-/// Returns whether a message with these headers looks for a free replier, and so is no job.
+/// Returns whether a message with these headers is part of the search for a free replier. Consumers do not deliver such
+/// messages.
 pub fn is_search(headers: &[Header]) -> bool {
-    headers.iter().any(|header| SEARCHES.contains(&header.name.as_str()))
+    headers.iter().any(|header| SEARCH_HEADERS.contains(&header.name.as_str()))
 }
 
-/// Takes entries out of all backlogs of their room, because consumers no longer deliver them. It is safe to repeat, does
-/// not change the room's row, and ignores entries that the room does not have. `sequences` must be either a single entry
-/// of any kind, or a range without roster events.
+/// Marks entries as skipped, so that no backlog of their room counts them. The call is idempotent, does not change the
+/// room's row, and ignores sequences that the room does not have. `sequences` must be either a single entry of any
+/// kind, or a range without roster events.
 pub(crate) fn exclude<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &RoomRow), sequences: Range<u64>) {
     let events_from = |sequence| roster_events_from(step.rows, (id, room), sequence);
-    if step.knows_work_queues() && events_from(sequences.start) == events_from(sequences.end) {
+    if step.has_work_queues_level() && events_from(sequences.start) == events_from(sequences.end) {
         skips::mark(step.rows, (id, room), sequences);
     }
 }
 
-/// The messages that one log entry adds to a room and that are no jobs, or only for a time.
+/// Collects the new messages of one room that consumers must skip, either from the start or once they expire.
 #[derive(Default)]
-pub(crate) struct Arrivals {
+pub(crate) struct PendingSkips {
     skipped: Vec<Range<u64>>,
     expiring: Vec<ExpiringRun>,
 }
 
-impl Arrivals {
-    /// Notes the message that takes the room's next sequence. Its time to live is in ms; 0 = no limit.
+impl PendingSkips {
+    /// Records the message at `sequence` if consumers must skip it, or if it will expire. A `ttl_ms` of 0 means that it
+    /// never expires.
     pub(crate) fn note(&mut self, sequence: u64, message: &OutgoingMessage, now_ms: u64, ttl_ms: u64) {
         if message.part || is_search(&message.headers) {
-            skips::push(&mut self.skipped, sequence);
+            skips::push_sequence(&mut self.skipped, sequence);
         } else if ttl_ms > 0 {
-            expiring::push(&mut self.expiring, expiring::run(sequence, retention::expires_ms(now_ms, ttl_ms)));
+            expiring::push_run(
+                &mut self.expiring,
+                expiring::single_run(sequence, retention::expires_ms(now_ms, ttl_ms)),
+            );
         }
     }
 
-    /// Writes the notes, before retention may raise the room's floor.
+    /// Writes the collected marks and expiry times to the rows. Call it before retention raises the room's floor.
     pub(crate) fn flush<R: Rows>(self, step: &mut Step<'_, R>, (id, room): (RoomId, &RoomRow)) {
-        if !step.knows_work_queues() {
+        if !step.has_work_queues_level() {
             return;
         }
         for sequences in self.skipped {
@@ -72,7 +78,7 @@ impl Arrivals {
     }
 }
 
-/// The number of jobs from a sequence on.
+/// Counts the jobs that a room still stores at or after the sequence `from`.
 pub(crate) fn jobs_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
     let from = from.max(room.floor);
     if from >= room.next_sequence {
@@ -87,7 +93,7 @@ pub(crate) fn jobs_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<
     jobs_from(rows, room, range.start).saturating_sub(jobs_from(rows, room, range.end))
 }
 
-/// The number of entries within a range that are no roster events, also below the floor.
+/// Counts the entries in `range` that are not roster events, including entries below the room's floor.
 pub(crate) fn messages_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
     if range.is_empty() {
         return 0;
@@ -96,7 +102,7 @@ pub(crate) fn messages_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Ra
     range.end - range.start - events
 }
 
-/// The number of roster events from a sequence on.
+/// Counts the room's roster events at or after the sequence `from`.
 fn roster_events_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
     let is_earlier = |height| {
         let entry = rows::get::<RosterRow>(rows, &Key::Roster(id, height)).and_then(|row| row.entry);
@@ -109,7 +115,8 @@ fn roster_events_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u
     room.roster_height + 1 - partition_point(0..room.roster_height, is_earlier)
 }
 
-/// The first number of a range for which `is_before` is false, or the range's end. It must stay false from there on.
+/// Finds by binary search the first number in `range` for which `is_before` is false, or else the end of the range.
+/// `is_before` must be false for all later numbers too.
 fn partition_point(mut range: Range<u64>, is_before: impl Fn(u64) -> bool) -> u64 {
     while !range.is_empty() {
         let middle = range.start.midpoint(range.end);
@@ -119,7 +126,7 @@ fn partition_point(mut range: Range<u64>, is_before: impl Fn(u64) -> bool) -> u6
 }
 
 impl<R: Rows> Machine<R> {
-    /// The first entry from a sequence on that consumers deliver (shard); `None` if the room has none.
+    /// Returns the sequence of the first job at or after `from`, or `None` if the room has none. Shards only.
     pub fn next_job(&self, id: RoomId, from: u64) -> Option<u64> {
         let room = self.room(id)?;
         let from = from.max(room.floor);

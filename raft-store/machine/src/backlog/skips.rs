@@ -1,9 +1,10 @@
-//! Marks on the entries that consumers skip: one bit for each entry, in pages that exist only where they are needed.
+//! Marks the entries that consumers skip, with one bit per entry. The bits are stored in pages, and a page has a row
+//! only if it is needed.
 //!
-//! The pages form a Fenwick tree, so that marking any entry, and counting the marks from any entry on, each take one row
-//! per binary digit of the number of pages. Page `n` sums up as many pages, from itself on, as the lowest set bit of `n`
-//! is worth. A count begins with the bits of its first page and adds only the sums of later pages, so the sum of the
-//! floor's page is never read, and is not kept up to date.
+//! The pages form a Fenwick tree. Marking an entry, and counting the marks from an entry on, each touch one row per
+//! binary digit of the number of pages. Page `n` stores the sum of the marks in the `k` pages that start at `n`, where
+//! `k` is the value of the lowest set bit of `n`. A count reads the bits of its first page and only the sums of later
+//! pages, so the sum in the floor's page is never read, and is not kept up to date.
 
 use std::ops::Range;
 
@@ -13,73 +14,75 @@ use unibus_proto::row::{RoomRow, SkipPageRow};
 use crate::key::Key;
 use crate::rows::{self, Rows};
 
-/// Entries per page. More would save rows in a busy room, but each message with a time to live rewrites its page's runs.
+/// Number of entries per page. Larger pages would save rows in a busy room, but each message with a time to live
+/// rewrites all expiring runs of its page.
 pub(super) const PAGE_ENTRIES: u64 = 256;
 const WORD_BITS: u64 = u64::BITS as u64;
 
-/// The page of an entry.
+/// Returns the number of the page that contains `sequence`.
 pub(crate) fn page_of(sequence: u64) -> u64 {
     sequence / PAGE_ENTRIES
 }
 
-/// The first page after those that `page` sums up. Page 0 sums up none.
-pub(super) fn end_of_sum(page: u64) -> u64 {
+/// Returns the first page after the range of pages whose marks `page` sums in the Fenwick tree. The range of page 0 is
+/// empty.
+pub(super) fn sum_range_end(page: u64) -> u64 {
     page + (page & page.wrapping_neg())
 }
 
-/// Cuts a range of sequences into the parts that lie in one page each.
+/// Splits a range of sequences at page boundaries. Yields each page number with its part of the range.
 pub(crate) fn by_page(sequences: Range<u64>) -> impl Iterator<Item = (u64, Range<u64>)> {
     let pages = page_of(sequences.start)..sequences.end.div_ceil(PAGE_ENTRIES);
     let part = move |page: u64| sequences.start.max(page * PAGE_ENTRIES)..sequences.end.min((page + 1) * PAGE_ENTRIES);
     pages.map(move |page| (page, part(page))).filter(|(_, part)| !part.is_empty())
 }
 
-/// The row of a page; an empty one if it does not exist.
-pub(super) fn read<R: Rows>(rows: &R, id: RoomId, page: u64) -> SkipPageRow {
+/// Reads the row of a page, or returns an empty row if the page has none.
+pub(super) fn read_page<R: Rows>(rows: &R, id: RoomId, page: u64) -> SkipPageRow {
     rows::get(rows, &Key::SkipPage(id, page)).unwrap_or_default()
 }
 
-/// The index of an entry's word in its page, and its bit in that word.
-fn place(sequence: u64) -> (usize, u64) {
+/// Returns the position of an entry's mark in its page: the index of the word, and the bit mask within that word.
+fn bit_position(sequence: u64) -> (usize, u64) {
     ((sequence % PAGE_ENTRIES / WORD_BITS) as usize, 1 << (sequence % WORD_BITS))
 }
 
-/// Returns whether the row of an entry's page marks the entry.
+/// Returns whether `row` marks the entry as skipped. `row` must be the page that contains `sequence`.
 pub(super) fn has_bit(row: &SkipPageRow, sequence: u64) -> bool {
-    let (word, bit) = place(sequence);
+    let (word, bit) = bit_position(sequence);
     row.bits.get(word).is_some_and(|word| word & bit != 0)
 }
 
-/// Returns whether an entry is marked.
+/// Returns whether an entry is marked as skipped.
 pub(crate) fn is_marked<R: Rows>(rows: &R, id: RoomId, sequence: u64) -> bool {
-    has_bit(&read(rows, id, page_of(sequence)), sequence)
+    has_bit(&read_page(rows, id, page_of(sequence)), sequence)
 }
 
-/// The marked entries among `sequences`, ascending.
+/// Returns the entries within `sequences` that are marked as skipped, as ascending ranges.
 pub(crate) fn marked_in<R: Rows>(rows: &R, id: RoomId, sequences: Range<u64>) -> Vec<Range<u64>> {
     let mut marked = Vec::new();
     for (page, part) in by_page(sequences) {
         let Some(row) = rows::get::<SkipPageRow>(rows, &Key::SkipPage(id, page)) else { continue };
-        part.filter(|sequence| has_bit(&row, *sequence)).for_each(|sequence| push(&mut marked, sequence));
+        part.filter(|sequence| has_bit(&row, *sequence)).for_each(|sequence| push_sequence(&mut marked, sequence));
     }
     marked
 }
 
-/// Appends an entry to ascending ranges.
-pub(super) fn push(ranges: &mut Vec<Range<u64>>, sequence: u64) {
+/// Appends `sequence` to a list of ascending ranges, and extends the last range if it is adjacent.
+pub(super) fn push_sequence(ranges: &mut Vec<Range<u64>>, sequence: u64) {
     match ranges.last_mut() {
         Some(last) if last.end == sequence => last.end += 1,
         _ => ranges.push(sequence..sequence + 1),
     }
 }
 
-/// Marks those of the entries that the room has and that are not marked yet.
+/// Marks entries as skipped. Ignores sequences that the room does not store, or that are already marked.
 pub(super) fn mark<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), sequences: Range<u64>) {
     for (page, part) in by_page(sequences.start.max(room.floor)..sequences.end.min(room.next_sequence)) {
-        let mut row = read(rows, id, page);
+        let mut row = read_page(rows, id, page);
         row.bits.resize((PAGE_ENTRIES / WORD_BITS) as usize, 0);
         let mut added = 0;
-        for (word, bit) in part.map(place) {
+        for (word, bit) in part.map(bit_position) {
             added += u64::from(row.bits[word] & bit == 0);
             row.bits[word] |= bit;
         }
@@ -92,7 +95,7 @@ pub(super) fn mark<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), sequen
         // Clearing the lowest set bit of a page's number gives the next page that sums it up.
         let mut above = page & page.saturating_sub(1);
         while above > page_of(room.floor) {
-            let mut row = read(rows, id, above);
+            let mut row = read_page(rows, id, above);
             row.sum += added;
             rows::put(rows, &Key::SkipPage(id, above), &row);
             above &= above - 1;
@@ -100,20 +103,21 @@ pub(super) fn mark<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), sequen
     }
 }
 
-/// The number of marks from a sequence on, which must not be below the room's floor.
+/// Counts the marked entries at or after `from`, which must not be below the room's floor.
 pub(super) fn count_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
-    let first = read(rows, id, page_of(from));
+    let first = read_page(rows, id, page_of(from));
     let mut page = page_of(from) + 1;
     let mut count = (from..page * PAGE_ENTRIES).filter(|sequence| has_bit(&first, *sequence)).count() as u64;
     while page * PAGE_ENTRIES < room.next_sequence {
-        count += read(rows, id, page).sum;
-        page = end_of_sum(page);
+        count += read_page(rows, id, page).sum;
+        page = sum_range_end(page);
     }
     count
 }
 
-/// Deletes the pages that have no entries left when the room's floor rises to `floor`, and returns their number.
-pub(crate) fn forget<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), floor: u64) -> usize {
+/// Deletes the pages that have no entries left once the room's floor rises to `floor`. Returns the number of deleted
+/// pages.
+pub(crate) fn delete_pages_below<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), floor: u64) -> usize {
     let first = page_of(room.floor);
     let end = page_of(floor) + u64::from(floor == room.next_sequence);
     if first == end {
@@ -154,14 +158,14 @@ mod tests {
             for (first, count, dropped) in steps {
                 mark(&mut rows, (id, &room), first..first + count);
                 model.extend(first..room.next_sequence.min(first + count));
-                forget(&mut rows, (id, &room), room.floor + dropped);
+                delete_pages_below(&mut rows, (id, &room), room.floor + dropped);
                 room.floor += dropped;
 
                 for from in (room.floor..room.next_sequence).step_by(1_111) {
                     prop_assert_eq!(count_from(&rows, (id, &room), from), model.range(from..).count() as u64);
                 }
             }
-            forget(&mut rows, (id, &room), room.next_sequence);
+            delete_pages_below(&mut rows, (id, &room), room.next_sequence);
             prop_assert!(rows.is_empty());
         }
     }

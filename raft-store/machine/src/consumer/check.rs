@@ -12,8 +12,8 @@ use crate::key::{Key, ordinal, range_of_kind};
 use crate::room::closing;
 use crate::rows::{self, Rows};
 
-/// The kinds of rows in which a consumer keeps entries beside its own row.
-pub(super) const OUTSIDE_ROW: [u8; 2] = [ordinal::SET_ASIDE, ordinal::OVERFLOW];
+/// The kinds of rows, other than its main row, in which a consumer stores entries.
+pub(super) const EXTRA_ROW_KINDS: [u8; 2] = [ordinal::SET_ASIDE, ordinal::OVERFLOW];
 
 pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     let rows = &machine.rows;
@@ -22,17 +22,18 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     for (id, row) in in_range(rows, range_of_kind(ordinal::CONSUMER), usize::MAX) {
         indexed += u64::from(row.due_ms != 0);
         let cursor = Cursor::new(row, &machine.group_row(), machine.limits);
-        let checked = one(rows, &id, &cursor);
+        let checked = check_consumer(rows, &id, &cursor);
         set_aside += checked.map_err(|why| format!("consumer {} of {}: {why}", id.name, id.user))?;
     }
     each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| {
         let Key::Room(id) = key else { return Ok(()) };
         if closing::is_closed(&room) {
-            set_aside += OUTSIDE_ROW.iter().map(|kind| count(rows, &[&[*kind], &id.0[..]].concat())).sum::<u64>();
+            set_aside += EXTRA_ROW_KINDS.iter().map(|kind| count(rows, &[&[*kind], &id.0[..]].concat())).sum::<u64>();
         }
         filter::check(rows, id, &room)
     })?;
-    let found = [OUTSIDE_ROW.iter().map(|kind| count(rows, &[*kind])).sum::<u64>(), count(rows, &[ordinal::WORK_DUE])];
+    let found =
+        [EXTRA_ROW_KINDS.iter().map(|kind| count(rows, &[*kind])).sum::<u64>(), count(rows, &[ordinal::WORK_DUE])];
     ensure(found == [set_aside, indexed], || {
         format!(
             "{found:?} rows of dead or waiting entries and of the index, but consumers have {set_aside} and {indexed}"
@@ -40,9 +41,9 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     })
 }
 
-/// Checks that runs ascend without overlap up to what was handed out, and that their number is within the limits.
-/// Returns the number of rows that the consumer has set aside.
-fn one<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
+/// Checks one consumer: its runs ascend without overlap, end before its position, and stay within the limits. Returns
+/// the number of rows that the consumer has besides its main row.
+fn check_consumer<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
     let room: RoomRow = rows::get(rows, &Key::Room(id.room)).ok_or("its room is not there")?;
     let Cursor { row, unacked, .. } = cursor;
     let mut at = 0;
@@ -51,8 +52,8 @@ fn one<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, Strin
         ensure(ascends, || "its runs do not ascend to what was handed out".into())?;
         at = end(run);
     }
-    // Dead entries that are tried again add to those that are held or wait.
-    let is_within = unacked.in_hand() + unacked.waiting_places() <= UNACKED_MAX + WAITING_MAX + DEAD_MAX
+    // Retried dead letters come on top of the limits for leased and waiting entries.
+    let is_within = unacked.leased() + unacked.waiting_slots() <= UNACKED_MAX + WAITING_MAX + DEAD_MAX
         && unacked.count(true) <= DEAD_MAX
         && dead::count(row.dead) <= DEAD_LETTERS_MAX;
     ensure(is_within, || "more is unacknowledged or dead than may be".into())?;

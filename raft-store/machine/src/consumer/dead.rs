@@ -1,9 +1,10 @@
-//! Dead letters, from feature level 9 on. Each is a row of its own, because every fetch and settlement rewrites the
-//! consumer's row. The rows lie on three shelves: the dead letters; those that are tried again, until the consumer's row
-//! has space for them; and the reasons of entries that die when their next delivery is due.
+//! Stores dead letters, from feature level 9 on. Each has a row of its own, because every fetch and settlement rewrites
+//! the consumer's main row. There are three lists of such rows, called *shelves*: the dead letters; retried dead
+//! letters for which the main row has no space yet; and the failure reasons of entries that become dead letters when
+//! their next delivery is due.
 //!
-//! [`Cursor`] still marks entries as dead in its runs. [`put_aside`] then moves them to their shelf, and so also moves
-//! the dead letters of a consumer from an earlier level.
+//! [`Cursor`] marks entries as dead in its runs, and [`move_to_shelves`] then moves them to their shelf. That also
+//! migrates the dead letters that a consumer has from an earlier feature level.
 
 use std::ops::Range;
 
@@ -13,29 +14,33 @@ use unibus_proto::v1::{DeadMessage, FailureReason, Settlement};
 
 use super::cursor::{Cursor, REASON_CHARS_MAX};
 use super::unacked::end;
-use super::{ConsumerId, settled};
+use super::{ConsumerId, settled_range};
 use crate::key::Key;
 use crate::mutants;
 use crate::rows::{self, Rows};
 
-/// Rows that one command deletes or skips on its own account.
-const ROWS_MAX: usize = 1_024;
-const ALL: Range<u64> = 0..u64::MAX;
+/// Maximum number of dead letters that one command deletes or skips as a side effect.
+const CLEANUP_ROWS_MAX: usize = 1_024;
+const ALL_SEQUENCES: Range<u64> = 0..u64::MAX;
 
-/// A kind of rows that a consumer has set aside. The numbers are part of their keys.
+/// One of the three lists in which a consumer keeps dead letters and failure reasons outside its main row. The numbers
+/// are part of the row keys.
 #[derive(Clone, Copy)]
-pub(super) enum Shelf {
+pub(super) enum DeadLetterShelf {
+    /// The dead letters.
     Dead = 0,
+    /// Dead letters that are to be retried, until the main row has space for them.
     Revived = 1,
+    /// The failure reasons of entries that become dead letters when their next delivery is due.
     Reasons = 2,
 }
 
-impl Shelf {
+impl DeadLetterShelf {
     fn key(self, id: &ConsumerId, sequence: u64) -> Key<'_> {
         Key::SetAside(id.room, id.user.as_str(), id.name.as_str(), self as u8, sequence)
     }
 
-    /// The first `limit` rows within `range`.
+    /// Reads the first `limit` rows of this shelf whose sequences are in `range`.
     pub(super) fn read<R: Rows>(
         self,
         rows: &R,
@@ -51,7 +56,8 @@ impl Shelf {
         found.into_iter().map(decode).collect()
     }
 
-    /// Like [`read`](Self::read), without a scan where `summary` shows that there are none.
+    /// Like [`read`](Self::read), but narrows `range` to the bounds in `summary`, and skips the scan if nothing is
+    /// left.
     pub(super) fn find<R: Rows>(
         self,
         rows: &R,
@@ -101,13 +107,14 @@ impl Shelf {
     }
 }
 
-/// The number of rows on a shelf.
+/// Returns the number of rows on the shelf that `summary` describes.
 pub(super) fn count(summary: Option<ShelfRow>) -> u32 {
     summary.map_or(0, |shelf| shelf.count)
 }
 
-/// Moves the cursor's dead entries and reasons to their shelves, and fills it up with entries that are tried again.
-pub(super) fn put_aside<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+/// Moves the cursor's dead entries and failure reasons to their shelves. Then moves retried dead letters from their
+/// shelf back into the cursor, as far as it has space.
+pub(super) fn move_to_shelves<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
     for run in cursor.unacked.runs().iter().filter(|run| run.dead).copied().collect::<Vec<_>>() {
         cursor.unacked.take(run.first_sequence, end(&run));
         for sequence in run.first_sequence..end(&run) {
@@ -115,12 +122,12 @@ pub(super) fn put_aside<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cur
             let reason = failure.map(|failure| reason_of(rows, id, failure)).unwrap_or_default();
             let failed_ms = failure.map_or(cursor.now, |failure| failure.at_ms);
             let dead = DeadRow { deliveries: run.deliveries, key: run.key, reason, failed_ms };
-            Shelf::Dead.put(rows, (id, &mut cursor.row.dead), sequence, &dead);
+            DeadLetterShelf::Dead.put(rows, (id, &mut cursor.row.dead), sequence, &dead);
         }
     }
 
     for mut failure in std::mem::take(&mut cursor.row.failures) {
-        let key = Shelf::Reasons.key(id, failure.sequence);
+        let key = DeadLetterShelf::Reasons.key(id, failure.sequence);
         if !cursor.is_given_up(failure.sequence) {
             if rows::exists(rows, &key) {
                 rows::delete(rows, &key);
@@ -133,8 +140,9 @@ pub(super) fn put_aside<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cur
         cursor.row.failures.push(failure);
     }
 
-    let space = cursor.waiting_max.saturating_sub(cursor.unacked.waiting_places()) as usize;
-    for (sequence, revived) in Shelf::Revived.take(rows, (id, &mut cursor.row.revived), ALL, space) {
+    let space = cursor.waiting_max.saturating_sub(cursor.unacked.waiting_slots()) as usize;
+    for (sequence, revived) in DeadLetterShelf::Revived.take(rows, (id, &mut cursor.row.revived), ALL_SEQUENCES, space)
+    {
         let run = UnackedRun { first_sequence: sequence, count: 1, key: revived.key, ..UnackedRun::default() };
         if !mutants::is(mutants::REVIVED_DROPPED) {
             cursor.unacked.put(UnackedRun { due_ms: cursor.now, waits: true, ..run });
@@ -146,20 +154,20 @@ pub(super) fn reason_of<R: Rows>(rows: &R, id: &ConsumerId, failure: &FailureRow
     if !failure.reason.is_empty() {
         return failure.reason.clone();
     }
-    rows::get::<DeadRow>(rows, &Shelf::Reasons.key(id, failure.sequence)).unwrap_or_default().reason
+    rows::get::<DeadRow>(rows, &DeadLetterShelf::Reasons.key(id, failure.sequence)).unwrap_or_default().reason
 }
 
-/// Applies a settlement to the dead letters: an acknowledgement drops them, and a failure has them tried again.
+/// Applies a settlement to the dead letters in its range: `Ack` deletes them, and `Nak` queues them for a retry.
 pub(super) fn settle<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, settlement: &Settlement) {
-    let range = settled(settlement);
+    let range = settled_range(settlement);
     match settlement.outcome() {
         Outcome::Ack => drop(remove(rows, id, row, range, usize::MAX)),
         Outcome::Nak => {
-            for (sequence, dead) in Shelf::Dead.take(rows, (id, &mut row.dead), range, usize::MAX) {
-                // After a reset, the consumer has yet to reach the later ones.
+            for (sequence, dead) in DeadLetterShelf::Dead.take(rows, (id, &mut row.dead), range, usize::MAX) {
+                // After a reset, a dead letter may lie ahead of the consumer, which will deliver it as a new entry.
                 if sequence < row.next_sequence {
                     let revived = DeadRow { key: dead.key, ..DeadRow::default() };
-                    Shelf::Revived.put(rows, (id, &mut row.revived), sequence, &revived);
+                    DeadLetterShelf::Revived.put(rows, (id, &mut row.revived), sequence, &revived);
                 }
             }
         }
@@ -167,21 +175,23 @@ pub(super) fn settle<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerR
     }
 }
 
-/// Keeps the reason of an entry that was dead already: its worker reported after its time had run out.
-pub(super) fn note<R: Rows>(
+/// Adds a failure reason to an existing dead letter that has none. This happens when a worker reports after its lease
+/// has expired.
+pub(super) fn record_late_reason<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
     cursor: &Cursor,
     FailureReason { sequence, reason }: &FailureReason,
 ) {
-    let found = Shelf::Dead.find(rows, (id, cursor.row.dead), *sequence..sequence.saturating_add(1), 1).pop();
+    let found = DeadLetterShelf::Dead.find(rows, (id, cursor.row.dead), *sequence..sequence.saturating_add(1), 1).pop();
     if let Some((_, dead)) = found.filter(|(_, dead)| dead.reason.is_empty()) {
         let reason = reason.chars().take(REASON_CHARS_MAX).collect();
-        rows::put(rows, &Shelf::Dead.key(id, *sequence), &DeadRow { reason, ..dead });
+        rows::put(rows, &DeadLetterShelf::Dead.key(id, *sequence), &DeadRow { reason, ..dead });
     }
 }
 
-/// Removes up to `limit` dead letters within `range`, and as many of those that are tried again. Returns their sequences.
+/// Removes up to `limit` dead letters within `range`, and up to `limit` that are queued for a retry. Returns their
+/// sequences.
 pub(super) fn remove<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -189,26 +199,26 @@ pub(super) fn remove<R: Rows>(
     range: Range<u64>,
     limit: usize,
 ) -> Vec<u64> {
-    let dead = Shelf::Dead.take(rows, (id, &mut row.dead), range.clone(), limit);
-    let revived = Shelf::Revived.take(rows, (id, &mut row.revived), range, limit);
+    let dead = DeadLetterShelf::Dead.take(rows, (id, &mut row.dead), range.clone(), limit);
+    let revived = DeadLetterShelf::Revived.take(rows, (id, &mut row.revived), range, limit);
     dead.into_iter().chain(revived).map(|(sequence, _)| sequence).collect()
 }
 
-/// Below feature level 13: forgets dead letters that retention has deleted, and counts them as missed unless their time
-/// to live was over.
-pub(super) fn forget_below<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, room: &RoomRow) {
-    let gone = remove(rows, id, row, 0..room.floor, ROWS_MAX);
+/// Removes the dead letters below the room's floor, and counts them as missed unless they had expired. Used only below
+/// feature level 13.
+pub(super) fn drop_below_floor<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, room: &RoomRow) {
+    let gone = remove(rows, id, row, 0..room.floor, CLEANUP_ROWS_MAX);
     // The cursor counts those that it has yet to reach.
     let missed_below = room.floor.saturating_sub(room.expired).min(row.next_sequence);
     row.missed += gone.into_iter().filter(|sequence| *sequence < missed_below).count() as u64;
 }
 
-/// Moves a consumer past the dead letters at its position, which lie ahead of it after a reset. Returns the next dead
-/// letter that it must not hand out.
-pub(super) fn skip<R: Rows>(rows: &R, id: &ConsumerId, row: &mut ConsumerRow) -> u64 {
-    let ahead = Shelf::Dead.find(rows, (id, row.dead), row.next_sequence..u64::MAX, ROWS_MAX);
+/// Advances a consumer past any dead letters at its position; after a reset, dead letters can lie ahead of it. Returns
+/// the sequence of the next dead letter, at which new deliveries must stop, or `u64::MAX` if there is none.
+pub(super) fn skip_dead_letters<R: Rows>(rows: &R, id: &ConsumerId, row: &mut ConsumerRow) -> u64 {
+    let ahead = DeadLetterShelf::Dead.find(rows, (id, row.dead), row.next_sequence..u64::MAX, CLEANUP_ROWS_MAX);
     for (at, (sequence, _)) in ahead.into_iter().enumerate() {
-        if sequence > row.next_sequence || at + 1 == ROWS_MAX {
+        if sequence > row.next_sequence || at + 1 == CLEANUP_ROWS_MAX {
             return sequence;
         }
         row.next_sequence += 1;
@@ -216,9 +226,10 @@ pub(super) fn skip<R: Rows>(rows: &R, id: &ConsumerId, row: &mut ConsumerRow) ->
     u64::MAX
 }
 
-/// Prepares the move of a consumer to `next_sequence`. A reset (`clears`) keeps all dead letters and no retries; any
-/// other move hands out everything from there on.
-pub(super) fn before_move<R: Rows>(
+/// Updates the shelves before a consumer moves to `next_sequence`. A reset (`clears`) keeps all dead letters, and drops
+/// all their queued retries. Any other move drops both from `next_sequence` on, so that those entries are delivered as
+/// new.
+pub(super) fn prepare_move<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
     row: &mut ConsumerRow,
@@ -226,21 +237,22 @@ pub(super) fn before_move<R: Rows>(
     clears: bool,
 ) {
     let from = if clears { 0 } else { next_sequence };
-    Shelf::Revived.take(rows, (id, &mut row.revived), from..u64::MAX, usize::MAX);
+    DeadLetterShelf::Revived.take(rows, (id, &mut row.revived), from..u64::MAX, usize::MAX);
     if !clears {
-        Shelf::Dead.take(rows, (id, &mut row.dead), next_sequence..u64::MAX, usize::MAX);
+        DeadLetterShelf::Dead.take(rows, (id, &mut row.dead), next_sequence..u64::MAX, usize::MAX);
     }
 }
 
-/// Deletes all that a consumer has set aside.
+/// Deletes all rows on a consumer's shelves: its dead letters, their queued retries, and its failure reasons.
 pub(super) fn delete_all<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow) {
-    remove(rows, id, row, ALL, usize::MAX);
+    remove(rows, id, row, ALL_SEQUENCES, usize::MAX);
     for failure in row.failures.iter().filter(|failure| failure.reason.is_empty()) {
-        rows::delete(rows, &Shelf::Reasons.key(id, failure.sequence));
+        rows::delete(rows, &DeadLetterShelf::Reasons.key(id, failure.sequence));
     }
 }
 
-/// The first `limit` dead letters of a consumer within `range`, whether they are in its row or on the shelf.
+/// Lists the first `limit` dead letters of a consumer within `range`, whether they are in its main row or in rows of
+/// their own.
 pub(super) fn list<R: Rows>(
     rows: &R,
     id: &ConsumerId,
@@ -257,7 +269,7 @@ pub(super) fn list<R: Rows>(
     let entries = entries.filter(|(sequence, _)| range.contains(sequence)).take(limit);
     let mut found: Vec<_> = entries.map(|(sequence, deliveries)| in_row(sequence, deliveries)).collect();
     // A consumer has its dead letters in only one of the two places.
-    for (sequence, dead) in Shelf::Dead.find(rows, (id, row.dead), range, limit) {
+    for (sequence, dead) in DeadLetterShelf::Dead.find(rows, (id, row.dead), range, limit) {
         found.push(DeadMessage {
             sequence,
             deliveries: dead.deliveries,
@@ -268,11 +280,12 @@ pub(super) fn list<R: Rows>(
     found
 }
 
-/// Checks that a consumer's row sums up its shelves, and that no entry is in two places. Returns the rows on them.
+/// Checks that the summaries in a consumer's main row match its shelves, and that no entry is both on a shelf and in a
+/// run. Returns the number of rows on the shelves.
 pub(super) fn check<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
     let mut all = 0;
-    for (shelf, summary) in [(Shelf::Dead, cursor.row.dead), (Shelf::Revived, cursor.row.revived)] {
-        let found = shelf.read(rows, id, ALL, usize::MAX);
+    for (shelf, summary) in [(DeadLetterShelf::Dead, cursor.row.dead), (DeadLetterShelf::Revived, cursor.row.revived)] {
+        let found = shelf.read(rows, id, ALL_SEQUENCES, usize::MAX);
         let ShelfRow { count, first_sequence, end_sequence } = summary.unwrap_or_default();
         let first = found.first().map_or(0, |(sequence, _)| *sequence);
         if (found.len(), first) != (count as usize, first_sequence) {

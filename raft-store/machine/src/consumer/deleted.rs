@@ -1,9 +1,9 @@
-//! Settles the jobs that were deleted: by retention or a purge, which raise the room's floor, and by an erase or a time
-//! to live, which mark single entries. From feature level 13 on, all of them end in [`remove`].
+//! Removes deleted jobs from consumers. Retention and purges delete jobs by raising the room's floor; an erase or an
+//! expired time to live marks single entries. From feature level 13 on, all these cases go through [`remove`].
 //!
-//! A worker that has a deleted job keeps it until it reports or its time runs out, so that the next job with the same key
-//! is not handed out early. A room whose floor rises with each message would rewrite all its consumers each time, so it
-//! only notes that, and the next tick settles them.
+//! A worker that holds a deleted job keeps it until it settles the job or its lease expires, so that the next job with
+//! the same ordering key is not handed out early. If a room's floor rises with each message, updating all its consumers
+//! each time would be expensive. The room therefore only records the rise, and the next tick updates the consumers.
 
 use std::ops::Range;
 
@@ -12,20 +12,22 @@ use unibus_proto::row::RoomRow;
 use unibus_proto::v1::SequenceRange;
 
 use super::cursor::Cursor;
-use super::unacked::{is_queued, sequences};
-use super::{ConsumerId, changing, dead, finished_below, first_outside, of_room, save_settled, waiting};
+use super::unacked::{sequences, waits_for_key};
+use super::{ConsumerId, dead, finished_below, first_outside_row, of_room, save_settled, update_room, waiting};
 use crate::backlog;
 use crate::key::Key;
 use crate::room::closing;
-use crate::room::retention::Work;
+use crate::room::retention::DeletionBudget;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Ranges without jobs that a room notes between two ticks, which keeps its row small. Further ones count as missed.
-const NO_JOBS_MAX: usize = 1_024;
+/// Maximum number of deleted ranges without jobs that a room records between two ticks, which keeps its row small. The
+/// entries of further ranges count as missed jobs.
+const NON_JOB_RANGES_MAX: usize = 1_024;
 
-/// Removes entries from all the places in which a consumer keeps them, about `limit` of each range and place at most.
-/// Returns those that it had delivered.
+/// Removes the entries in `ranges` from a consumer's main row, overflow and dead letters, unless a worker holds their
+/// lease. `limit` roughly bounds the rows removed per range and place. Returns the removed entries that the consumer
+/// had already reached.
 fn remove<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -47,9 +49,9 @@ fn remove<R: Rows>(
     removed
 }
 
-/// Removes a consumer's entries below the floor, as far as one command may, and counts the jobs among them as missed.
-/// Returns the number of runs and rows that it has removed.
-pub(super) fn pass_floor<R: Rows>(
+/// Removes a consumer's entries below the room's floor, up to the limit for one command, and counts the jobs among them
+/// as missed. Returns the number of removed runs and rows.
+pub(super) fn remove_below_floor<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
     cursor: &mut Cursor,
@@ -64,16 +66,16 @@ pub(super) fn pass_floor<R: Rows>(
     cursor.row.set_aside.retain(|range| range.end > room.floor);
 
     for range in &removed {
-        cursor.row.missed += jobs_in(step.rows, (id.room, room), range.clone());
-        if jobs_in(step.rows, (id.room, room), range.start.max(room.purged_below)..range.end) > 0 {
+        cursor.row.missed += deleted_jobs_in(step.rows, (id.room, room), range.clone());
+        if deleted_jobs_in(step.rows, (id.room, room), range.start.max(room.purged_below)..range.end) > 0 {
             cursor.row.missed_ms = step.now();
         }
     }
     removed.len()
 }
 
-/// The number of jobs that a range below the floor had.
-fn jobs_in<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), range: Range<u64>) -> u64 {
+/// Counts the jobs that were in `range` before they were deleted. The range must lie below the room's floor.
+fn deleted_jobs_in<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), range: Range<u64>) -> u64 {
     let messages = |start: u64, end: u64| backlog::messages_in(rows, (id, room), start..end);
     let end = range.end.min(room.floor.saturating_sub(room.expired));
     let no_jobs = room.unsettled.iter().flat_map(|deleted| &deleted.no_jobs);
@@ -81,23 +83,24 @@ fn jobs_in<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), range: Range<u64>)
     messages(range.start, end) - others
 }
 
-/// Removes the entries that have just left a worker's hands, if they were erased or have expired meanwhile.
-pub(super) fn pass_returned<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
-    let returned = cursor.unacked.not_in(&cursor.checked).filter(|run| run.waits && !is_queued(run));
+/// Removes the entries whose lease has just ended, if they were erased or expired while the worker held them.
+pub(super) fn remove_returned<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+    let returned = cursor.unacked.not_in(&cursor.last_ordered).filter(|run| run.waits && !waits_for_key(run));
     let dead = cursor.unacked.runs().iter().filter(|run| run.dead);
     let marked: Vec<_> =
         returned.chain(dead).flat_map(|run| backlog::marked_in(rows, id.room, sequences(run))).collect();
     remove(rows, id, cursor, &marked, usize::MAX);
 }
 
-/// Notes that a room's floor is about to rise, while the marks on its entries still say which ones are jobs.
-pub(crate) fn note_floor<R: Rows>(
+/// Records that a room's floor is about to rise to `floor`, and which of the deleted entries are not jobs. Call it
+/// before the skip marks of those entries are deleted.
+pub(crate) fn record_floor_rise<R: Rows>(
     step: &Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
     floor: u64,
     is_expired: bool,
 ) {
-    if !step.knows_jobs()
+    if !step.has_jobs_level()
         || closing::is_closed(room)
         || room.unsettled.is_none() && of_room(step.rows, id, 1).is_empty()
     {
@@ -112,22 +115,26 @@ pub(crate) fn note_floor<R: Rows>(
             _ => no_jobs.push(SequenceRange { start, end }),
         }
     }
-    no_jobs.truncate(NO_JOBS_MAX);
+    no_jobs.truncate(NON_JOB_RANGES_MAX);
 }
 
-/// Settles the entries below a room's floor in its consumers, as far as this log entry may.
-pub(crate) fn settle_floor<R: Rows>(step: &mut Step<'_, R>, (room_id, room): (RoomId, &mut RoomRow), work: &mut Work) {
+/// Removes the entries below a room's floor from all its consumers, as far as `budget` allows.
+pub(crate) fn settle_floor<R: Rows>(
+    step: &mut Step<'_, R>,
+    (room_id, room): (RoomId, &mut RoomRow),
+    budget: &mut DeletionBudget,
+) {
     if room.unsettled.is_some() && !closing::is_closed(room) {
         for (id, row) in of_room(step.rows, room_id, usize::MAX) {
             let finished = finished_below(&row);
-            let mut cursor = Cursor::in_shard(row, step);
+            let mut cursor = Cursor::for_step(row, step);
             let before = cursor.row.clone();
-            let removed = pass_floor(step, &id, &mut cursor, room);
-            let has_more = first_outside(&cursor.row) < room.floor;
+            let removed = remove_below_floor(step, &id, &mut cursor, room);
+            let has_more = first_outside_row(&cursor.row) < room.floor;
             if removed > 0 || cursor.row != before {
                 save_settled(step, &id, cursor, room, finished);
-                work.spend(removed.max(1));
-                if has_more || work.left() == 0 {
+                budget.spend(removed.max(1));
+                if has_more || budget.left() == 0 {
                     return;
                 }
             }
@@ -136,23 +143,23 @@ pub(crate) fn settle_floor<R: Rows>(step: &mut Step<'_, R>, (room_id, room): (Ro
     room.unsettled = None;
 }
 
-/// Settles entries that were erased or have expired in all consumers of their room.
+/// Removes erased or expired entries from all consumers of their room.
 pub(crate) fn settle_marked<R: Rows>(step: &mut Step<'_, R>, room_id: RoomId, ranges: &[Range<u64>]) {
     let room: RoomRow = rows::get(step.rows, &Key::Room(room_id)).expect("an entry has its room");
     if closing::is_closed(&room) {
         return;
     }
-    changing(step, (room_id, &room), |step, room| {
+    update_room(step, (room_id, &room), |step, room| {
         for (id, row) in of_room(step.rows, room_id, usize::MAX) {
             let finished = finished_below(&row);
-            let mut cursor = Cursor::in_shard(row, step);
+            let mut cursor = Cursor::for_step(row, step);
             let before = cursor.clone();
-            if step.knows_jobs() {
+            if step.has_jobs_level() {
                 remove(step.rows, &id, &mut cursor, ranges, usize::MAX);
             } else {
                 // Older nodes make the entry due, and the next fetch passes over it.
                 for range in ranges {
-                    cursor.hasten(range.start, range.end);
+                    cursor.make_due(range.start, range.end);
                     dead::remove(step.rows, &id, &mut cursor.row, range.clone(), usize::MAX);
                 }
             }

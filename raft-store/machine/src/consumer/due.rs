@@ -1,8 +1,8 @@
-//! The index of rooms that have work for a consumer over a filter. It has a row for each room in which a fetch would find
-//! something, under the log time from which on it would. So a worker asks each shard, and not each room.
+//! The index of the rooms that have work for a consumer over a filter. Each such room has a row, keyed by the log time
+//! at which a fetch would find a job. With this index, a worker asks each shard instead of each room.
 //!
-//! A consumer that has handed out all entries is not in the index. Its room then has the flag `wakes_consumers`, and the
-//! next message puts it back.
+//! A consumer that has handed out all its entries is not in the index. Its room then has the flag `wakes_consumers`,
+//! and the room's next message puts the consumer back.
 
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::row::{ConsumerRow, RoomRow};
@@ -15,14 +15,15 @@ use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Rows of the index that are read at a time.
-const PAGE: usize = 64;
+/// Number of index rows that one scan reads.
+const SCAN_ROWS: usize = 64;
 
 fn key(id: &ConsumerId, due_ms: u64) -> Key<'_> {
     Key::WorkDue(id.user.as_str(), id.name.as_str(), due_ms, id.room)
 }
 
-/// Moves a consumer to its place in the index. One that is due already keeps its place, unless it `has_had_its_turn`.
+/// Updates a consumer's row in the index to the time at which it next has work. A consumer that is already due keeps
+/// its position, unless `has_had_its_turn` says that a fetch has just served it.
 pub(super) fn update<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
@@ -34,7 +35,7 @@ pub(super) fn update<R: Rows>(
         return;
     }
     let now = step.now().max(1);
-    let cursor = Cursor { now, ..Cursor::in_shard(row.clone(), step) };
+    let cursor = Cursor { now, ..Cursor::for_step(row.clone(), step) };
     let due_ms = match cursor.ready_ms(room) {
         u64::MAX => 0,
         ready_ms if ready_ms <= now && (1..=now).contains(&row.due_ms) && !has_had_its_turn => row.due_ms,
@@ -57,7 +58,7 @@ pub(super) fn remove<R: Rows>(rows: &mut R, id: &ConsumerId, row: &ConsumerRow) 
     }
 }
 
-/// Puts the consumers of a room that has got messages into the index.
+/// Puts a room's idle consumers back into the index after the room has received messages.
 pub(crate) fn wake<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
     if !std::mem::take(&mut room.wakes_consumers) || mutants::is(mutants::WORK_NOT_INDEXED) {
         return;
@@ -72,8 +73,8 @@ pub(crate) fn wake<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomR
 }
 
 impl<R: Rows> Machine<R> {
-    /// The first `limit` rooms that are `wanted` and have work for a consumer over a filter by the log time `until_ms`,
-    /// each with the time from which on it has, the earliest first (shard).
+    /// Returns the first `limit` rooms that `wanted` accepts and that have work for a consumer over a filter by the log
+    /// time `until_ms`. Each room comes with the time at which its work is due, earliest first. Shards only.
     pub fn rooms_with_work(
         &self,
         (user, name): (&Handle, &ConsumerName),
@@ -86,7 +87,7 @@ impl<R: Rows> Machine<R> {
         let to = bound(until_ms.saturating_add(1));
         let mut found = Vec::new();
         loop {
-            let page = self.rows.scan(&from, &to, PAGE);
+            let page = self.rows.scan(&from, &to, SCAN_ROWS);
             for (key, _) in &page {
                 if let Some(Key::WorkDue(_, _, due_ms, room)) = Key::parse(key)
                     && found.len() < limit
@@ -96,7 +97,7 @@ impl<R: Rows> Machine<R> {
                 }
             }
             match page.last() {
-                Some((last, _)) if page.len() == PAGE && found.len() < limit => from = [&last[..], &[0]].concat(),
+                Some((last, _)) if page.len() == SCAN_ROWS && found.len() < limit => from = [&last[..], &[0]].concat(),
                 _ => return found,
             }
         }

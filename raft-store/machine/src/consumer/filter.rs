@@ -1,7 +1,7 @@
-//! Consumers over a filter. Every shard has the filter's row, and gives each matching room that the user may read an
-//! ordinary consumer of that name: at once when the room is created or gets the user as a member, and otherwise by a
-//! *sweep* over all its rooms. A sweep follows each change of a filter and of the user's access. It looks at
-//! [`SWEEP_ROOMS`] rooms in the entry that begins it, and in each later tick.
+//! Consumers over a filter. Every shard stores the filter's row, and creates an ordinary consumer of the same name in
+//! each matching room that the user may read. That happens at once when the room is created or the user joins it, and
+//! otherwise in a *sweep* over all rooms of the shard. A sweep follows each change of a filter or of the user's access.
+//! It examines [`SWEEP_ROOMS_MAX`] rooms in the log entry that starts it, and as many in each later tick.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::WORK_QUEUES_LEVEL;
@@ -14,8 +14,8 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{ConsumerChange, FilterConsumer, Reject, RoomRole};
 
 use super::cursor::Cursor;
-use super::settings::{checked, checked_rate, checked_sharing, other_key, with_unset};
-use super::{ConsumerId, changing, create, delete, rate, save, work_queue};
+use super::settings::{key_header_mismatch, merge_settings, validate_rate, validate_settings, validate_sharing};
+use super::{ConsumerId, delete, new_row, rate, save, update_room, work_queue};
 use crate::apply::Machine;
 use crate::fields::{at_most, invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
@@ -24,10 +24,10 @@ use crate::room::{access, closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Rooms that one log entry sweeps, so that it cannot hold up the group.
-const SWEEP_ROOMS: usize = 2_000;
+/// Maximum number of rooms that one log entry sweeps, so that a sweep cannot stall the Raft group.
+const SWEEP_ROOMS_MAX: usize = 2_000;
 
-/// The identity of a consumer over a filter, and of its sweep.
+/// Identifies a consumer over a filter, and also its sweep.
 #[derive(Clone)]
 struct FilterId {
     user: Handle,
@@ -61,7 +61,8 @@ impl FilterId {
     }
 }
 
-/// The filters whose keys begin with these names: none, a user, or a user and a consumer's name.
+/// Reads the consumers over filters. `names` narrows the result: it is empty for all of them, holds a user, or holds a
+/// user and a consumer name.
 fn filters<R: Rows>(rows: &R, names: &[&str]) -> Vec<(FilterId, FilterRow)> {
     let mut prefix = vec![ordinal::FILTER];
     names.iter().for_each(|name| prefix.extend(name.bytes().chain([0])));
@@ -70,16 +71,17 @@ fn filters<R: Rows>(rows: &R, names: &[&str]) -> Vec<(FilterId, FilterRow)> {
     found.map(|(key, value)| (FilterId::of(&key), rows::decode(&key, value))).collect()
 }
 
-/// Creates, changes or removes a consumer over a filter, and begins the sweep that does the same in its rooms.
+/// Creates, changes or removes a consumer over a filter, and starts the sweep that applies the change to the matching
+/// rooms.
 pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, command: FilterChange) -> Result<CommandReply, Reject> {
-    require(step.knows_work_queues(), || {
+    require(step.has_work_queues_level(), || {
         invalid(format!("a consumer over a filter: this shard is below feature level {WORK_QUEUES_LEVEL}"))
     })?;
     let id = FilterId { user: parse(&command.user)?, name: parse(&command.name)?, filter: parse(&command.filter)? };
     let change = command.change.clone().unwrap_or_default();
-    checked(change.settings.unwrap_or_default())?;
-    change.sharing.as_ref().map_or(Ok(()), checked_sharing)?;
-    checked_rate(change.rate)?;
+    validate_settings(change.settings.unwrap_or_default())?;
+    change.sharing.as_ref().map_or(Ok(()), validate_sharing)?;
+    validate_rate(change.rate)?;
     let kind = command.kind();
     match kind {
         Kind::Put => put(step, &id, &command)?,
@@ -93,35 +95,36 @@ pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, command: FilterChange) -> 
             rows::delete(step.rows, &other.key());
             continue;
         }
-        row.settings = Some(with_unset(change.settings.unwrap_or_default(), row.settings.unwrap_or_default()));
+        row.settings = Some(merge_settings(change.settings.unwrap_or_default(), row.settings.unwrap_or_default()));
         row.paused = change.paused.unwrap_or(row.paused);
         row.shared_with = change.sharing.clone().map_or(row.shared_with, |sharing| sharing.users);
-        row.rate = rate::changed(row.rate, change.rate);
-        if step.knows_jobs() {
+        row.rate = rate::after_change(row.rate, change.rate);
+        if step.has_jobs_level() {
             row.joins_queues = change.joins_queues.unwrap_or(row.joins_queues);
         }
         rows::put(step.rows, &other.key(), &row);
     }
 
-    // A sweep that is under way begins again, with both changes. Rooms are not spared a removal that has begun.
+    // A running sweep restarts with both changes merged. A removal that has started still reaches all rooms.
     let earlier: SweepRow = rows::get(step.rows, &id.sweep_key()).unwrap_or_default();
     let sweep = SweepRow {
-        change: Some(merged(change, earlier.change.unwrap_or_default())),
+        change: Some(merge_changes(change, earlier.change.unwrap_or_default())),
         removes_before_ms: if kind == Kind::Remove { step.now() + 1 } else { earlier.removes_before_ms },
         fills_gaps: kind == Kind::Put || earlier.fills_gaps && kind != Kind::Remove,
         after_room: Default::default(),
     };
-    let mut rooms_left = SWEEP_ROOMS;
-    run(step, &id, sweep, &mut rooms_left);
+    let mut rooms_left = SWEEP_ROOMS_MAX;
+    continue_sweep(step, &id, sweep, &mut rooms_left);
     Ok(done())
 }
 
-/// Creates the row of a filter unless it exists.
+/// Creates the row of a consumer over a filter, unless it exists. Fails if the ordering key differs from the existing
+/// one, or a limit is reached.
 fn put<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, command: &FilterChange) -> Result<(), Reject> {
     at_most(command.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
     if let Some(known) = rows::get::<FilterRow>(step.rows, &id.key()) {
         let is_same = command.key_header.is_empty() || command.key_header == known.key_header;
-        return require(is_same, || other_key(&id.name, &known.key_header, &command.key_header));
+        return require(is_same, || key_header_mismatch(&id.name, &known.key_header, &command.key_header));
     }
     let all = filters(step.rows, &[]);
     let own = all.iter().filter(|(other, _)| other.user == id.user).count();
@@ -138,7 +141,7 @@ fn put<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, command: &FilterChange) -
 
     let model = command.model.clone().unwrap_or_default();
     let row = FilterRow {
-        settings: Some(checked(model.settings.unwrap_or_default())?),
+        settings: Some(validate_settings(model.settings.unwrap_or_default())?),
         key_header: if command.key_header.is_empty() { model.key_header } else { command.key_header.clone() },
         created_ms: if model.created_ms == 0 { step.now() } else { model.created_ms.min(step.now()) },
         from_earliest: command.from_earliest,
@@ -151,9 +154,9 @@ fn put<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, command: &FilterChange) -
     Ok(())
 }
 
-fn merged(later: ConsumerChange, earlier: ConsumerChange) -> ConsumerChange {
+fn merge_changes(later: ConsumerChange, earlier: ConsumerChange) -> ConsumerChange {
     ConsumerChange {
-        settings: Some(with_unset(later.settings.unwrap_or_default(), earlier.settings.unwrap_or_default())),
+        settings: Some(merge_settings(later.settings.unwrap_or_default(), earlier.settings.unwrap_or_default())),
         paused: later.paused.or(earlier.paused),
         sharing: later.sharing.or(earlier.sharing),
         joins_queues: None,
@@ -161,38 +164,40 @@ fn merged(later: ConsumerChange, earlier: ConsumerChange) -> ConsumerChange {
     }
 }
 
-/// Sweeps for the filters of those whose access has changed: they may read more rooms now.
+/// Starts a sweep for the filters of a user whose access has changed, because the user may now read more rooms. The
+/// change of a role sweeps the filters of all users.
 pub(crate) fn access_changed<R: Rows>(step: &mut Step<'_, R>, principal: &Principal) {
     let user = match principal {
         Principal::User(user) => Some(user.as_str()),
         _ => None,
     };
-    let mut rooms_left = SWEEP_ROOMS;
+    let mut rooms_left = SWEEP_ROOMS_MAX;
     for (id, _) in filters(step.rows, user.as_slice()) {
         let earlier: SweepRow = rows::get(step.rows, &id.sweep_key()).unwrap_or_default();
-        run(step, &id, SweepRow { after_room: Default::default(), ..earlier }, &mut rooms_left);
+        continue_sweep(step, &id, SweepRow { after_room: Default::default(), ..earlier }, &mut rooms_left);
     }
 }
 
-/// Continues the sweeps.
+/// Continues the unfinished sweeps, up to the limit of rooms for one log entry.
 pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
     let (from, to) = key::range_of_kind(ordinal::SWEEP);
-    let mut rooms_left = SWEEP_ROOMS;
+    let mut rooms_left = SWEEP_ROOMS_MAX;
     for (key, value) in step.rows.scan(&from, &to, FILTERS_MAX) {
         if rooms_left > 0 {
-            run(step, &FilterId::of(&key), rows::decode(&key, value), &mut rooms_left);
+            continue_sweep(step, &FilterId::of(&key), rows::decode(&key, value), &mut rooms_left);
         }
     }
 }
 
-/// True if a tick has rooms to sweep.
+/// Returns whether any sweep is unfinished, so that the next tick has work.
 pub(crate) fn is_sweeping<R: Rows>(rows: &R) -> bool {
     let (from, to) = key::range_of_kind(ordinal::SWEEP);
     !rows.scan(&from, &to, 1).is_empty()
 }
 
-/// Sweeps the next rooms, and keeps the sweep's row if more may be left.
-fn run<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, mut sweep: SweepRow, rooms_left: &mut usize) {
+/// Continues a sweep for at most `rooms_left` rooms, and subtracts the rooms that it examined. Stores the sweep's
+/// progress if more rooms may remain, and deletes the sweep otherwise.
+fn continue_sweep<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, mut sweep: SweepRow, rooms_left: &mut usize) {
     let (first, to) = key::range_of_kind(ordinal::ROOM);
     let from = RoomId::from_bytes(&sweep.after_room).map_or(first, |room| key::after(&Key::Room(room)));
     let page = step.rows.scan(&from, &to, *rooms_left);
@@ -204,7 +209,7 @@ fn run<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, mut sweep: SweepRow, room
         let before: RoomRow = rows::decode(&key, value);
         sweep.after_room = room_id.to_bytes();
         if selects(&id.filter, &before) {
-            changing(step, (room_id, &before), |step, room| {
+            update_room(step, (room_id, &before), |step, room| {
                 sweep_room(step, (&id.in_room(room_id), room), (&id.filter, &sweep), &same_name)
             });
         }
@@ -227,20 +232,22 @@ fn sweep_room<R: Rows>(
     // A room that another filter still selects needs the consumer, with its position.
     let is_needed = same_name.iter().any(|(other, _)| !swept.covers(&other.filter) && selects(&other.filter, room));
     if let Some(row) = known.take_if(|row| row.created_ms < sweep.removes_before_ms && !is_needed) {
-        work_queue::vacate(step, room, id, &row);
+        work_queue::record_vacancy(step, room, id, &row);
         delete(step, id, row);
-        retention::remind_of_work(step, (id.room, room));
-        leave_out(step, id, room);
+        retention::schedule_queue_check(step, (id.room, room));
+        exclude_room(step, id, room);
     }
     if (sweep.fills_gaps || filter.is_none()) && rows::exists(step.rows, &id.left_out_key()) {
         rows::delete(step.rows, &id.left_out_key());
     }
-    let Some(known) = known else { return filter.into_iter().for_each(|filter| give(step, (id, room), filter)) };
+    let Some(known) = known else {
+        return filter.into_iter().for_each(|filter| create_from_filter(step, (id, room), filter));
+    };
 
     let change = sweep.change.clone().unwrap_or_default();
     let earlier = known.settings.unwrap_or_default();
     let mut row = ConsumerRow {
-        settings: Some(with_unset(change.settings.unwrap_or_default(), earlier)),
+        settings: Some(merge_settings(change.settings.unwrap_or_default(), earlier)),
         paused: change.paused.unwrap_or(known.paused) || known.is_held,
         shared_with: change.sharing.map_or_else(|| known.shared_with.clone(), |sharing| sharing.users),
         is_indexed: known.is_indexed || filter.is_some(),
@@ -248,7 +255,7 @@ fn sweep_room<R: Rows>(
     };
     rate::change(&mut row, change.rate, step.now());
     if row != known {
-        let mut cursor = Cursor::in_shard(row, step);
+        let mut cursor = Cursor::for_step(row, step);
         cursor.keep_ack_wait(earlier, &step.group);
         save(step, id, cursor, room, false);
     }
@@ -259,28 +266,35 @@ fn selects(filter: &SubjectFilter, room: &RoomRow) -> bool {
     !is_ephemeral(room) && !closing::is_closed(room) && is_matched()
 }
 
-/// The filter whose settings a room gets, among those of one user and name.
+/// Returns the most specific of the filters in `same_name` that match the room. The room's consumer takes its settings
+/// from that filter.
 fn narrowest<'a>(same_name: &'a [(FilterId, FilterRow)], room: &RoomRow) -> Option<&'a FilterRow> {
     let selecting = same_name.iter().filter(|(id, _)| selects(&id.filter, room));
     let narrowest = selecting.reduce(|best, other| if best.0.filter.covers(&other.0.filter) { other } else { best });
     narrowest.map(|(_, row)| row)
 }
 
-/// True if a filter selects a room for the consumer.
+/// Returns whether a consumer over a filter with the same user and name matches the room.
 pub(super) fn is_selected<R: Rows>(rows: &R, id: &ConsumerId, room: &RoomRow) -> bool {
     narrowest(&filters(rows, &[id.user.as_str(), id.name.as_str()]), room).is_some()
 }
 
-/// Keeps the filters from bringing back a consumer that was removed from one room, until one of them is put again.
-pub(super) fn leave_out<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) {
+/// Records that a consumer was removed from one room, so that its filters do not recreate it there until one of them is
+/// put again.
+pub(super) fn exclude_room<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) {
     if is_selected(step.rows, id, room) {
         step.rows.put(id.left_out_key().encode(), Default::default());
     }
 }
 
-/// Gives a room the consumers of the filters that select it: those of all users in a new room, or those of a new member.
-pub(crate) fn admit<R: Rows>(step: &mut Step<'_, R>, (room_id, room): (RoomId, &mut RoomRow), member: Option<&Handle>) {
-    if !step.knows_work_queues() || mutants::is(mutants::LATE_ROOM_IGNORED) {
+/// Creates a consumer in the room for each filter that matches it. For a new room, `member` is `None` and all users'
+/// filters count. For a new member, only that member's filters count.
+pub(crate) fn create_matching<R: Rows>(
+    step: &mut Step<'_, R>,
+    (room_id, room): (RoomId, &mut RoomRow),
+    member: Option<&Handle>,
+) {
+    if !step.has_work_queues_level() || mutants::is(mutants::LATE_ROOM_IGNORED) {
         return;
     }
     let all = filters(step.rows, member.map(Handle::as_str).as_slice());
@@ -288,13 +302,14 @@ pub(crate) fn admit<R: Rows>(step: &mut Step<'_, R>, (room_id, room): (RoomId, &
         let id = same_name[0].0.in_room(room_id);
         let Some(filter) = narrowest(same_name, room) else { continue };
         if !rows::exists(step.rows, &id.key()) {
-            give(step, (&id, room), filter);
+            create_from_filter(step, (&id, room), filter);
         }
     }
 }
 
-/// Gives a work queue the consumers that follow their users into it: those of one member, or those of all members in a
-/// room that has just become a work queue. Each begins at its user's membership.
+/// Creates a consumer in a work queue for each filter that has `joins_queues` set. `user` is a new member, or `None`
+/// for all members of a room that has just become a work queue. Each consumer starts at the sequence at which its user
+/// joined.
 pub(crate) fn join_queue<R: Rows>(
     step: &mut Step<'_, R>,
     (room_id, room): (RoomId, &mut RoomRow),
@@ -312,7 +327,7 @@ pub(crate) fn join_queue<R: Rows>(
             continue;
         }
         // A user who has the maximum number of consumers here gets no further one.
-        let Ok(new) = create(step, &id, room) else { continue };
+        let Ok(new) = new_row(step, &id, room) else { continue };
 
         let next_sequence = room.floor.max(member.since_sequence);
         let mut row = ConsumerRow {
@@ -325,12 +340,12 @@ pub(crate) fn join_queue<R: Rows>(
             ..new
         };
         work_queue::note_skipped(step.rows, (room_id, room), &mut row, room.floor..next_sequence);
-        save(step, &id, Cursor::in_shard(row, step), room, false);
+        save(step, &id, Cursor::for_step(row, step), room, false);
     }
 }
 
-/// Creates the consumer of a filter in a room, if its user may read the room.
-fn give<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow), filter: &FilterRow) {
+/// Creates a filter's consumer in one room, unless the user may not read the room, or the consumer was removed from it.
+fn create_from_filter<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow), filter: &FilterRow) {
     let may = access::in_room(step.rows, id.room, room, id.user.as_str());
     if !may.subscribe || rows::exists(step.rows, &id.left_out_key()) {
         return;
@@ -339,7 +354,8 @@ fn give<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow)
     let wants_earlier = filter.from_earliest || room.created_ms >= filter.created_ms;
     // A work queue deletes the jobs that a consumer has passed over as soon as it is the only one.
     let takes_earlier = has_messages && (wants_earlier || room.until_acked);
-    // Jobs that the user can never decrypt would wait for ever. A work queue would delete them if they were skipped.
+    // Jobs that the user can never decrypt would wait for ever, so they are skipped. Not so in a work queue, which
+    // would delete skipped jobs.
     let is_sealed = !room.until_acked && room.policy.is_some_and(|policy| policy.encrypt && !policy.share_history);
     let readable_from = may.member.filter(|_| is_sealed).map_or(0, |member| member.since_sequence);
     let mut row = ConsumerRow {
@@ -353,16 +369,16 @@ fn give<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow)
         is_indexed: true,
         ..ConsumerRow::default()
     };
-    if !may.manage && step.knows_jobs() {
+    if !may.manage && step.has_jobs_level() {
         let skipped = room.floor..row.next_sequence;
         work_queue::note_skipped(step.rows, (id.room, room), &mut row, skipped);
     }
-    save(step, id, Cursor::in_shard(row, step), room, false);
-    retention::remind_of_work(step, (id.room, room));
+    save(step, id, Cursor::for_step(row, step), room, false);
+    retention::schedule_queue_check(step, (id.room, room));
 }
 
 impl<R: Rows> Machine<R> {
-    /// A user's consumers over filters, or only those of one name (shard).
+    /// Lists a user's consumers over filters, or only those called `name`. Shards only.
     pub fn filter_consumers(&self, user: &Handle, name: Option<&ConsumerName>) -> Vec<FilterConsumer> {
         let names: Vec<&str> = [user.as_str()].into_iter().chain(name.map(ConsumerName::as_str)).collect();
         let describe = |(id, row): (FilterId, FilterRow)| FilterConsumer {
@@ -380,13 +396,14 @@ impl<R: Rows> Machine<R> {
         filters(&self.rows, &names).into_iter().map(describe).collect()
     }
 
-    /// Returns whether the last change of a consumer over a filter has not reached all rooms yet (shard).
+    /// Returns whether the last change of a consumer over a filter is still being applied to the rooms. Shards only.
     pub fn is_sweeping(&self, user: &Handle, name: &ConsumerName, filter: &SubjectFilter) -> bool {
         rows::exists(&self.rows, &Key::Sweep(user.as_str(), name.as_str(), filter.as_str()))
     }
 }
 
-/// Checks that each room that a filter selects has its consumer, unless a sweep is still to reach it.
+/// Checks that the room has a consumer for each filter that matches it. The check is skipped while any sweep is
+/// unfinished.
 pub(super) fn check<R: Rows>(rows: &R, room_id: RoomId, room: &RoomRow) -> Result<(), String> {
     if is_sweeping(rows) {
         return Ok(());

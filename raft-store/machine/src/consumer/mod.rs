@@ -1,16 +1,16 @@
-//! Consumers. The log decides which consumer has which message and until when, so any node can hand messages
-//! out and none has to remember them. Time is log time: nothing happens when a message becomes due again; the
-//! next fetch finds it. When most clocks were ahead and are set back, a message is due later by as much.
+//! Consumers. The replicated log records which messages are leased and until when, so any node can hand messages out,
+//! and no node has to remember them. All times are log time. Nothing happens when a message becomes due again; the next
+//! fetch finds it. If most clocks were ahead and are set back, a message becomes due later by the same amount.
 //!
-//! A message that was given back waits for its next delivery and counts as held by nobody, so it does not keep others
-//! from being handed out. Entries from before feature level 5 do not carry this flag (`Settlement::waits`); messages
-//! that they give back count as handed out until they are delivered again.
+//! A message that a worker has returned waits for its next delivery and does not count as leased, so it does not keep
+//! others from being handed out. Log entries from before feature level 5 lack the flag for this (`Settlement::waits`);
+//! the messages that they return count as leased until they are delivered again.
 //!
-//! The answer of a fetch may be lost. If the fetch has an id, a retry gets the same entries and the delivery counts
-//! once. If no retry comes, the time runs out, just as when a message crashes its worker. To tell the two apart, a
-//! redelivery or last delivery counts only once any settlement confirms its arrival. Other first deliveries always
-//! count, which saves nearly all messages a log entry. So lost answers cost a message at most one of its
-//! deliveries, and never the last.
+//! The reply to a fetch may be lost. If the fetch has an id, a retry gets the same entries, and the delivery counts
+//! once. If no retry comes, the lease expires, just as when a message crashes its worker. To distinguish the two cases,
+//! a redelivery or a last delivery counts only once a settlement confirms that it arrived. Other first deliveries
+//! always count, which saves a log entry for nearly all messages. Lost replies therefore cost a message at most one of
+//! its deliveries, and never the last.
 
 mod check;
 mod cursor;
@@ -43,7 +43,7 @@ use unibus_proto::v1::{PutConsumerResponse, Reject, Settlement};
 pub(crate) use self::check::check;
 use self::cursor::Cursor;
 pub(crate) use self::due::wake;
-use self::settings::{checked, checked_rate, checked_sharing, other_key, with_unset};
+use self::settings::{key_header_mismatch, merge_settings, validate_rate, validate_settings, validate_sharing};
 pub(crate) use self::succession::hand_over;
 pub(crate) use self::work_queue::finished_by_all;
 use crate::backlog;
@@ -51,12 +51,13 @@ use crate::fields::{at_most, invalid, parse, reject, require, room_not_found};
 use crate::key::{self, Key, ordinal};
 use crate::meta::recovery;
 use crate::mutants;
-use crate::room::retention::{self, Work};
+use crate::room::retention::{self, DeletionBudget};
 use crate::room::{access, closing, is_ephemeral};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Keys that a fetch may bring along from feature level 13 on. Many of the next entries may have to wait.
+/// Maximum number of upcoming entries whose ordering keys a fetch may include, from feature level 13 on. It exceeds the
+/// batch size because many of those entries may have to wait.
 pub const KEYS_AHEAD_MAX: usize = 4 * BATCH_MESSAGES_MAX;
 
 /// The identity of a consumer.
@@ -84,7 +85,8 @@ impl ConsumerId {
         Key::LeftOut(self.room, self.user.as_str(), self.name.as_str())
     }
 
-    /// Reads the room, if the user may read it at this place in the log.
+    /// Reads the consumer's room. Fails if the room was removed, or if the consumer's user may not read it at this
+    /// point in the log.
     fn room<R: Rows>(&self, rows: &R) -> Result<RoomRow, Reject> {
         let room: Option<RoomRow> = rows::get(rows, &Key::Room(self.room));
         let may_read = |room: &RoomRow| access::in_room(rows, self.room, room, self.user.as_str()).subscribe;
@@ -107,7 +109,7 @@ impl ConsumerId {
     }
 }
 
-/// The first `limit` consumers in a range of keys.
+/// Reads the first `limit` consumers in a range of row keys.
 fn in_range<R: Rows>(rows: &R, (from, to): (Vec<u8>, Vec<u8>), limit: usize) -> Vec<(ConsumerId, ConsumerRow)> {
     let decode = |(key, value): (Bytes, Bytes)| {
         let Some(Key::Consumer(room, user, name)) = Key::parse(&key) else {
@@ -127,7 +129,8 @@ fn of_room<R: Rows>(rows: &R, room: RoomId, limit: usize) -> Vec<(ConsumerId, Co
     in_range(rows, key::range_of_room(ordinal::CONSUMER, room), limit)
 }
 
-/// Writes a consumer with its other rows and its place in the index. The caller writes `room` if it has changed.
+/// Writes a consumer's main row, its dead letters and overflow rows, and its position in the index of due work. Returns
+/// the main row. The caller must write `room` if this call has changed it.
 fn save<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
@@ -136,11 +139,11 @@ fn save<R: Rows>(
     has_had_its_turn: bool,
 ) -> ConsumerRow {
     if cursor.has_overflow {
-        deleted::pass_returned(step.rows, id, &mut cursor);
+        deleted::remove_returned(step.rows, id, &mut cursor);
         waiting::make_space(step.rows, id, &mut cursor);
     }
-    if cursor.has_shelves {
-        dead::put_aside(step.rows, id, &mut cursor);
+    if cursor.has_dead_letter_rows {
+        dead::move_to_shelves(step.rows, id, &mut cursor);
     }
     waiting::restore_order(step.rows, id, &mut cursor);
     let mut row = cursor.into_row();
@@ -152,13 +155,13 @@ fn save<R: Rows>(
 fn delete<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, mut row: ConsumerRow) {
     dead::delete_all(step.rows, id, &mut row);
     due::remove(step.rows, id, &row);
-    let mut cursor = Cursor::in_shard(row, step);
+    let mut cursor = Cursor::for_step(row, step);
     waiting::remove(step.rows, id, &mut cursor, Some(0..u64::MAX), usize::MAX);
     rows::delete(step.rows, &id.key());
 }
 
-/// Runs `change`, and writes the room's row if it has changed that.
-fn changing<R: Rows, T>(
+/// Runs `change` on a copy of the room's row, and writes the copy if it was modified.
+fn update_room<R: Rows, T>(
     step: &mut Step<'_, R>,
     (id, before): (RoomId, &RoomRow),
     change: impl FnOnce(&mut Step<'_, R>, &mut RoomRow) -> T,
@@ -191,17 +194,17 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
         ))
     })?;
     let named = put.settings.unwrap_or_default();
-    let settings = checked(match &known {
-        Some(row) if put.keeps_unset => with_unset(named, row.settings.unwrap_or_default()),
+    let settings = validate_settings(match &known {
+        Some(row) if put.keeps_unset => merge_settings(named, row.settings.unwrap_or_default()),
         _ => named,
     })?;
     at_most(put.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
     if let Some(ConsumerRow { key_header, .. }) = &known {
         let is_same = put.key_header.is_empty() || put.key_header == *key_header;
-        require(is_same, || other_key(&id.name, key_header, &put.key_header))?;
+        require(is_same, || key_header_mismatch(&id.name, key_header, &put.key_header))?;
     }
-    put.sharing.as_ref().map_or(Ok(()), checked_sharing)?;
-    checked_rate(put.rate)?;
+    put.sharing.as_ref().map_or(Ok(()), validate_sharing)?;
+    validate_rate(put.rate)?;
 
     let next_sequence = put.next_sequence.clamp(room.floor, room.next_sequence);
     let moved_from = known.as_ref().filter(|_| put.moves).map(|row| row.next_sequence);
@@ -212,10 +215,10 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
     };
     let mut row = match known {
         Some(row) => row,
-        None => ConsumerRow { next_sequence, key_header: put.key_header, ..create(step, &id, &room)? },
+        None => ConsumerRow { next_sequence, key_header: put.key_header, ..new_row(step, &id, &room)? },
     };
     if let Some(first) = first_skipped {
-        // A move backwards takes a skip back.
+        // Moving backwards undoes an earlier skip.
         row.skipped_to = row.skipped_to.min(next_sequence);
         set_aside::truncate(&mut row.set_aside, next_sequence);
         let keeps_skipped = put.keeps_skipped && !mutants::is(mutants::READER_DELETES_JOBS);
@@ -226,21 +229,21 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
     row.paused = put.paused.unwrap_or(row.paused);
     row.shared_with = put.sharing.map_or(row.shared_with, |sharing| sharing.users);
     rate::change(&mut row, put.rate, step.now());
-    let mut cursor = Cursor::in_shard(row, step);
+    let mut cursor = Cursor::for_step(row, step);
     cursor.keep_ack_wait(earlier, &step.group);
     if moved_from.is_some() {
-        if cursor.has_shelves {
-            dead::put_aside(step.rows, &id, &mut cursor);
-            dead::before_move(step.rows, &id, &mut cursor.row, next_sequence, put.clears);
+        if cursor.has_dead_letter_rows {
+            dead::move_to_shelves(step.rows, &id, &mut cursor);
+            dead::prepare_move(step.rows, &id, &mut cursor.row, next_sequence, put.clears);
         }
         let first_dropped = if put.clears { 0 } else { next_sequence };
         waiting::remove(step.rows, &id, &mut cursor, Some(first_dropped..u64::MAX), usize::MAX);
         cursor.move_to(next_sequence, put.clears);
     }
 
-    let row = changing(step, (id.room, &room), |step, room| {
-        retention::remind_of_work(step, (id.room, room));
-        if cursor.has_shelves {
+    let row = update_room(step, (id.room, &room), |step, room| {
+        retention::schedule_queue_check(step, (id.room, room));
+        if cursor.has_dead_letter_rows {
             return save(step, &id, cursor, room, false);
         }
         // Older nodes keep all reasons here, and replicas must have the same bytes.
@@ -248,12 +251,12 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
         rows::put(step.rows, &id.key(), &row);
         row
     });
-    let consumer = Some(views::describe(step.rows, &id, Cursor::in_shard(row, step)));
+    let consumer = Some(views::describe(step.rows, &id, Cursor::for_step(row, step)));
     Ok(CommandReply::Consumer(PutConsumerResponse { consumer, created, moved_from }))
 }
 
-/// The row of a new consumer, if its user may have one more in the room.
-fn create<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) -> Result<ConsumerRow, Reject> {
+/// Builds the row of a new consumer. Fails if the user has reached the limit of consumers in the room.
+fn new_row<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) -> Result<ConsumerRow, Reject> {
     let (from, to) = key::range_of_consumers(id.room, id.user.as_str());
     let others = step.rows.scan(&from, &to, CONSUMERS_PER_USER_MAX).len();
     require(others < CONSUMERS_PER_USER_MAX, || {
@@ -273,18 +276,18 @@ fn create<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) -> R
 pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: &ConsumerRemove) -> Result<CommandReply, Reject> {
     let id = ConsumerId::of(remove.consumer.as_ref())?;
     let Some(room) = rows::get::<RoomRow>(step.rows, &Key::Room(id.room)) else { return Ok(done()) };
-    changing(step, (id.room, &room), |step, room| {
+    update_room(step, (id.room, &room), |step, room| {
         match rows::get(step.rows, &id.key()) {
             // Its rows are being deleted.
-            Some(_) if step.knows_work_queues() && closing::is_closed(room) => {}
+            Some(_) if step.has_work_queues_level() && closing::is_closed(room) => {}
             Some(row) => {
-                work_queue::vacate(step, room, &id, &row);
+                work_queue::record_vacancy(step, room, &id, &row);
                 delete(step, &id, row);
-                filter::leave_out(step, &id, room);
+                filter::exclude_room(step, &id, room);
             }
             None => {}
         }
-        retention::remind_of_work(step, (id.room, room));
+        retention::schedule_queue_check(step, (id.room, room));
     });
     Ok(done())
 }
@@ -292,27 +295,27 @@ pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: &ConsumerRemove) -
 pub(crate) fn fetch<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> Result<CommandReply, Reject> {
     let id = ConsumerId::of(fetch.consumer.as_ref())?;
     let room = id.room(step.rows)?;
-    let mut cursor = Cursor { fetch_id: fetch.fetch_id, ..Cursor::in_shard(id.row(step.rows)?, step) };
+    let mut cursor = Cursor { fetch_id: fetch.fetch_id, ..Cursor::for_step(id.row(step.rows)?, step) };
     cursor.is_confirmed = fetch.confirmed;
     if cursor.row.paused {
-        return Ok(CommandReply::Fetched(FetchReply { until_ms: cursor.until_ms(), ..FetchReply::default() }));
+        return Ok(CommandReply::Fetched(FetchReply { until_ms: cursor.lease_end_ms(), ..FetchReply::default() }));
     }
     let keys = fetch.keys.clone().unwrap_or_default();
-    at_most(keys.hashes.len(), if step.knows_jobs() { KEYS_AHEAD_MAX } else { BATCH_MESSAGES_MAX }, "keys")?;
+    at_most(keys.hashes.len(), if step.has_jobs_level() { KEYS_AHEAD_MAX } else { BATCH_MESSAGES_MAX }, "keys")?;
 
     let before = cursor.clone();
-    if step.knows_jobs() {
-        deleted::pass_floor(step, &id, &mut cursor, &room);
+    if step.has_jobs_level() {
+        deleted::remove_below_floor(step, &id, &mut cursor, &room);
     } else {
-        dead::forget_below(step.rows, &id, &mut cursor.row, &room);
-        cursor.forget_below(&room);
+        dead::drop_below_floor(step.rows, &id, &mut cursor.row, &room);
+        cursor.drop_below_floor(&room);
     }
     if let Some(from) = fetch.takes_declined_from {
         set_aside::take_declined(step.rows, &id, &mut cursor, from)?;
     }
-    cursor.new_end = dead::skip(step.rows, &id, &mut cursor.row);
+    cursor.new_entries_end = dead::skip_dead_letters(step.rows, &id, &mut cursor.row);
 
-    let mut runs = cursor.repeat();
+    let mut runs = cursor.repeat_fetch();
     if runs.is_empty() {
         let count_max = rate::allowance(&cursor.row, cursor.now).min(fetch.count_max.into());
         runs = waiting::hand_out(step.rows, &id, &mut cursor, count_max, &room, &keys);
@@ -324,7 +327,7 @@ pub(crate) fn fetch<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> R
     }
     let reply = cursor.reply(runs);
     if cursor != before || cursor.row.is_indexed {
-        changing(step, (id.room, &room), |step, room| save(step, &id, cursor, room, true));
+        update_room(step, (id.room, &room), |step, room| save(step, &id, cursor, room, true));
     }
     Ok(CommandReply::Fetched(reply))
 }
@@ -332,80 +335,81 @@ pub(crate) fn fetch<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> R
 pub(crate) fn ack<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<CommandReply, Reject> {
     at_most(ack.settlements.len(), BATCH_MESSAGES_MAX, "settlements")?;
     if recovery::is_other_history(&step.group, ack.history) && !mutants::is(mutants::LOST_JOB_ACKNOWLEDGED) {
-        // The sequences may name other messages now. Those that do not are delivered again.
+        // After a restore, the sequences may name other messages. Jobs that survived the restore are delivered again.
         return Ok(done());
     }
     let id = ConsumerId::of(ack.consumer.as_ref())?;
     let row = id.row(step.rows)?;
     let room: RoomRow = rows::get(step.rows, &Key::Room(id.room)).expect("a consumer has its room");
-    require(!(step.knows_work_queues() && closing::is_closed(&room)), || id.not_found())?;
+    require(!(step.has_work_queues_level() && closing::is_closed(&room)), || id.not_found())?;
     at_most(ack.reasons.len(), BATCH_MESSAGES_MAX, "reasons")?;
 
     let finished = finished_below(&row);
-    let mut cursor = Cursor { fetch_id: ack.fetch_id, ..Cursor::in_shard(row, step) };
+    let mut cursor = Cursor { fetch_id: ack.fetch_id, ..Cursor::for_step(row, step) };
     if ack.long_delays {
         cursor.delay_ms_max = DELAY_MS_MAX;
     }
     cursor.renew();
-    let in_hand = cursor.unacked.in_hand();
+    let leased = cursor.unacked.leased();
     ack.settlements.iter().try_for_each(|settlement| cursor.settle(settlement))?;
     if ack.unreadable {
-        rate::refund(&mut cursor.row, in_hand.saturating_sub(cursor.unacked.in_hand()).into());
+        rate::refund(&mut cursor.row, leased.saturating_sub(cursor.unacked.leased()).into());
     }
 
     // Rows change only now that nothing can be refused any more.
     waiting::settle(step.rows, &id, &mut cursor, &ack.settlements)?;
-    ack.reasons.iter().for_each(|reason| cursor.note(reason));
+    ack.reasons.iter().for_each(|reason| cursor.record_failure(reason));
     ack.settlements.iter().for_each(|settlement| dead::settle(step.rows, &id, &mut cursor.row, settlement));
-    ack.reasons.iter().for_each(|reason| dead::note(step.rows, &id, &cursor, reason));
+    ack.reasons.iter().for_each(|reason| dead::record_late_reason(step.rows, &id, &cursor, reason));
     ack.set_aside.iter().for_each(|range| set_aside::apply(step, &id, &mut cursor, &room, range));
     set_aside::decline(&mut cursor, &ack.settlements, ack.member_since);
-    if step.knows_jobs() {
-        deleted::pass_floor(step, &id, &mut cursor, &room);
+    if step.has_jobs_level() {
+        deleted::remove_below_floor(step, &id, &mut cursor, &room);
     } else {
-        dead::forget_below(step.rows, &id, &mut cursor.row, &room);
+        dead::drop_below_floor(step.rows, &id, &mut cursor.row, &room);
     }
-    for range in ack.settlements.iter().filter(|_| ack.keeps_skipped).map(settled) {
+    for range in ack.settlements.iter().filter(|_| ack.keeps_skipped).map(settled_range) {
         let skipped = range.start.max(finished)..range.end.min(cursor.row.next_sequence);
         work_queue::note_skipped(step.rows, (id.room, &room), &mut cursor.row, skipped);
     }
-    changing(step, (id.room, &room), |step, room| save_settled(step, &id, cursor, room, finished));
+    update_room(step, (id.room, &room), |step, room| save_settled(step, &id, cursor, room, finished));
     Ok(done())
 }
 
-/// The entries that a settlement is about.
-fn settled(settlement: &Settlement) -> Range<u64> {
+/// Returns the range of sequences to which a settlement applies.
+fn settled_range(settlement: &Settlement) -> Range<u64> {
     settlement.first_sequence..settlement.first_sequence.saturating_add(settlement.count.max(1).into())
 }
 
-/// Saves a consumer that had finished the entries below `finished`, and tells retention if it has got further.
+/// Saves a consumer, and schedules a retention check if it has made progress. `finished` is the first sequence that the
+/// consumer still needed before the command.
 fn save_settled<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, cursor: Cursor, room: &mut RoomRow, finished: u64) {
     if finished_below(&save(step, id, cursor, room, false)) > finished {
-        retention::remind_of_work(step, (id.room, room));
+        retention::schedule_queue_check(step, (id.room, room));
     }
 }
 
-/// Deletes the consumers of a removed room as far as this entry may, and returns true if none is left.
-pub(crate) fn tidy<R: Rows>(rows: &mut R, room: RoomId, work: &mut Work) -> bool {
+/// Deletes the consumers of a removed room, as far as `budget` allows. Returns whether all are gone.
+pub(crate) fn delete_for_removed_room<R: Rows>(rows: &mut R, room: RoomId, budget: &mut DeletionBudget) -> bool {
     if ![ordinal::SET_ASIDE, ordinal::OVERFLOW, ordinal::LEFT_OUT]
         .into_iter()
-        .all(|kind| work.delete(rows, key::range_of_room(kind, room)))
+        .all(|kind| budget.delete(rows, key::range_of_room(kind, room)))
     {
         return false;
     }
-    for (id, row) in of_room(rows, room, work.left()) {
+    for (id, row) in of_room(rows, room, budget.left()) {
         due::remove(rows, &id, &row);
     }
-    work.delete(rows, key::range_of_room(ordinal::CONSUMER, room))
+    budget.delete(rows, key::range_of_room(ordinal::CONSUMER, room))
 }
 
-/// The first entry that a consumer still needs: dead ones may be tried again.
+/// Returns the first sequence that a consumer still needs. Dead letters count as needed, because they can be retried.
 fn finished_below(row: &ConsumerRow) -> u64 {
-    row.unacked.first().map_or(row.next_sequence, |run| run.first_sequence).min(first_outside(row))
+    row.unacked.first().map_or(row.next_sequence, |run| run.first_sequence).min(first_outside_row(row))
 }
 
-/// The first entry that a consumer keeps outside its row; `u64::MAX` if there is none.
-fn first_outside(row: &ConsumerRow) -> u64 {
+/// Returns the lowest sequence among a consumer's dead letters and overflow rows, or `u64::MAX` if it has none.
+fn first_outside_row(row: &ConsumerRow) -> u64 {
     let on_shelves = [row.dead, row.revived].into_iter().flatten().map(|shelf| shelf.first_sequence);
     on_shelves.chain(row.overflow.map(|summary| summary.first_sequence)).min().unwrap_or(u64::MAX)
 }

@@ -1,6 +1,7 @@
-//! The rows of the waiting entries for which a consumer's row has no space. They lie in pages by sequence, so that a
-//! thousand jobs of one failing key cost a few rows. Two indexes name the pages: by each ordering key that a page has,
-//! and by the time at which its first entry is due. `waiting.rs` decides which entries lie here.
+//! The *overflow*: rows for the waiting entries that do not fit into a consumer's main row. The entries are grouped
+//! into pages by sequence, so that a thousand jobs of one failing ordering key need only a few rows. Two indexes point
+//! to the pages: one by each ordering key in a page, and one by the page's earliest due time. `waiting.rs` decides
+//! which entries move here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -8,13 +9,14 @@ use std::ops::Range;
 use unibus_proto::row::{OverflowPageRow, OverflowRow, UnackedRun};
 
 use super::ConsumerId;
-use super::unacked::{Unacked, end, is_queued, sequences};
+use super::unacked::{Unacked, end, sequences, waits_for_key};
 use crate::backlog::{by_page, page_of};
 use crate::invariants::ensure;
 use crate::key::Key;
 use crate::rows::{self, Rows};
 
-/// A kind of rows. The numbers are part of their keys.
+/// One of the three tables of a consumer's overflow: the pages, and their two indexes. The numbers are part of the row
+/// keys.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Table {
     Pages = 0,
@@ -22,16 +24,17 @@ enum Table {
     ByDue = 2,
 }
 
-/// A place in a table: the indexed value, which is 0 for the pages themselves, and the number of a page.
-type Place = (u64, u64);
+/// The key of a row within an overflow table: the indexed value, and a page number. The value is 0 in the table of
+/// pages.
+type TableKey = (u64, u64);
 
 impl Table {
-    fn key(self, id: &ConsumerId, (value, page): Place) -> Key<'_> {
+    fn key(self, id: &ConsumerId, (value, page): TableKey) -> Key<'_> {
         Key::Overflow(id.room, id.user.as_str(), id.name.as_str(), self as u8, value, page)
     }
 
-    /// The first place within `range` that has a row.
-    fn first<R: Rows>(self, rows: &R, id: &ConsumerId, range: Range<Place>) -> Option<Place> {
+    /// Returns the first key within `range` that has a row in this table.
+    fn first<R: Rows>(self, rows: &R, id: &ConsumerId, range: Range<TableKey>) -> Option<TableKey> {
         let (key, _) = rows.scan(&self.key(id, range.start).encode(), &self.key(id, range.end).encode(), 1).pop()?;
         let Some(Key::Overflow(.., value, page)) = Key::parse(&key) else {
             unreachable!("{key:?} among the waiting entries")
@@ -40,30 +43,30 @@ impl Table {
     }
 }
 
-fn read<R: Rows>(rows: &R, id: &ConsumerId, page: u64) -> Unacked {
+fn read_page<R: Rows>(rows: &R, id: &ConsumerId, page: u64) -> Unacked {
     Unacked::new(rows::get::<OverflowPageRow>(rows, &Table::Pages.key(id, (0, page))).unwrap_or_default().runs)
 }
 
-/// The rows that the indexes have for a page.
+/// Returns the index rows that a page needs, each as a table and an indexed value.
 fn index_rows(page: &Unacked) -> BTreeSet<(Table, u64)> {
     let keys = page.runs().iter().filter(|run| run.key != 0).map(|run| (Table::ByKey, run.key));
     keys.chain(due_ms(page).map(|due_ms| (Table::ByDue, due_ms))).collect()
 }
 
 fn due_ms(page: &Unacked) -> Option<u64> {
-    page.runs().iter().filter(|run| !is_queued(run)).map(|run| run.due_ms.max(1)).min()
+    page.runs().iter().filter(|run| !waits_for_key(run)).map(|run| run.due_ms.max(1)).min()
 }
 
 fn key_bit(key: u64) -> u64 {
     1 << (key % u64::from(u64::BITS))
 }
 
-/// The pages of one consumer while a command reads or changes them. Searches see changes only after
-/// [`write`](Self::write), but entries that were taken are not found again.
+/// A consumer's overflow pages, cached while a command reads or changes them. Index lookups see changes only after
+/// [`write`](Self::write), but an entry that was removed is never returned again.
 pub(super) struct Overflow<'a> {
     id: &'a ConsumerId,
     summary: OverflowRow,
-    /// The pages that were read, as they are stored and as they are now.
+    /// The pages that were read, by page number. Each pair holds the stored version and the modified version.
     pages: BTreeMap<u64, (Unacked, Unacked)>,
 }
 
@@ -74,19 +77,19 @@ impl<'a> Overflow<'a> {
 
     fn page<R: Rows>(&mut self, rows: &R, number: u64) -> &mut Unacked {
         let load = || {
-            let stored = read(rows, self.id, number);
+            let stored = read_page(rows, self.id, number);
             (stored.clone(), stored)
         };
         &mut self.pages.entry(number).or_insert_with(load).1
     }
 
-    /// The run that an entry is in.
+    /// Returns the run that contains `sequence`, if that entry is in the overflow.
     pub(super) fn find<R: Rows>(&mut self, rows: &R, sequence: u64) -> Option<UnackedRun> {
         self.page(rows, page_of(sequence)).find(sequence).copied()
     }
 
     fn first_page_with<R: Rows>(&self, rows: &R, key: u64) -> Option<u64> {
-        // Usually few keys are here, and the bits spare the others a search.
+        // The overflow usually has few keys, so the bit mask saves most keys an index lookup.
         if key == 0 || self.summary.key_bits & key_bit(key) == 0 {
             return None;
         }
@@ -98,13 +101,14 @@ impl<'a> Overflow<'a> {
         self.first_page_with(rows, key).is_some()
     }
 
-    /// The runs of a key in the first page that has any.
+    /// Returns the runs with this ordering key from the first page that has any.
     pub(super) fn first_runs<R: Rows>(&mut self, rows: &R, key: u64) -> Vec<UnackedRun> {
         let Some(page) = self.first_page_with(rows, key) else { return Vec::new() };
         self.page(rows, page).runs().iter().filter(|run| run.key == key).copied().collect()
     }
 
-    /// Removes and returns the entries within `range`, a page at a time until it has `runs_max` runs.
+    /// Removes and returns the entries within `range`, page by page. Stops after the page with which it reaches
+    /// `runs_max` runs.
     pub(super) fn take<R: Rows>(&mut self, rows: &R, range: Range<u64>, runs_max: usize) -> Vec<UnackedRun> {
         let range = range.start.max(self.summary.first_sequence)..range.end.min(self.summary.end_sequence);
         let mut taken = Vec::new();
@@ -129,7 +133,7 @@ impl<'a> Overflow<'a> {
         {
             let page = self.page(rows, number);
             for run in page.runs().to_vec() {
-                if left > 0 && !is_queued(&run) && run.due_ms <= now {
+                if left > 0 && !waits_for_key(&run) && run.due_ms <= now {
                     let count = left.min(run.count.into());
                     taken.extend(page.take(run.first_sequence, run.first_sequence + count));
                     left -= count;
@@ -140,7 +144,7 @@ impl<'a> Overflow<'a> {
         taken
     }
 
-    /// Adds a run of entries that are nowhere else.
+    /// Adds a run to the overflow. Its entries must not be in any other run.
     pub(super) fn put<R: Rows>(&mut self, rows: &R, run: UnackedRun) {
         for (number, part) in by_page(sequences(&run)) {
             let count = (part.end - part.start) as u32;
@@ -154,7 +158,7 @@ impl<'a> Overflow<'a> {
         pages.retain(|_, (stored, page)| stored != page);
         let Some(&first_changed) = pages.keys().next() else { return (summary.count > 0).then_some(summary) };
         let has_other_first = summary.count == 0 || first_changed <= page_of(summary.first_sequence);
-        // Searches begin as late as they can, because they walk over deleted rows.
+        // Start the scan as late as possible, because a scan also walks over deleted rows.
         let mut earliest_ms = if summary.due_ms == 0 { u64::MAX } else { summary.due_ms };
         for (number, (stored, page)) in pages {
             let before = index_rows(&stored);
@@ -180,7 +184,7 @@ impl<'a> Overflow<'a> {
 
         if has_other_first {
             let (_, first) = Table::Pages.first(rows, id, (0, first_changed)..(0, u64::MAX))?;
-            summary.first_sequence = read(rows, id, first).runs()[0].first_sequence;
+            summary.first_sequence = read_page(rows, id, first).runs()[0].first_sequence;
         }
         summary.due_ms = Table::ByDue.first(rows, id, (earliest_ms, 0)..(u64::MAX, 1)).map_or(0, |(due_ms, _)| due_ms);
         Some(summary)
@@ -197,7 +201,7 @@ pub(super) fn check<R: Rows>(
     let mut row_count = 0;
     let mut from = 0;
     while let Some((_, number)) = Table::Pages.first(rows, id, (0, from)..(0, u64::MAX)) {
-        let page = read(rows, id, number);
+        let page = read_page(rows, id, number);
         let index = index_rows(&page);
         let is_indexed = index.iter().all(|(table, value)| rows::exists(rows, &table.key(id, (*value, number))));
         ensure(is_indexed, || format!("page {number} of its waiting entries is missing from an index"))?;

@@ -1,11 +1,12 @@
-//! The rate of a consumer. Each delivery moves the time of the next one on by an interval. That time may lag behind
-//! log time by a little, the *slack*, so that fast rates allow batches. The interval is longer by as much as makes up
-//! for it, so no period has more deliveries than the rate allows.
+//! A consumer's rate limit. Each delivery advances the time of the next allowed delivery by one interval. That time may
+//! lag slightly behind log time, by the *slack*, so that high rates can deliver batches. The interval is lengthened to
+//! compensate for the slack, so no period has more deliveries than the rate allows.
 
 use unibus_proto::row::ConsumerRow;
 use unibus_proto::v1::Rate;
 
-/// The slack: enough for a few commits, and a twentieth of the shortest period.
+/// How far the time of the next allowed delivery may lag behind log time, in microseconds. It covers a few commits, and
+/// is a twentieth of the shortest period.
 const SLACK_US: u64 = 50_000;
 
 fn interval_us(rate: Rate) -> u64 {
@@ -16,19 +17,19 @@ fn due_us(row: &ConsumerRow, now_ms: u64) -> u64 {
     row.rate_due_us.max(now_ms.saturating_mul(1_000).saturating_sub(SLACK_US))
 }
 
-/// The rate after a change, in which a count of 0 removes the limit.
-pub(super) fn changed(known: Option<Rate>, change: Option<Rate>) -> Option<Rate> {
+/// Returns the rate that results from applying `change` to `known`. A change with a count of 0 removes the limit.
+pub(super) fn after_change(known: Option<Rate>, change: Option<Rate>) -> Option<Rate> {
     change.or(known).filter(|rate| rate.count > 0)
 }
 
-/// Changes the rate. A higher one does not wait for the end of the lower one's interval.
+/// Changes a consumer's rate. A higher rate takes effect at once, without waiting for the old rate's interval to end.
 pub(super) fn change(row: &mut ConsumerRow, change: Option<Rate>, now_ms: u64) {
-    row.rate = changed(row.rate, change);
+    row.rate = after_change(row.rate, change);
     let latest_us = row.rate.map_or(0, |rate| now_ms.saturating_mul(1_000).saturating_add(interval_us(rate)));
     row.rate_due_us = row.rate_due_us.min(latest_us);
 }
 
-/// The log time from which on the rate allows a delivery.
+/// Returns the earliest log time at which the rate limit allows the next delivery.
 pub(super) fn ready_ms(row: &ConsumerRow) -> u64 {
     row.rate_due_us.div_ceil(1_000)
 }
@@ -39,14 +40,14 @@ pub(super) fn allowance(row: &ConsumerRow, now_ms: u64) -> u64 {
     now_ms.saturating_mul(1_000).checked_sub(due_us(row, now_ms)).map_or(0, |lag_us| lag_us / interval_us(rate) + 1)
 }
 
-/// Counts deliveries.
+/// Charges `deliveries` against the rate limit, which delays the next allowed delivery.
 pub(super) fn charge(row: &mut ConsumerRow, deliveries: u64, now_ms: u64) {
     if let Some(rate) = row.rate.filter(|_| deliveries > 0) {
         row.rate_due_us = due_us(row, now_ms).saturating_add(deliveries * interval_us(rate));
     }
 }
 
-/// Takes back deliveries that no handler has seen, or else unreadable jobs could use up the whole rate.
+/// Refunds deliveries that reached no handler. Otherwise jobs that workers cannot decrypt could use up the whole rate.
 pub(super) fn refund(row: &mut ConsumerRow, deliveries: u64) {
     row.rate_due_us = row.rate_due_us.saturating_sub(deliveries * row.rate.map_or(0, interval_us));
 }

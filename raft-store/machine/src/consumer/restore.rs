@@ -1,5 +1,6 @@
-//! Consumers that come from a backup into the copy of their room. Each is *held* before the messages are copied, so that
-//! no worker gets a finished job, and then moves forward to its position, a page of unfinished jobs at a time.
+//! Restores consumers from a backup into a copy of their room. Each consumer is *held* (paused until its restore ends)
+//! before the messages are copied, so that no worker gets a finished job. It then advances to its saved position, one
+//! page of unfinished jobs at a time.
 
 use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
@@ -10,10 +11,10 @@ use unibus_proto::v1::restore_consumer_request::Step as RestoreStep;
 use unibus_proto::v1::{Reject, SavedConsumer, SavedJob, Sharing};
 
 use super::cursor::{Cursor, REASON_CHARS_MAX};
-use super::dead::{self, Shelf};
-use super::settings::{checked, checked_rate, checked_sharing};
+use super::dead::{self, DeadLetterShelf};
+use super::settings::{validate_rate, validate_settings, validate_sharing};
 use super::unacked::sequences;
-use super::{ConsumerId, changing, create, delete, of_room, overflow, rate, save};
+use super::{ConsumerId, delete, new_row, of_room, overflow, rate, save, update_room};
 use crate::apply::Machine;
 use crate::fields::{at_most, invalid, parse, require, room_not_found};
 use crate::key::Key;
@@ -22,7 +23,7 @@ use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
 pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, restore: ConsumerRestore) -> Result<CommandReply, Reject> {
-    require(step.knows_jobs(), || {
+    require(step.has_jobs_level(), || {
         invalid(format!("restore a consumer: this shard is below feature level {JOBS_LEVEL}"))
     })?;
     let kind = restore.step();
@@ -37,38 +38,39 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, restore: ConsumerRestore) -
 
     let cursor = match (kind, rows::get::<ConsumerRow>(step.rows, &id.key())) {
         (RestoreStep::Unspecified, _) => return Err(invalid("restore a consumer: the step is not set")),
-        (RestoreStep::Hold | RestoreStep::Replace, None) => hold(step, &id, &room, saved, None)?,
-        (RestoreStep::Replace, Some(row)) if !row.is_restored => hold(step, &id, &room, saved, Some(row))?,
+        (RestoreStep::Hold | RestoreStep::Replace, None) => create_held(step, &id, &room, saved, None)?,
+        (RestoreStep::Replace, Some(row)) if !row.is_restored => create_held(step, &id, &room, saved, Some(row))?,
         (RestoreStep::Advance | RestoreStep::Finish, None) => return Err(id.not_found()),
         (RestoreStep::Advance | RestoreStep::Finish, Some(mut row)) if row.is_held => {
             if kind == RestoreStep::Finish {
                 row.is_held = false;
                 row.paused = saved.paused;
             }
-            advance(Cursor::in_shard(row, step), &room, saved)?
+            advance(Cursor::for_step(row, step), &room, saved)?
         }
         (_, Some(_)) => return Ok(done()),
     };
-    changing(step, (room_id, &room), |step, room| {
+    update_room(step, (room_id, &room), |step, room| {
         save(step, &id, cursor, room, false);
-        retention::remind_of_work(step, (room_id, room));
+        retention::schedule_queue_check(step, (room_id, room));
     });
     Ok(done())
 }
 
-/// Creates a held consumer, in place of `replaced` if that is given.
-fn hold<R: Rows>(
+/// Creates a consumer from its backup, paused until its position is restored. If `replaced` is given, that existing
+/// consumer is deleted first.
+fn create_held<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
     room: &RoomRow,
     saved: SavedConsumer,
     replaced: Option<ConsumerRow>,
 ) -> Result<Cursor, Reject> {
-    let settings = checked(saved.settings.unwrap_or_default())?;
+    let settings = validate_settings(saved.settings.unwrap_or_default())?;
     at_most(saved.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
     let sharing = Sharing { users: saved.shared_with };
-    checked_sharing(&sharing)?;
-    checked_rate(saved.rate)?;
+    validate_sharing(&sharing)?;
+    validate_rate(saved.rate)?;
 
     let new = match replaced {
         Some(old) => {
@@ -76,7 +78,7 @@ fn hold<R: Rows>(
             delete(step, id, old);
             new
         }
-        None => create(step, id, room)?,
+        None => new_row(step, id, room)?,
     };
     let mut row = ConsumerRow {
         settings: Some(settings),
@@ -89,10 +91,11 @@ fn hold<R: Rows>(
         ..new
     };
     rate::change(&mut row, saved.rate, step.now());
-    Ok(Cursor::in_shard(row, step))
+    Ok(Cursor::for_step(row, step))
 }
 
-/// Adds the jobs that the consumer has not passed yet, and moves it forward.
+/// Restores one page of unfinished jobs from `saved`, and advances the consumer to the saved position. Ignores jobs
+/// that the consumer has already passed.
 fn advance(mut cursor: Cursor, room: &RoomRow, saved: SavedConsumer) -> Result<Cursor, Reject> {
     let SavedConsumer { name, next_sequence, mut jobs, .. } = saved;
     at_most(jobs.len(), BATCH_MESSAGES_MAX, "jobs")?;
@@ -132,7 +135,7 @@ fn advance(mut cursor: Cursor, room: &RoomRow, saved: SavedConsumer) -> Result<C
     Ok(cursor)
 }
 
-/// The unfinished jobs and dead letters of a consumer, ascending.
+/// Lists a consumer's unfinished jobs and dead letters for a backup, in ascending order of sequence.
 fn jobs_of<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> Result<Vec<SavedJob>, String> {
     let (overflow, _) = overflow::check(rows, id, row.overflow)?;
     let has_space = dead::count(row.dead) as usize + row.failures.len() <= DEAD_LETTERS_MAX as usize;
@@ -154,7 +157,7 @@ fn jobs_of<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> Result<Vec<
             });
         }
     }
-    for (shelf, dead) in [(Shelf::Dead, true), (Shelf::Revived, false)] {
+    for (shelf, dead) in [(DeadLetterShelf::Dead, true), (DeadLetterShelf::Revived, false)] {
         jobs.extend(shelf.read(rows, id, 0..u64::MAX, usize::MAX).into_iter().map(|(sequence, letter)| SavedJob {
             sequence,
             deliveries: letter.deliveries,
@@ -169,7 +172,8 @@ fn jobs_of<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> Result<Vec<
 }
 
 impl<R: Rows> Machine<R> {
-    /// All consumers of a room with all their jobs, from the rows of a backup (shard). Fails if those are inconsistent.
+    /// Exports all consumers of a room with their unfinished jobs, from the rows of a backup. Fails if the rows are
+    /// inconsistent. Shards only.
     pub fn saved_consumers(&self, room: RoomId) -> Result<Vec<SavedConsumer>, String> {
         let describe = |(id, row): (ConsumerId, ConsumerRow)| -> Result<SavedConsumer, String> {
             Ok(SavedConsumer {
@@ -187,7 +191,7 @@ impl<R: Rows> Machine<R> {
         of_room(&self.rows, room, usize::MAX).into_iter().map(describe).collect()
     }
 
-    /// Returns whether a consumer waits for its position from a backup (shard).
+    /// Returns whether a consumer is paused until its position has been restored from a backup. Shards only.
     pub fn is_consumer_held(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> bool {
         rows::get::<ConsumerRow>(&self.rows, &Key::Consumer(room, user.as_str(), name.as_str()))
             .is_some_and(|row| row.is_held)

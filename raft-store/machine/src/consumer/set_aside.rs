@@ -1,9 +1,9 @@
-//! Jobs from outside the membership. When a worker lacks the key of a job that was published while none of the
-//! consumer's users was a member, the consumer passes that whole time at once. It does so like a user who may not purge,
-//! so a work queue keeps the jobs for somebody who can read them.
+//! Handles jobs that a worker cannot decrypt because they were published outside its user's membership. If none of the
+//! consumer's users was a member at that time, the consumer skips the whole period at once: it *sets the jobs aside*.
+//! This counts as a skip by a user who may not purge, so a work queue keeps the jobs for somebody who can read them.
 //!
-//! If another user of a shared consumer was a member then, the job is only *declined*: it is deferred, but not for the
-//! workers of a user who has been a member for long enough.
+//! If another user of a shared consumer was a member at that time, the job is only *declined*. It is delayed, but a
+//! worker whose user has been a member for long enough gets it at once.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -14,17 +14,18 @@ use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{Reject, RoomPolicy, RosterEvent, RosterOp, SequenceRange, Settlement};
 
 use super::cursor::Cursor;
-use super::{ConsumerId, settled, waiting, work_queue};
+use super::{ConsumerId, settled_range, waiting, work_queue};
 use crate::apply::Machine;
 use crate::backlog;
 use crate::key::Key;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Ranges of each kind that a consumer remembers. An older one is not explained any more, or waits for its delay.
+/// Maximum number of set-aside ranges, and of declined ranges, that a consumer remembers. When the oldest range is
+/// dropped, its jobs are no longer reported as set aside, or have to wait for their full delay.
 const RANGES_MAX: usize = 32;
 
-/// Passes the unfinished entries of a range. Dead letters stay.
+/// Sets aside the unfinished entries in `range`, so that the consumer skips them. Dead letters are kept.
 pub(super) fn apply<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
@@ -45,16 +46,17 @@ pub(super) fn apply<R: Rows>(
     insert(&mut cursor.row.set_aside, start..end);
 }
 
-/// Notes those of the deferred entries that precede the worker's membership.
+/// Records as declined the settled entries that precede `member_since`, the sequence at which the worker's user joined
+/// the room.
 pub(super) fn decline(cursor: &mut Cursor, settlements: &[Settlement], member_since: u64) {
-    for range in settlements.iter().map(settled).filter(|range| range.start < member_since) {
+    for range in settlements.iter().map(settled_range).filter(|range| range.start < member_since) {
         insert(&mut cursor.row.declined, range.start..range.end.min(member_since));
     }
     let acked_to = cursor.acked_to();
     cursor.row.declined.retain(|range| range.end > acked_to);
 }
 
-/// Ends the delay of the declined entries from a sequence on.
+/// Makes the declined entries at or after `from` due at once, for a worker that can decrypt them.
 pub(super) fn take_declined<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -65,7 +67,7 @@ pub(super) fn take_declined<R: Rows>(
     for range in cursor.row.declined.clone().into_iter().filter(|range| range.end > from) {
         let first_sequence = range.start.max(from);
         let count = u32::try_from(range.end - first_sequence).unwrap_or(u32::MAX);
-        cursor.hasten(first_sequence, range.end);
+        cursor.make_due(first_sequence, range.end);
         due.push(Settlement { first_sequence, count, outcome: Outcome::Due.into(), ..Settlement::default() });
     }
     truncate(&mut cursor.row.declined, from);
@@ -82,7 +84,7 @@ fn insert(ranges: &mut Vec<SequenceRange>, Range { start, end }: Range<u64>) {
     ranges.drain(..ranges.len().saturating_sub(RANGES_MAX));
 }
 
-/// Forgets the entries from `end` on.
+/// Removes all sequences at or after `end` from `ranges`.
 pub(super) fn truncate(ranges: &mut Vec<SequenceRange>, end: u64) {
     ranges.retain(|range| range.start < end);
     ranges.iter_mut().for_each(|range| range.end = range.end.min(end));
@@ -93,8 +95,9 @@ pub(super) fn count<R: Rows>(rows: &R, room: (RoomId, &RoomRow), row: &ConsumerR
     row.set_aside.iter().map(|range| backlog::jobs_in(rows, room, range.start..range.end)).sum()
 }
 
-/// The times for which none of the users has a right to the keys, ascending.
-fn times_outside<R: Rows>(
+/// Returns the ranges of sequences during which none of `users` was entitled to the room's encryption keys, in
+/// ascending order. Returns `None` if the roster cannot be read.
+fn unreadable_ranges<R: Rows>(
     rows: &R,
     (id, room): (RoomId, &RoomRow),
     users: &BTreeSet<String>,
@@ -135,7 +138,9 @@ fn times_outside<R: Rows>(
 }
 
 impl<R: Rows> Machine<R> {
-    /// The times to set aside because `worker` lacks the keys of these entries (shard).
+    /// Returns the ranges of sequences to set aside because `worker` cannot decrypt the entries in `unreadable`. These
+    /// are the periods around those entries in which none of the consumer's users was a member. Returns `None` if
+    /// `worker` is not a member, or joined before all the entries. Shards only.
     pub fn times_to_set_aside(
         &self,
         room: RoomId,
@@ -149,9 +154,9 @@ impl<R: Rows> Machine<R> {
         }
         let mut users = BTreeSet::from([user.to_string(), worker.to_string()]);
         users.extend(self.consumer_shared_with(room, user, name)?);
-        let mut times = times_outside(&self.rows, (room, &self.room(room)?), &users)?;
+        let mut times = unreadable_ranges(&self.rows, (room, &self.room(room)?), &users)?;
         times.retain(|time| {
-            unreadable.iter().map(settled).any(|range| range.start < time.end && time.start < range.end)
+            unreadable.iter().map(settled_range).any(|range| range.start < time.end && time.start < range.end)
         });
         Some(times)
     }

@@ -8,8 +8,9 @@ use unibus_proto::v1::{ConsumerSettings, Rate, Reject, Sharing};
 
 use crate::fields::{at_most, invalid, parse, require};
 
-/// The refusal for another key: messages that are with workers have their place by the first one.
-pub(super) fn other_key(name: &ConsumerName, known: &str, wanted: &str) -> Reject {
+/// Builds the rejection for an attempt to change a consumer's ordering key header. The header cannot change, because
+/// pending messages are already ordered by it.
+pub(super) fn key_header_mismatch(name: &ConsumerName, known: &str, wanted: &str) -> Reject {
     if known.is_empty() {
         return invalid(format!(
             "cannot update consumer {name}: the request names the key header {wanted:?}, but the consumer was created without a \
@@ -22,8 +23,8 @@ pub(super) fn other_key(name: &ConsumerName, known: &str, wanted: &str) -> Rejec
     ))
 }
 
-/// Takes each setting from `named`, or from `known` if it is not set there.
-pub(super) fn with_unset(named: ConsumerSettings, known: ConsumerSettings) -> ConsumerSettings {
+/// Merges two sets of settings. Each value comes from `named`, or from `known` if it is 0 in `named`.
+pub(super) fn merge_settings(named: ConsumerSettings, known: ConsumerSettings) -> ConsumerSettings {
     let either = |named: u64, known: u64| if named == 0 { known } else { named };
     ConsumerSettings {
         ack_wait_ms: either(named.ack_wait_ms, known.ack_wait_ms),
@@ -34,7 +35,7 @@ pub(super) fn with_unset(named: ConsumerSettings, known: ConsumerSettings) -> Co
 }
 
 /// Fills in defaults and checks the limits.
-pub(super) fn checked(settings: ConsumerSettings) -> Result<ConsumerSettings, Reject> {
+pub(super) fn validate_settings(settings: ConsumerSettings) -> Result<ConsumerSettings, Reject> {
     let within = |what: &str, found: u64, default: u64, (least, most): (u64, u64)| {
         let value = if found == 0 { default } else { found };
         let why = || invalid(format!("{what}: found {value}, expected {least} to {most}"));
@@ -49,11 +50,11 @@ pub(super) fn checked(settings: ConsumerSettings) -> Result<ConsumerSettings, Re
     })
 }
 
-pub(super) fn checked_sharing(sharing: &Sharing) -> Result<(), Reject> {
+pub(super) fn validate_sharing(sharing: &Sharing) -> Result<(), Reject> {
     at_most(sharing.users.len(), SHARED_WITH_MAX, "users who share a consumer")?;
     sharing.users.iter().try_for_each(|user| parse::<Handle>(user).map(drop))
 }
 
-pub(super) fn checked_rate(rate: Option<Rate>) -> Result<(), Reject> {
+pub(super) fn validate_rate(rate: Option<Rate>) -> Result<(), Reject> {
     rate.unwrap_or_default().check().map_err(invalid)
 }

@@ -5,8 +5,8 @@ use unibus_proto::log::ConsumerHandOver;
 use unibus_proto::row::ConsumerRow;
 use unibus_proto::v1::Reject;
 
-use super::check::OUTSIDE_ROW;
-use super::{ConsumerId, changing, create, due, filter};
+use super::check::EXTRA_ROW_KINDS;
+use super::{ConsumerId, due, filter, new_row, update_room};
 use crate::fields::{parse, reject, require};
 use crate::key::range_of;
 use crate::room::{access, closing, retention};
@@ -16,7 +16,7 @@ use crate::step::{CommandReply, Step, done};
 pub(crate) fn hand_over<R: Rows>(step: &mut Step<'_, R>, command: &ConsumerHandOver) -> Result<CommandReply, Reject> {
     let old = ConsumerId::of(command.consumer.as_ref())?;
     let new = ConsumerId { room: old.room, user: parse(&command.successor)?, name: old.name.clone() };
-    let room = closing::managed(step.rows, old.room, &command.actor)?;
+    let room = closing::require_manageable(step.rows, old.room, &command.actor)?;
     let Some(row) = rows::get::<ConsumerRow>(step.rows, &old.key()).filter(|_| old.user != new.user) else {
         return Ok(done());
     };
@@ -37,25 +37,25 @@ pub(crate) fn hand_over<R: Rows>(step: &mut Step<'_, R>, command: &ConsumerHandO
         );
         reject(ErrorCode::AlreadyExists, message)
     })?;
-    let is_indexed = create(step, &new, &room)?.is_indexed;
+    let is_indexed = new_row(step, &new, &room)?.is_indexed;
 
     due::remove(step.rows, &old, &row);
     rows::delete(step.rows, &old.key());
-    filter::leave_out(step, &old, &room);
-    for kind in OUTSIDE_ROW {
+    filter::exclude_room(step, &old, &room);
+    for kind in EXTRA_ROW_KINDS {
         move_rows(step.rows, &prefix(kind, &old), &prefix(kind, &new));
     }
     let mut row = ConsumerRow { is_indexed, due_ms: 0, orphaned_ms: 0, ..row };
     row.shared_with.retain(|user| user != successor.as_str());
-    changing(step, (new.room, &room), |step, room| {
+    update_room(step, (new.room, &room), |step, room| {
         due::update(step, &new, &mut row, room, false);
         rows::put(step.rows, &new.key(), &row);
-        retention::remind_of_work(step, (new.room, room));
+        retention::schedule_queue_check(step, (new.room, room));
     });
     Ok(done())
 }
 
-/// The beginning of the keys of one kind that belong to a consumer.
+/// Returns the common prefix of the keys of a consumer's rows of one kind.
 fn prefix(kind: u8, id: &ConsumerId) -> Vec<u8> {
     [&[kind][..], &id.key().encode()[1..], &[0]].concat()
 }

@@ -1,24 +1,25 @@
-//! Entries that a consumer has handed out and that nobody has acknowledged, as ascending runs of entries in
-//! the same state. Acknowledgements mostly come in order, so there are few runs.
+//! The entries that a consumer has reached but that are not yet acknowledged. They are stored as *runs* of consecutive
+//! entries in the same state. Acknowledgements mostly arrive in order, so there are few runs.
 
 use std::ops::Range;
 
 use unibus_proto::row::UnackedRun;
 
-/// The runs, ascending and without overlap.
+/// A consumer's unacknowledged entries, as ascending runs that do not overlap.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Unacked(Vec<UnackedRun>);
 
-/// The due time of entries that were never handed out, and wait only for their key. It is the same for all of them, so
-/// that adjacent ones form one run.
-pub(crate) const QUEUED_DUE_MS: u64 = 1;
+/// The nominal due time of entries that wait only for an earlier entry with the same ordering key. All such entries
+/// share this value, so that adjacent ones merge into one run.
+pub(crate) const KEY_WAIT_DUE_MS: u64 = 1;
 
-/// True if a run waits only for its key. No settlement may split it, or the row could grow to a run for each entry.
-pub(crate) fn is_queued(run: &UnackedRun) -> bool {
-    run.waits && run.due_ms == QUEUED_DUE_MS
+/// Returns whether a run waits only for an earlier entry with the same ordering key. No settlement may split such a
+/// run, or the row could grow to one run per entry.
+pub(crate) fn waits_for_key(run: &UnackedRun) -> bool {
+    run.waits && run.due_ms == KEY_WAIT_DUE_MS
 }
 
-/// One past a run's last entry.
+/// Returns the sequence after the run's last entry.
 pub(crate) fn end(run: &UnackedRun) -> u64 {
     run.first_sequence + u64::from(run.count)
 }
@@ -27,13 +28,14 @@ pub(crate) fn sequences(run: &UnackedRun) -> Range<u64> {
     run.first_sequence..end(run)
 }
 
-/// The number of runs into which settlements can split a run.
-pub(crate) fn places(run: &UnackedRun) -> u32 {
-    if is_queued(run) { 1 } else { run.count }
+/// Returns the number of slots that a run occupies in the consumer's row, which is the number of runs into which
+/// settlements could split it.
+pub(crate) fn slots(run: &UnackedRun) -> u32 {
+    if waits_for_key(run) { 1 } else { run.count }
 }
 
 /// The part of a run that lies within `from..to`.
-fn part(run: &UnackedRun, from: u64, to: u64) -> Option<UnackedRun> {
+fn clip(run: &UnackedRun, from: u64, to: u64) -> Option<UnackedRun> {
     let (from, to) = (from.max(run.first_sequence), to.min(end(run)));
     (from < to).then(|| UnackedRun { first_sequence: from, count: (to - from) as u32, ..*run })
 }
@@ -51,29 +53,30 @@ impl Unacked {
         &self.0
     }
 
-    /// The run that an entry is in.
+    /// Returns the run that contains `sequence`.
     pub fn find(&self, sequence: u64) -> Option<&UnackedRun> {
         let at = self.0.partition_point(|run| end(run) <= sequence);
         self.0.get(at).filter(|run| run.first_sequence <= sequence)
     }
 
-    /// The number of entries that are dead, or that are not.
+    /// Counts the dead entries if `dead` is true, and all other entries if it is false.
     pub fn count(&self, dead: bool) -> u32 {
         self.0.iter().filter(|run| run.dead == dead).map(|run| run.count).sum()
     }
 
-    /// The number of entries that wait for another delivery and are held by nobody.
+    /// Counts the entries that wait for a delivery and are not leased to any worker.
     pub fn waiting(&self) -> u32 {
         self.0.iter().filter(|run| run.waits).map(|run| run.count).sum()
     }
 
-    /// Like [`waiting`](Self::waiting), but a run that waits only for its key counts as one.
-    pub fn waiting_places(&self) -> u32 {
-        self.0.iter().filter(|run| run.waits).map(places).sum()
+    /// Counts the slots that waiting entries occupy in the consumer's row: one per entry, but only one for a whole run
+    /// that waits only for its ordering key.
+    pub fn waiting_slots(&self) -> u32 {
+        self.0.iter().filter(|run| run.waits).map(slots).sum()
     }
 
-    /// The number of entries that a worker holds, or held until its time ran out.
-    pub fn in_hand(&self) -> u32 {
+    /// Counts the entries that are leased to a worker, including those whose lease has expired.
+    pub fn leased(&self) -> u32 {
         self.count(false) - self.waiting()
     }
 
@@ -82,15 +85,16 @@ impl Unacked {
         let first = self.0.partition_point(|run| end(run) <= from);
         let last = self.0.partition_point(|run| run.first_sequence < to).max(first);
         let cut = self.0[first..last].to_vec();
-        let before = cut.first().and_then(|run| part(run, 0, from));
-        let after = cut.last().and_then(|run| part(run, to, u64::MAX));
+        let before = cut.first().and_then(|run| clip(run, 0, from));
+        let after = cut.last().and_then(|run| clip(run, to, u64::MAX));
         self.0.splice(first..last, before.into_iter().chain(after));
-        cut.iter().filter_map(|run| part(run, from, to)).collect()
+        cut.iter().filter_map(|run| clip(run, from, to)).collect()
     }
 
-    /// Removes acknowledged entries, unless they lie in the middle of a run that waits only for its key.
+    /// Removes the acknowledged entries in `from..to`. Does nothing if that would split a run that waits only for its
+    /// ordering key.
     pub fn acknowledge(&mut self, from: u64, to: u64) {
-        if !self.find(from).is_some_and(|run| is_queued(run) && run.first_sequence < from && to < end(run)) {
+        if !self.find(from).is_some_and(|run| waits_for_key(run) && run.first_sequence < from && to < end(run)) {
             self.take(from, to);
         }
     }
@@ -102,23 +106,23 @@ impl Unacked {
         taken
     }
 
-    /// The runs that `other` lacks, or has in another state.
+    /// Iterates over the runs that are missing from `other`, or that differ there.
     pub fn not_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a UnackedRun> {
         self.0.iter().filter(|run| other.find(run.first_sequence) != Some(run))
     }
 
-    /// Adds a run of entries that are in no other run.
+    /// Inserts a run, and merges it with equal neighbours. Its entries must not be in any other run.
     pub fn put(&mut self, run: UnackedRun) {
         let at = self.0.partition_point(|other| other.first_sequence < run.first_sequence);
         self.0.insert(at, run);
-        self.join(at);
+        self.merge_with_next(at);
         if at > 0 {
-            self.join(at - 1);
+            self.merge_with_next(at - 1);
         }
     }
 
-    /// Joins a run with the next if they are adjacent and equal otherwise.
-    fn join(&mut self, at: usize) {
+    /// Merges the run at index `at` with the next run, if the two are adjacent and in the same state.
+    fn merge_with_next(&mut self, at: usize) {
         let [run, next, ..] = &mut self.0[at..] else { return };
         let same = UnackedRun { first_sequence: run.first_sequence, count: run.count, ..*next };
         if *run == same && end(run) == next.first_sequence {

@@ -8,20 +8,20 @@ use unibus_proto::v1::explain_delivery_response::State;
 use unibus_proto::v1::{Consumer, DeadMessage, ExplainDeliveryResponse};
 
 use super::cursor::Cursor;
-use super::dead::{self, Shelf};
+use super::dead::{self, DeadLetterShelf};
 use super::overflow::Overflow;
-use super::unacked::{end, is_queued};
+use super::unacked::{end, waits_for_key};
 use super::{ConsumerId, in_range, set_aside};
 use crate::apply::Machine;
 use crate::backlog;
 use crate::key::{self, Key, ordinal};
 use crate::rows::{self, Rows};
 
-/// Dead entries that a description lists.
+/// Maximum number of dead letters whose sequences a consumer's description lists.
 const DEAD_SHOWN_MAX: usize = 100;
 
-/// A consumer as its user sees it. Dead letters that retention has deleted count as missed, although the consumer
-/// may not have settled them yet.
+/// Builds the description of a consumer for the API. Dead letters that retention has deleted are reported as missed,
+/// even if the consumer has not removed them yet.
 pub(super) fn describe<R: Rows>(rows: &R, id: &ConsumerId, cursor: Cursor) -> Consumer {
     let row = ConsumerRow { unacked: cursor.unacked.runs().to_vec(), ..cursor.row.clone() };
     let has_dead = row.dead.is_some() || row.unacked.iter().any(|run| run.dead);
@@ -33,16 +33,16 @@ pub(super) fn describe<R: Rows>(rows: &R, id: &ConsumerId, cursor: Cursor) -> Co
 
     let waiting = cursor.waiting() + dead::count(row.revived);
     // Entries that wait only for their key have a nominal due time, which counts only if no retry is planned.
-    let in_row = row.unacked.iter().filter(|run| run.waits).map(|run| (is_queued(run), run.due_ms));
+    let in_row = row.unacked.iter().filter(|run| run.waits).map(|run| (waits_for_key(run), run.due_ms));
     let next_retry = in_row.chain(row.overflow.map(|summary| (summary.due_ms == 0, summary.due_ms))).min();
     Consumer {
         name: id.name.to_string(),
         next_sequence: cursor.row.next_sequence,
         acked_to: cursor.acked_to(),
-        unacked: cursor.unacked.in_hand() + waiting,
+        unacked: cursor.unacked.leased() + waiting,
         dead: cursor.unacked.count(true) + dead::count(cursor.row.dead) - deleted.len() as u32,
         dead_sequences: shown.iter().map(|dead| dead.sequence).collect(),
-        dead_max: if cursor.has_shelves { DEAD_LETTERS_MAX } else { DEAD_MAX },
+        dead_max: if cursor.has_dead_letter_rows { DEAD_LETTERS_MAX } else { DEAD_MAX },
         missed: cursor.row.missed + missed as u64,
         created_ms: cursor.row.created_ms,
         settings: Some(cursor.settings),
@@ -59,20 +59,22 @@ pub(super) fn describe<R: Rows>(rows: &R, id: &ConsumerId, cursor: Cursor) -> Co
     }
 }
 
-/// Returns whether a consumer has jobs to hand out. Other entries, such as roster events, wake no worker of a filter.
+/// Returns whether a consumer has jobs that are due, ignoring its pause and rate limit. Entries that are not jobs, such
+/// as roster events, do not count, because they do not wake the workers of a filter.
 fn has_due_jobs<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor, room: &RoomRow) -> bool {
     let has_new = backlog::jobs_from(rows, (id.room, room), cursor.row.next_sequence) > 0;
-    cursor.work_ms(has_new) <= cursor.now
+    cursor.next_due_ms(has_new) <= cursor.now
 }
 
-/// The number of messages that a consumer has yet to reach and will deliver.
+/// Returns a consumer's backlog: the number of jobs at or after its position, without dead letters.
 fn undelivered<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> u64 {
     let room: RoomRow = rows::get(rows, &Key::Room(id.room)).unwrap_or_default();
     let from = row.next_sequence.max(room.floor);
-    // After a reset, dead letters lie ahead. Below feature level 13 they include expired ones; one page is checked for those.
-    let ahead = Shelf::Dead.find(rows, (id, row.dead), from..u64::MAX, DEAD_MAX as usize);
+    // After a reset, dead letters lie ahead. Below feature level 13 they include expired ones; one page is checked for
+    // those.
+    let ahead = DeadLetterShelf::Dead.find(rows, (id, row.dead), from..u64::MAX, DEAD_MAX as usize);
     let expired = ahead.iter().filter(|(sequence, _)| backlog::is_marked(rows, id.room, *sequence)).count();
-    let behind = || Shelf::Dead.find(rows, (id, row.dead), 0..from, usize::MAX).len();
+    let behind = || DeadLetterShelf::Dead.find(rows, (id, row.dead), 0..from, usize::MAX).len();
     let all = if ahead.len() < DEAD_MAX as usize { ahead.len() } else { dead::count(row.dead) as usize - behind() };
     let dead = all - expired;
     backlog::jobs_from(rows, (id.room, &room), from).saturating_sub(dead as u64)
@@ -85,8 +87,8 @@ impl<R: Rows> Machine<R> {
         Some((id, row))
     }
 
-    /// The consumers in a range of keys, each with its user and its backlog.
-    fn described(&self, range: (Vec<u8>, Vec<u8>), limit: usize) -> Vec<(ConsumerId, Consumer)> {
+    /// Describes the first `limit` consumers in a range of row keys, including the user and the backlog of each.
+    fn describe_range(&self, range: (Vec<u8>, Vec<u8>), limit: usize) -> Vec<(ConsumerId, Consumer)> {
         let group = self.group_row();
         let describe = |(id, row): (ConsumerId, _)| {
             let undelivered = undelivered(&self.rows, &id, &row);
@@ -100,45 +102,46 @@ impl<R: Rows> Machine<R> {
         in_range(&self.rows, range, limit).into_iter().map(describe).collect()
     }
 
-    /// A user's consumers of a room, by name (shard).
+    /// Lists a user's consumers in a room, sorted by name. Shards only.
     pub fn consumers(&self, room: RoomId, user: &Handle) -> Vec<Consumer> {
-        let found = self.described(key::range_of_consumers(room, user.as_str()), usize::MAX);
+        let found = self.describe_range(key::range_of_consumers(room, user.as_str()), usize::MAX);
         found.into_iter().map(|(_, consumer)| Consumer { user: String::new(), ..consumer }).collect()
     }
 
-    /// The consumers of all users in a room, by user and name (shard).
+    /// Lists all users' consumers in a room, sorted by user and name. Shards only.
     pub fn consumers_of_all(&self, room: RoomId) -> Vec<Consumer> {
-        let found = self.described(key::range_of_room(ordinal::CONSUMER, room), usize::MAX);
+        let found = self.describe_range(key::range_of_room(ordinal::CONSUMER, room), usize::MAX);
         found.into_iter().map(|(_, consumer)| consumer).collect()
     }
 
-    /// Consumers of all rooms and users in ascending order of their keys, after the given key, and the key to
-    /// continue after if there are more (shard).
+    /// Lists up to `limit` consumers of all rooms and users, starting after the row key `after`. If more may follow,
+    /// also returns the key to pass as `after` for the next page. Shards only.
     pub fn consumer_page(&self, after: Option<&Bytes>, limit: usize) -> (Vec<(RoomId, Consumer)>, Option<Bytes>) {
         let (first, to) = key::range_of_kind(ordinal::CONSUMER);
         let from = after.map_or(first, |after| [after, &[0][..]].concat());
-        let found = self.described((from, to), limit);
+        let found = self.describe_range((from, to), limit);
         let last = found.last().filter(|_| found.len() == limit).map(|(id, _)| id.key().encode().into());
         (found.into_iter().map(|(id, consumer)| (id.room, consumer)).collect(), last)
     }
 
-    /// The number of messages that a consumer has yet to reach and will deliver (shard); `None` if there is no such
-    /// consumer.
+    /// Returns a consumer's backlog: the number of jobs that it has yet to deliver. Returns `None` if the consumer does
+    /// not exist. Shards only.
     pub fn consumer_backlog(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<u64> {
         self.consumer_row(room, user, name).map(|(id, row)| undelivered(&self.rows, &id, &row))
     }
 
-    /// The users who may work with a consumer beside its own (shard); `None` if there is no such consumer.
+    /// Returns the users with whom a consumer's owner shares it, or `None` if the consumer does not exist. Shards only.
     pub fn consumer_shared_with(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<Vec<String>> {
         self.consumer_row(room, user, name).map(|(_, row)| row.shared_with)
     }
 
-    /// All dead entries of a consumer, ascending (shard); `None` if there is no such consumer.
+    /// Lists all dead letters of a consumer by sequence. Returns `None` if the consumer does not exist. Shards only.
     pub fn dead_messages(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<Vec<DeadMessage>> {
         self.dead_page(room, (user, name), 0, usize::MAX)
     }
 
-    /// Like [`dead_messages`](Self::dead_messages), for the first `limit` from a sequence on.
+    /// Like [`dead_messages`](Self::dead_messages), but lists only the first `limit` dead letters at or after the
+    /// sequence `from`.
     pub fn dead_page(
         &self,
         room: RoomId,
@@ -150,7 +153,8 @@ impl<R: Rows> Machine<R> {
         Some(dead::list(&self.rows, &id, &row, from.max(self.room(room)?.floor)..u64::MAX, limit))
     }
 
-    /// The state of an entry in a consumer (shard); `None` if there is no such consumer.
+    /// Reports the delivery state of one entry in a consumer, such as waiting, held or dead. Returns `None` if the
+    /// consumer does not exist. Shards only.
     pub fn explain_delivery(
         &self,
         room: RoomId,
@@ -185,7 +189,7 @@ impl<R: Rows> Machine<R> {
                 }
                 None => State::Waiting,
             }
-        } else if !Shelf::Revived.find(&self.rows, (&id, row.revived), only, 1).is_empty() {
+        } else if !DeadLetterShelf::Revived.find(&self.rows, (&id, row.revived), only, 1).is_empty() {
             State::Waiting
         } else if sequence < row.next_sequence {
             answer.set_aside = row.set_aside.iter().any(|range| (range.start..range.end).contains(&sequence));
@@ -198,34 +202,36 @@ impl<R: Rows> Machine<R> {
         Some(answer)
     }
 
-    /// The header by which a consumer keeps an order, and the next entry that it has not looked at (shard); `None` if
-    /// it keeps none.
+    /// Returns the name of a consumer's ordering key header, and the sequence of the next entry that the consumer has
+    /// not reached. Returns `None` if the consumer has no ordering key. Shards only.
     pub fn consumer_order(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<(String, u64)> {
         let (_, row) = self.consumer_row(room, user, name)?;
         let next = row.next_sequence.max(self.room(room)?.floor);
         (!row.key_header.is_empty()).then_some((row.key_header, next))
     }
 
-    /// Returns whether more entries of a consumer wait than its row holds (shard).
+    /// Returns whether a consumer has waiting entries in overflow rows, because its main row was full. Shards only.
     pub fn consumer_overflows(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> bool {
         self.consumer_row(room, user, name).is_some_and(|(_, row)| row.overflow.is_some())
     }
 
-    /// Returns whether later members have declined entries of a consumer from a sequence on (shard).
+    /// Returns whether an unpaused consumer has jobs at or after `from` that a worker declined because its user joined
+    /// the room after they were published. Shards only.
     pub fn has_declined(&self, room: RoomId, (user, name): (&Handle, &ConsumerName), from: u64) -> bool {
         let row = self.consumer_row(room, user, name).map(|(_, row)| row).unwrap_or_default();
         !row.paused && row.declined.last().is_some_and(|range| range.end > from)
     }
 
-    /// The number of jobs that a consumer has missed, if retention has added to it recently (shard).
+    /// Returns the total number of jobs that a consumer has missed, if retention deleted one of its jobs within
+    /// [`MISSED_REPORTED_FOR`] before `now_ms`. Shards only.
     pub fn recently_missed(&self, room: RoomId, (user, name): (&Handle, &ConsumerName), now_ms: u64) -> Option<u64> {
         let (_, row) = self.consumer_row(room, user, name)?;
         let age_ms = now_ms.saturating_sub(row.missed_ms);
         (row.missed_ms > 0 && u128::from(age_ms) < MISSED_REPORTED_FOR.as_millis()).then_some(row.missed)
     }
 
-    /// The log time from which a consumer has something to hand out, as the room is now (shard). 0 if it has
-    /// now, `u64::MAX` if only a new entry can change that, `None` if there is no such consumer.
+    /// Returns the log time at which a consumer next has a job to hand out: 0 if it has one now, and `u64::MAX` if it
+    /// is paused or must wait for a new entry. Returns `None` if the consumer does not exist. Shards only.
     pub fn consumer_ready_ms(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<u64> {
         self.fetch_ready_ms(room, user, name, 0)
     }

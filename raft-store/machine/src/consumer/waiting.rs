@@ -1,8 +1,9 @@
-//! Moves waiting entries between a consumer's row and its [`Overflow`], from feature level 13 on. Entries are handed
-//! out from the row alone, so two rules hold for each ordering key:
+//! Moves waiting entries between a consumer's main row and its [`Overflow`], from feature level 13 on. Entries are
+//! handed out only from the main row, so two *ordering rules* must hold for each ordering key:
 //!
-//! 1. Its waiting entries in the row precede all that it has in the overflow. This keeps the order.
-//! 2. Its first entry in the overflow either has a due time or follows one in the row. So none is forgotten.
+//! 1. The key's waiting entries in the main row precede all its entries in the overflow. This keeps the order.
+//! 2. The key's first entry in the overflow either has a due time, or follows an entry in the main row. This ensures
+//!    that no entry is forgotten.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,17 +16,19 @@ use unibus_proto::v1::{Reject, Settlement};
 
 use super::cursor::Cursor;
 use super::overflow::{self, Overflow};
-use super::unacked::{QUEUED_DUE_MS, end, is_queued, places, sequences};
-use super::{ConsumerId, in_order, settled};
+use super::unacked::{KEY_WAIT_DUE_MS, end, sequences, slots, waits_for_key};
+use super::{ConsumerId, in_order, settled_range};
 use crate::invariants::ensure;
 use crate::rows::Rows;
 
-/// While there is other work, one fetch in this many begins with the overflow. Its entries may all be due all the time.
-const TURNS: u32 = 8;
-/// Runs of a key that return to the row together, so that their page is not rewritten for each job.
-const REFILL_RUNS: usize = 16;
+/// While there is other work, only one in this many fetches serves the overflow first. Otherwise overflow entries that
+/// are always due would starve the other entries.
+const OVERFLOW_TURN_INTERVAL: u32 = 8;
+/// Maximum number of runs of one ordering key that move back to the main row together, so that their overflow page is
+/// not rewritten for each job.
+const REFILL_RUNS_MAX: usize = 16;
 
-/// Hands out up to `count_max` entries, wherever they wait.
+/// Hands out up to `count_max` entries: new ones, and due ones from the main row or the overflow.
 pub(super) fn hand_out<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -37,11 +40,11 @@ pub(super) fn hand_out<R: Rows>(
     let Some(summary) = cursor.row.overflow else { return cursor.hand_out_any(count_max, room, keys) };
     restore_order(rows, id, cursor);
     let overflow = Overflow::new(id, cursor.row.overflow);
-    cursor.keys_elsewhere = keys.hashes.iter().copied().collect();
-    cursor.keys_elsewhere.retain(|key| overflow.has_key(rows, *key));
+    cursor.keys_in_overflow = keys.hashes.iter().copied().collect();
+    cursor.keys_in_overflow.retain(|key| overflow.has_key(rows, *key));
 
     let is_due = (1..=cursor.now).contains(&summary.due_ms) && count_max > 0;
-    if !is_due || summary.turns_passed + 1 < TURNS {
+    if !is_due || summary.turns_passed + 1 < OVERFLOW_TURN_INTERVAL {
         let handed_out = cursor.hand_out_any(count_max, room, keys);
         if !is_due || !handed_out.is_empty() {
             cursor.row.overflow.iter_mut().for_each(|summary| summary.turns_passed += u32::from(is_due));
@@ -51,7 +54,7 @@ pub(super) fn hand_out<R: Rows>(
 
     cursor.row.overflow.iter_mut().for_each(|summary| summary.turns_passed = 0);
     let mut overflow = Overflow::new(id, cursor.row.overflow);
-    for run in overflow.take_due(rows, cursor.now, count_max.min(cursor.free_hands())) {
+    for run in overflow.take_due(rows, cursor.now, count_max.min(cursor.free_leases())) {
         cursor.touched_keys.insert(run.key);
         cursor.unacked.put(run);
     }
@@ -60,7 +63,7 @@ pub(super) fn hand_out<R: Rows>(
     cursor.hand_out_any(count_max, room, keys)
 }
 
-/// Applies settlements, which the cursor has accepted, to the entries in the overflow.
+/// Applies settlements to the entries in the overflow. The cursor must already have accepted the same settlements.
 pub(super) fn settle<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -68,14 +71,14 @@ pub(super) fn settle<R: Rows>(
     settlements: &[Settlement],
 ) -> Result<(), Reject> {
     let mut overflow = Overflow::new(id, cursor.row.overflow);
-    // Only a worker whose time has run out reports on entries that wait, and it had no more than the row holds.
-    let mut space = WAITING_MAX.saturating_sub(cursor.unacked.in_hand());
+    // Only a worker whose lease has expired settles waiting entries, and it held no more than fit into the main row.
+    let mut space = WAITING_MAX.saturating_sub(cursor.unacked.leased());
     for settlement in settlements {
-        for run in overflow.take(rows, settled(settlement), usize::MAX) {
+        for run in overflow.take(rows, settled_range(settlement), usize::MAX) {
             match settlement.outcome() {
                 Outcome::Ack => cursor.touched_keys.extend([run.key]),
                 Outcome::Due => overflow.put(rows, UnackedRun { due_ms: run.due_ms.min(cursor.now), ..run }),
-                _ if is_queued(&run) || run.count > space => overflow.put(rows, run),
+                _ if waits_for_key(&run) || run.count > space => overflow.put(rows, run),
                 _ => {
                     space -= run.count;
                     cursor.touched_keys.insert(run.key);
@@ -93,7 +96,7 @@ pub(super) fn settle<R: Rows>(
     Ok(())
 }
 
-/// Removes and returns the overflow's entries within `ranges`, about `runs_max` runs of each range at most.
+/// Removes and returns the overflow's entries within `ranges`. `runs_max` roughly bounds the number of runs per range.
 pub(super) fn remove<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -108,7 +111,8 @@ pub(super) fn remove<R: Rows>(
     removed
 }
 
-/// Makes the two rules hold for the keys whose entries have changed.
+/// Moves entries between the main row and the overflow until this module's two ordering rules hold again for every
+/// changed ordering key.
 pub(super) fn restore_order<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
     if cursor.row.overflow.is_none() || cursor.row.key_header.is_empty() {
         return;
@@ -120,14 +124,14 @@ pub(super) fn restore_order<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut
     }
 
     let mut overflow = Overflow::new(id, cursor.row.overflow);
-    let mut space = cursor.waiting_max.saturating_sub(cursor.unacked.waiting_places()) as usize;
+    let mut space = cursor.waiting_max.saturating_sub(cursor.unacked.waiting_slots()) as usize;
     for (key, in_row) in touched {
         let next = overflow.first_runs(rows, key);
         let Some(&first) = next.first() else { continue };
-        if is_queued(&first) && in_row.iter().all(|run| run.first_sequence > first.first_sequence) {
+        if waits_for_key(&first) && in_row.iter().all(|run| run.first_sequence > first.first_sequence) {
             // Entries of this key in the row may lie between those of the page.
-            let count = space.min(if in_row.is_empty() { REFILL_RUNS } else { 1 });
-            for run in next.into_iter().take_while(is_queued).take(count) {
+            let count = space.min(if in_row.is_empty() { REFILL_RUNS_MAX } else { 1 });
+            for run in next.into_iter().take_while(waits_for_key).take(count) {
                 overflow.take(rows, sequences(&run), 1);
                 cursor.unacked.put(run);
                 space -= 1;
@@ -139,45 +143,46 @@ pub(super) fn restore_order<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut
         }
         for run in in_row.into_iter().filter(|run| run.waits && run.first_sequence > first.first_sequence) {
             cursor.unacked.take(run.first_sequence, end(&run));
-            overflow.put(rows, behind_key(run, cursor.now));
+            overflow.put(rows, queue_behind_key(run, cursor.now));
         }
     }
     cursor.row.overflow = overflow.write(rows);
-    cursor.checked = cursor.unacked.clone();
+    cursor.last_ordered = cursor.unacked.clone();
 }
 
-/// A run that follows an earlier one of its key. If it stayed due, every fetch would bring it back in vain.
-fn behind_key(run: UnackedRun, now: u64) -> UnackedRun {
-    if run.due_ms <= now { UnackedRun { due_ms: QUEUED_DUE_MS, ..run } } else { run }
+/// Returns `run`, marked as waiting only for its ordering key if it is already due. If it stayed due, every fetch would
+/// load it from the overflow in vain.
+fn queue_behind_key(run: UnackedRun, now: u64) -> UnackedRun {
+    if run.due_ms <= now { UnackedRun { due_ms: KEY_WAIT_DUE_MS, ..run } } else { run }
 }
 
-/// If the row is full, moves its waiting entries to the overflow, except those whose turn has come.
-/// [`restore_order`] must follow.
+/// If the main row is full, moves its waiting entries to the overflow, except those that can be delivered now. Call
+/// [`restore_order`] afterwards.
 pub(super) fn make_space<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
-    if cursor.unacked.waiting_places() < cursor.waiting_max {
+    if cursor.unacked.waiting_slots() < cursor.waiting_max {
         return;
     }
-    cursor.give_up_doomed();
+    cursor.give_up_exhausted();
     restore_order(rows, id, cursor);
-    let candidates = in_order::candidates(cursor.unacked.runs());
+    let candidates = in_order::redelivery_candidates(cursor.unacked.runs());
     let firsts: BTreeSet<u64> = candidates.iter().map(|run| run.first_sequence).collect();
 
     let mut overflow = Overflow::new(id, cursor.row.overflow);
     let mut space = WAITING_MAX;
     for run in cursor.unacked.take_if(0..u64::MAX, |run| run.waits) {
         let is_first = firsts.contains(&run.first_sequence);
-        if is_first && run.due_ms <= cursor.now && places(&run) <= space {
-            space -= places(&run);
+        if is_first && run.due_ms <= cursor.now && slots(&run) <= space {
+            space -= slots(&run);
             cursor.unacked.put(run);
         } else {
             cursor.touched_keys.insert(run.key);
-            overflow.put(rows, if is_first { run } else { behind_key(run, cursor.now) });
+            overflow.put(rows, if is_first { run } else { queue_behind_key(run, cursor.now) });
         }
     }
     cursor.row.overflow = overflow.write(rows);
 }
 
-/// Checks the overflow and the two rules. Returns the number of its rows.
+/// Checks the overflow's consistency and this module's two ordering rules. Returns the number of overflow rows.
 pub(super) fn check<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
     let (overflow, row_count) = overflow::check(rows, id, cursor.row.overflow)?;
     let mut keys = BTreeSet::from([0]);
@@ -187,7 +192,7 @@ pub(super) fn check<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Resu
         if keys.insert(run.key) {
             let mut in_row = cursor.unacked.runs().iter().filter(|other| other.key == run.key);
             let is_passed = in_row.clone().any(|other| other.waits && other.first_sequence > run.first_sequence);
-            let is_forgotten = is_queued(run) && in_row.all(|other| other.first_sequence > run.first_sequence);
+            let is_forgotten = waits_for_key(run) && in_row.all(|other| other.first_sequence > run.first_sequence);
             ensure(!is_passed && !is_forgotten, || format!("{run:?} is passed by a later entry, or waits for none"))?;
         }
     }

@@ -1,10 +1,10 @@
-//! The jobs that a work queue may delete: those that all its consumers have finished.
+//! Determines which jobs a work queue may delete: those that all its consumers have finished.
 //!
 //! A consumer that is removed, or whose user loses access, still counts for [`JOBS_KEPT_FOR_SUCCESSOR`]. Otherwise the
-//! other consumers would take its jobs away in the moment before it is replaced.
+//! queue would delete its jobs as soon as the other consumers finish them, before a replacement is created.
 //!
-//! Skipping jobs is a purge. If a user who may not purge makes a consumer skip jobs, they stay until another consumer has
-//! finished them.
+//! In a work queue, skipping jobs amounts to a purge. If a user who may not purge makes a consumer skip jobs, they
+//! therefore stay until another consumer has finished them.
 
 use std::ops::Range;
 
@@ -22,26 +22,28 @@ use crate::step::Step;
 /// Maximum number of removed consumers that a room remembers, which keeps its row small.
 const VACANCIES_MAX: usize = 32;
 
-/// Keeps the unfinished jobs of a consumer that is being removed.
-pub(super) fn vacate<R: Rows>(step: &Step<'_, R>, room: &mut RoomRow, id: &ConsumerId, row: &ConsumerRow) {
-    if !room.until_acked || !step.knows_work_queues() {
+/// Records that a consumer is being removed, so that its work queue keeps the unfinished jobs for a successor.
+pub(super) fn record_vacancy<R: Rows>(step: &Step<'_, R>, room: &mut RoomRow, id: &ConsumerId, row: &ConsumerRow) {
+    if !room.until_acked || !step.has_work_queues_level() {
         return;
     }
     if room.vacancies.len() == VACANCIES_MAX {
         let oldest = room.vacancies.remove(0);
-        if step.knows_jobs() {
-            // The next one stands for both, and so has no successor. Otherwise any reader could push out a vacancy.
+        if step.has_jobs_level() {
+            // Merge the oldest vacancy into the next, which then matches no successor. If it were dropped, any reader
+            // could push out a vacancy.
             let next = &mut room.vacancies[0];
             next.sequence = next.sequence.min(oldest.sequence);
             next.name.clear();
         }
     }
-    let sequence = released_below(row, room.floor);
-    let user = if step.knows_jobs() { id.user.to_string() } else { String::new() };
+    let sequence = unskipped_finished_below(row, room.floor);
+    let user = if step.has_jobs_level() { id.user.to_string() } else { String::new() };
     room.vacancies.push(Vacancy { user, name: id.name.to_string(), sequence, since_ms: step.now() });
 }
 
-/// Records entries that a user who may not purge has made a consumer skip. Any room may become a work queue later.
+/// Records that a user who may not purge has made a consumer skip entries. This is recorded in every room, because any
+/// room may become a work queue later.
 pub(super) fn note_skipped<R: Rows>(
     rows: &R,
     (id, room): (RoomId, &RoomRow),
@@ -55,21 +57,25 @@ pub(super) fn note_skipped<R: Rows>(
     row.skipped_to = kept.end;
 }
 
-/// The end of the entries from `floor` on that a consumer has finished without skipping any.
-fn released_below(row: &ConsumerRow, floor: u64) -> u64 {
+/// Returns the sequence below which a consumer has really finished all entries from `floor` on. Entries that it only
+/// skipped do not count as finished.
+fn unskipped_finished_below(row: &ConsumerRow, floor: u64) -> u64 {
     if row.skipped_to > floor { finished_below(row).min(row.skipped_from) } else { finished_below(row) }
 }
 
-/// The end of the entries from `floor` on of which each was finished, and not only skipped, by some consumer.
-fn released_by_any(consumers: &[ConsumerRow], mut floor: u64) -> u64 {
-    while let Some(end) = consumers.iter().map(|row| released_below(row, floor)).max().filter(|end| *end > floor) {
+/// Returns the sequence below which every entry from `floor` on was finished, and not merely skipped, by at least one
+/// of `consumers`.
+fn finished_by_any(consumers: &[ConsumerRow], mut floor: u64) -> u64 {
+    while let Some(end) =
+        consumers.iter().map(|row| unskipped_finished_below(row, floor)).max().filter(|end| *end > floor)
+    {
         floor = end;
     }
     floor
 }
 
-/// The first entry that a work queue must keep; `None` if no consumer counts. Schedules the room's next
-/// check for the time at which a former consumer stops counting.
+/// Returns the first sequence that a work queue must keep, or `None` if it has no current or recently removed consumer.
+/// Also schedules a retention check for the time at which a removed consumer stops counting.
 pub(crate) fn finished_by_all<R: Rows>(step: &mut Step<'_, R>, (room_id, room): (RoomId, &mut RoomRow)) -> Option<u64> {
     let mut consumers = Vec::new();
     let mut vacancies = std::mem::take(&mut room.vacancies);
@@ -81,31 +87,32 @@ pub(crate) fn finished_by_all<R: Rows>(step: &mut Step<'_, R>, (room_id, room): 
         };
         vacancies.retain(|vacancy| !takes_over(vacancy));
         let may_read = access::in_room(step.rows, room_id, room, id.user.as_str()).subscribe;
-        if step.knows_work_queues() && may_read == (row.orphaned_ms > 0) {
+        if step.has_work_queues_level() && may_read == (row.orphaned_ms > 0) {
             row.orphaned_ms = if may_read { 0 } else { step.now().max(1) };
             rows::put(step.rows, &id.key(), &row);
         }
-        if may_read || (row.orphaned_ms > 0 && still_counts(step, (room_id, room), row.orphaned_ms)) {
+        if may_read || (row.orphaned_ms > 0 && is_in_grace_period(step, (room_id, room), row.orphaned_ms)) {
             consumers.push(row);
         }
     }
 
-    vacancies.retain(|vacancy| still_counts(step, (room_id, room), vacancy.since_ms));
+    vacancies.retain(|vacancy| is_in_grace_period(step, (room_id, room), vacancy.since_ms));
     room.vacancies = vacancies;
 
     let vacated = room.vacancies.iter().map(|vacancy| vacancy.sequence);
-    let released = released_by_any(&consumers, vacated.clone().fold(room.floor, u64::max));
+    let released = finished_by_any(&consumers, vacated.clone().fold(room.floor, u64::max));
     let finished = consumers.iter().map(finished_below).chain(vacated);
     let finished = if mutants::is(mutants::SLOWEST_IGNORED) { finished.max() } else { finished.min() };
     finished.map(|finished| finished.min(released))
 }
 
-/// Returns whether a consumer that ended at this log time still counts, and if so schedules a check for when it stops.
-fn still_counts<R: Rows>(step: &mut Step<'_, R>, room: (RoomId, &mut RoomRow), since_ms: u64) -> bool {
+/// Returns whether a work queue still keeps the jobs of a consumer that was removed or lost access at `since_ms`. If
+/// so, schedules a retention check for the end of that grace period.
+fn is_in_grace_period<R: Rows>(step: &mut Step<'_, R>, room: (RoomId, &mut RoomRow), since_ms: u64) -> bool {
     let until_ms = since_ms.saturating_add(JOBS_KEPT_FOR_SUCCESSOR.as_millis() as u64);
-    let counts = step.aged_ms() < until_ms;
+    let counts = step.expiry_clock_ms() < until_ms;
     if counts {
-        retention::remind(step, room, until_ms);
+        retention::schedule_check(step, room, until_ms);
     }
     counts
 }

@@ -1,5 +1,5 @@
-//! Erasing one message. The entry keeps its sequence and loses its content. A row hides the content from readers until
-//! the wipe that the erase begins has rewritten the message's segment.
+//! Erases one message. The entry keeps its sequence and loses its content. An erase starts a wipe, and a row hides the
+//! content from readers until that wipe has rewritten the message's segment.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
@@ -23,7 +23,7 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, erase: &MessageErase) -> Re
     check_level(step)?;
     let id = RoomId::from_bytes(&erase.room_id).map_err(invalid)?;
     let sequence = erase.sequence;
-    let room = closing::managed(step.rows, id, &erase.user)?;
+    let room = closing::require_manageable(step.rows, id, &erase.user)?;
     require(sequence < room.next_sequence, || {
         invalid(format!("sequence {sequence} does not exist; the room's newest is {}", room.next_sequence - 1))
     })?;
@@ -53,8 +53,8 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, erase: &MessageErase) -> Re
     Ok(done())
 }
 
-/// Deletes the rows of the messages that the wipes up to `wipe` have removed, and returns their number.
-pub(super) fn forget<R: Rows>(rows: &mut R, wipe: u64) -> u32 {
+/// Deletes the rows that track erased messages, for all wipes up to number `wipe`. Returns the number of deleted rows.
+pub(super) fn delete_wiped_rows<R: Rows>(rows: &mut R, wipe: u64) -> u32 {
     let (from, to) = range_of_kind(ordinal::ERASING);
     let mut forgotten = 0;
     for (key, row) in rows.scan(&from, &to, usize::MAX) {
@@ -67,9 +67,9 @@ pub(super) fn forget<R: Rows>(rows: &mut R, wipe: u64) -> u32 {
 }
 
 impl<R: Rows> Machine<R> {
-    /// The erased messages whose content may still be in the segments: those of one room, or of all (shard).
+    /// Lists the erased messages whose content may still be in segment files, for one room or for all. Shards only.
     pub fn erasing(&self, room: Option<RoomId>) -> Vec<(RoomId, u64)> {
-        // Every read of a timeline asks, and nearly always there is none.
+        // Every read of a timeline calls this, and the list is nearly always empty.
         if self.wipes().erasing == 0 {
             return Vec::new();
         }

@@ -1,5 +1,5 @@
-//! The removal of deleted bytes. Retention makes entries unreadable at once, but they share segment files with entries
-//! that stay. These rules decide how the files are rewritten without them.
+//! Removes the bytes of deleted messages from disk. Retention makes entries unreadable at once, but they share segment
+//! files with entries that stay. These modules decide how those files are rewritten without the deleted entries.
 
 pub(crate) mod erase;
 pub(crate) mod rewrite;
@@ -12,7 +12,10 @@ use crate::fields::{invalid, require};
 use crate::rows::Rows;
 use crate::step::Step;
 
-/// Refuses a command of this module in a shard whose replicas may not all know it.
+/// Refuses an erase, wipe or rewrite if the shard's feature level is too low, because some replicas may not know these
+/// commands.
 fn check_level<R: Rows>(step: &Step<'_, R>) -> Result<(), Reject> {
-    require(step.knows_wipes(), || invalid(format!("group {} does not have feature level {WIPES_LEVEL} yet", step.id)))
+    require(step.has_wipes_level(), || {
+        invalid(format!("group {} does not have feature level {WIPES_LEVEL} yet", step.group_id))
+    })
 }

@@ -1,8 +1,8 @@
-//! Rewrites of sealed segment files. The leader names adjacent files, what the new file omits, and its hash. The rules
-//! here check that nothing is omitted that a reader could still get.
+//! Rewrites of sealed segment files. The leader proposes which adjacent files to merge, what the new file omits, and
+//! the new file's hash. This module checks that the rewrite omits nothing that a reader could still get.
 //!
-//! Spans keep the number of the segment that they were appended to. The row of a rewritten file has the key of its last
-//! segment, and names its first one.
+//! Spans keep the number of the segment to which they were first appended. The row of a rewritten file is keyed by the
+//! file's last segment, and stores the number of its first segment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use unibus_proto::v1::Reject;
 use super::{check_level, wipe};
 use crate::apply::Machine;
 use crate::event::Event;
-use crate::fields::{at_most, hash, invalid, require};
+use crate::fields::{at_most, invalid, parse_hash, require};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::room::retention::is_sealed;
 use crate::rows::{self, Rows};
@@ -25,34 +25,35 @@ use crate::step::{CommandReply, Step, done};
 /// Maximum number of rooms whose entries one rewrite omits. It limits the rows that one log entry reads.
 pub const FLOORS_MAX: usize = 10_000;
 
-/// A file that replaces others.
+/// A rewritten segment file, which replaces one or more adjacent files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rewrite {
     /// The id of the new file.
     pub id: u64,
-    /// It replaces the files with the segments from this one up to its own last segment.
+    /// The first segment in the new file. The file replaces all files from this segment up to the last segment that
+    /// `id` encodes.
     pub first: u64,
-    /// Its size in bytes.
+    /// Size of the new file, in bytes.
     pub length: u64,
-    /// Its hash.
+    /// Hash of the new file.
     pub hash: [u8; 32],
-    /// The parts of the old files that it lacks.
+    /// The deleted data that the new file leaves out.
     pub omissions: Omissions,
 }
 
-/// The parts of old files that a rewritten file lacks.
+/// The deleted data that a rewritten segment file leaves out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Omissions {
-    /// The entries of these rooms below these sequences.
+    /// For each room, the sequence below which all entries are left out.
     pub floors: BTreeMap<RoomId, u64>,
-    /// The content of these messages.
+    /// The erased messages, by room and sequence, whose content is left out.
     pub erased: BTreeSet<(RoomId, u64)>,
-    /// The content of the messages whose time to live was over at this log time.
+    /// The content of messages that had expired by this log time is left out.
     pub expired_ms: u64,
 }
 
 impl Omissions {
-    /// Adds those of an earlier rewrite, for a replica that writes both in one step.
+    /// Merges in the omissions of an earlier rewrite, for a replica that performs both rewrites in one step.
     pub fn extend(&mut self, earlier: &Self) {
         for (room, floor) in &earlier.floors {
             let own = self.floors.entry(*room).or_default();
@@ -69,9 +70,9 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, rewrite: SegmentRewrite) ->
     require(Some(number) == step.group.rewrites.checked_add(1), || {
         invalid(format!("rewrite {number} is not the next one; the newest is {}", step.group.rewrites))
     })?;
-    let sources = sources(step.rows, &rewrite.files)?;
+    let sources = source_files(step.rows, &rewrite.files)?;
     let omissions = omissions(step, &rewrite)?;
-    let hash = hash(&rewrite.hash, "segment hash")?;
+    let hash = parse_hash(&rewrite.hash, "segment hash")?;
     let (Some((oldest, oldest_row)), Some(&(last, _))) = (sources.first(), sources.last()) else {
         return Err(invalid("a rewrite without files"));
     };
@@ -91,8 +92,9 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, rewrite: SegmentRewrite) ->
     Ok(done())
 }
 
-/// The rows of the files with these ids, which must be sealed and adjacent.
-fn sources<R: Rows>(rows: &R, ids: &[u64]) -> Result<Vec<(u64, SegmentRow)>, Reject> {
+/// Reads the rows of the segment files that a rewrite replaces. Fails unless the files with these ids exist, are
+/// sealed, and are adjacent.
+fn source_files<R: Rows>(rows: &R, ids: &[u64]) -> Result<Vec<(u64, SegmentRow)>, Reject> {
     let found = files(rows, ids.first().copied().map_or(0, last_segment), ids.len());
     let sealed = found.iter().filter(|(_, row)| is_sealed(row));
     let is_current = sealed.map(|(last, row)| rewritten_id(*last, row.rewrite)).eq(ids.iter().copied());
@@ -100,7 +102,7 @@ fn sources<R: Rows>(rows: &R, ids: &[u64]) -> Result<Vec<(u64, SegmentRow)>, Rej
     Ok(found)
 }
 
-/// The omissions of a rewrite, all of which must be deleted already.
+/// Parses the omissions of a rewrite. Fails if the rewrite would omit anything that is not deleted.
 fn omissions<R: Rows>(step: &Step<'_, R>, rewrite: &SegmentRewrite) -> Result<Omissions, Reject> {
     at_most(rewrite.floors.len(), FLOORS_MAX, "rooms of a rewrite")?;
     let place = |at: &RoomSequence| Ok((RoomId::from_bytes(&at.room_id).map_err(invalid)?, at.sequence));
@@ -122,12 +124,13 @@ fn omissions<R: Rows>(step: &Step<'_, R>, rewrite: &SegmentRewrite) -> Result<Om
     Ok(Omissions { floors, erased, expired_ms })
 }
 
-/// The first sequence that a room keeps. A removed room whose row is gone keeps none.
+/// Returns the first sequence that a room still stores, or `u64::MAX` if the room no longer exists.
 fn floor<R: Rows>(rows: &R, room: RoomId) -> u64 {
     rows::get::<RoomRow>(rows, &Key::Room(room)).map_or(u64::MAX, |row| row.floor)
 }
 
-/// The rows of the complete files whose last segment is `from` or later, each with that segment.
+/// Reads up to `limit` complete segment files whose last segment is `from` or later. Returns each file's last segment
+/// number and its row.
 pub(super) fn files<R: Rows>(rows: &R, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
     let (_, to) = range_of_kind(ordinal::SEGMENT);
     let file = |(key, row): (Bytes, Bytes)| match Key::parse(&key)? {
@@ -137,19 +140,20 @@ pub(super) fn files<R: Rows>(rows: &R, from: u64, limit: usize) -> Vec<(u64, Seg
     rows.scan(&Key::Segment(from).encode(), &to, limit).into_iter().filter_map(file).collect()
 }
 
-/// The row of the complete file that holds a segment, with the file's last segment.
+/// Finds the complete file that contains `segment`. Returns the file's last segment number and its row.
 pub(crate) fn file_with<R: Rows>(rows: &R, segment: u64) -> Option<(u64, SegmentRow)> {
     let own = rows::get(rows, &Key::Segment(segment)).map(|row| (segment, row));
     own.or_else(|| files(rows, segment, 1).pop().filter(|(_, row)| row.rewrite > 0 && row.first <= segment))
 }
 
 impl<R: Rows> Machine<R> {
-    /// The rows of the complete files whose last segment is `from` or later, each with that segment (shard).
+    /// Lists up to `limit` complete segment files whose last segment is `from` or later. Returns each file's last
+    /// segment number and its row. Shards only.
     pub fn segment_files(&self, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
         files(&self.rows, from, limit)
     }
 
-    /// The sequence below which a rewrite may omit the entries of a room (shard).
+    /// The sequence below which a rewrite may omit the entries of a room. Shards only.
     pub fn kept_from(&self, room: RoomId) -> u64 {
         floor(&self.rows, room)
     }

@@ -1,8 +1,8 @@
 //! Wipes. A wipe removes the bytes of everything that was deleted in a shard before it began.
 //!
-//! It begins by cutting the open segment. The leader then rewrites every earlier file that has deleted entries, and
-//! records that it is done. The rest happens on each node by itself: it removes the replaced files, and the files of
-//! its log, and renews the files of its tables.
+//! A wipe starts by completing the open segment. The leader then rewrites every earlier file that has deleted entries,
+//! and records that the wipe is done. Each node does the rest on its own: it removes the replaced files and the files
+//! of its log, and rewrites the files of its tables.
 
 use std::time::Duration;
 
@@ -17,34 +17,37 @@ use super::{check_level, erase, rewrite};
 use crate::apply::Machine;
 use crate::fields::{invalid, require};
 use crate::key::{ordinal, range_of_room};
-use crate::room::retention::shorter;
+use crate::room::retention::min_nonzero;
 use crate::room::timeline;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
-/// Shortest time between a deletion and a wipe that nobody asked for, so that one wipe covers many deletions.
+/// Minimum time between a deletion and the automatic wipe that follows it, so that one wipe covers many deletions.
 const DELAY_MIN: Duration = Duration::from_secs(10 * 60);
-/// Such wipes begin at multiples of this time in all shards, so that a node replaces its log once for all of them.
+/// Automatic wipes start at multiples of this interval in all shards, so that a node replaces its log only once for all
+/// of them.
 const INTERVAL_MS: u64 = WIPE_DELAY_MAX.saturating_sub(DELAY_MIN).as_millis() as u64;
 
-/// Records that something is deleted at a log time, which may be in the future.
+/// Records that data is deleted at the log time `at_ms`, so that a wipe will follow. The time may be in the future.
 pub(crate) fn note_deletion<R: Rows>(step: &mut Step<'_, R>, at_ms: u64) {
-    if step.knows_wipes() {
+    if step.has_wipes_level() {
         let at_ms = at_ms.max(step.now()).max(1);
         let wipes = step.group.wipes.get_or_insert_default();
-        wipes.deleted_ms = shorter(wipes.deleted_ms, at_ms);
+        wipes.deleted_ms = min_nonzero(wipes.deleted_ms, at_ms);
     }
 }
 
-/// Records the time at which the time to live of new messages in the open segment is over; 0 = never.
+/// Records that new messages in the open segment expire at `expires_ms`, so that a wipe will follow. 0 means that they
+/// never expire.
 pub(crate) fn note_expiry<R: Rows>(step: &mut Step<'_, R>, expires_ms: u64) {
-    if expires_ms > 0 && step.knows_wipes() {
-        step.group.segment_expires_ms = shorter(step.group.segment_expires_ms, expires_ms);
+    if expires_ms > 0 && step.has_wipes_level() {
+        step.group.segment_expires_ms = min_nonzero(step.group.segment_expires_ms, expires_ms);
         note_deletion(step, expires_ms);
     }
 }
 
-/// Schedules a wipe for the values that earlier wipes have left, if the shard is about to reach [`VALUE_WIPES_LEVEL`].
+/// Schedules a wipe if the shard is about to reach [`VALUE_WIPES_LEVEL`], because earlier wipes may have left deleted
+/// values of keys, locks and schedules on disk.
 pub(crate) fn note_level<R: Rows>(step: &mut Step<'_, R>, level: u32) {
     if step.group.feature_level < VALUE_WIPES_LEVEL && level >= VALUE_WIPES_LEVEL && has_had_values(&step.group) {
         note_deletion(step, step.now());
@@ -58,24 +61,24 @@ fn has_had_values(group: &GroupRow) -> bool {
 /// Begins a wipe, unless the newest one covers all deletions.
 pub(crate) fn begin<R: Rows>(step: &mut Step<'_, R>) -> Result<CommandReply, Reject> {
     check_level(step)?;
-    if step.group.wipes.is_some_and(|wipes| has_deleted(&wipes, step.now())) {
+    if step.group.wipes.is_some_and(|wipes| has_unwiped_deletion(&wipes, step.now())) {
         begin_next(step);
     }
     Ok(done())
 }
 
-fn has_deleted(wipes: &Wipes, now_ms: u64) -> bool {
+fn has_unwiped_deletion(wipes: &Wipes, now_ms: u64) -> bool {
     (1..=now_ms).contains(&wipes.deleted_ms)
 }
 
 /// Begins a wipe, and returns its number.
 pub(super) fn begin_next<R: Rows>(step: &mut Step<'_, R>) -> u64 {
     if step.group.segment_bytes > 0 {
-        timeline::cut(step);
+        timeline::cut_segment(step);
     }
     let before = step.group.wipes.unwrap_or_default();
     let asked = before.asked + 1;
-    let expired_ms = before.expired_ms.max(step.aged_ms());
+    let expired_ms = before.expired_ms.max(step.expiry_clock_ms());
     step.group.wipes = Some(Wipes { asked, below_segment: step.group.segment, expired_ms, deleted_ms: 0, ..before });
 
     // A file in which something has expired reports its next expiry when it is rewritten.
@@ -86,42 +89,43 @@ pub(super) fn begin_next<R: Rows>(step: &mut Step<'_, R>) -> u64 {
     asked
 }
 
-/// Records that no segment has bytes any more that a wipe was to remove.
+/// Records that all segment files are rewritten for the wipe with this number, and forgets the erased messages that it
+/// covered.
 pub(crate) fn finish<R: Rows>(step: &mut Step<'_, R>, WipeDone { number }: WipeDone) -> Result<CommandReply, Reject> {
     check_level(step)?;
     let wipes = step.group.wipes.unwrap_or_default();
     require(number <= wipes.asked, || invalid(format!("wipe {number} has not begun; the newest is {}", wipes.asked)))?;
     if number > wipes.done {
-        let erasing = wipes.erasing - erase::forget(step.rows, number);
+        let erasing = wipes.erasing - erase::delete_wiped_rows(step.rows, number);
         step.group.wipes = Some(Wipes { done: number, erasing, ..wipes });
     }
     Ok(done())
 }
 
 impl<R: Rows> Machine<R> {
-    /// The state of the wipes (shard).
+    /// Returns the progress of the shard's wipes. Shards only.
     pub fn wipes(&self) -> Wipes {
         self.group_row().wipes.unwrap_or_default()
     }
 
-    /// True if any room has ever had keys, locks or schedules (shard).
+    /// True if any room has ever had keys, locks or schedules. Shards only.
     pub fn has_had_values(&self) -> bool {
         has_had_values(&self.group_row())
     }
 
-    /// True if a room has keys, locks or schedules, or their history. A removed room loses them over several ticks
-    /// (shard).
+    /// True if a room has keys, locks or schedules, or their history. A removed room loses them over several ticks.
+    /// Shards only.
     pub fn has_values(&self, room: RoomId) -> bool {
         let ranges = [ordinal::ENTRY, ordinal::CHANGE].map(|kind| range_of_room(kind, room));
         ranges.iter().any(|(from, to)| !self.rows.scan(from, to, 1).is_empty())
     }
 
-    /// True if something was deleted by this log time that no wipe covers yet (shard).
+    /// True if something was deleted by this log time that no wipe covers yet. Shards only.
     pub fn needs_wipe(&self, now_ms: u64) -> bool {
-        has_deleted(&self.wipes(), now_ms)
+        has_unwiped_deletion(&self.wipes(), now_ms)
     }
 
-    /// The log time at which the next wipe begins without anybody asking for it (shard).
+    /// Returns the log time at which the next automatic wipe starts, or `None` if nothing needs a wipe. Shards only.
     pub fn wipe_due_ms(&self) -> Option<u64> {
         let deleted_ms = Some(self.wipes().deleted_ms).filter(|at_ms| *at_ms > 0)?;
         deleted_ms.checked_add(DELAY_MIN.as_millis() as u64)?.checked_next_multiple_of(INTERVAL_MS)

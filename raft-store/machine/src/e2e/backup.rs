@@ -1,5 +1,5 @@
-//! Backups of the keys of encrypted rooms. A user's devices seal them; the cluster stores and counts them,
-//! and only the user's recovery key opens them.
+//! Users' backups of the keys of encrypted rooms. A user's devices encrypt the keys, the cluster stores and counts
+//! them, and only the user's recovery key decrypts them.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use unibus_proto::log::{BackupBegin, BackupPut};
 use unibus_proto::row::{DeviceListRow, KeyBackupRow};
 use unibus_proto::v1::{BackedUpKey, KeyBackup, Reject};
 
-use crate::fields::{at_most, hash, invalid, parse, reject, require};
+use crate::fields::{at_most, invalid, parse, parse_hash, reject, require};
 use crate::key::{self, Key};
 use crate::rows::{self, Rows};
 use crate::signatures;
 use crate::step::{CommandReply, Step, done};
 
-/// Keys of earlier backups that one command deletes; deleting all at once would hold up the group.
-const DELETED_TOGETHER: usize = 1_000;
+/// Maximum number of keys of earlier backups that one command deletes. Deleting all at once would stall the Raft group.
+const DELETE_BATCH_SIZE: usize = 1_000;
 
 pub(crate) fn begin<R: Rows>(step: &mut Step<'_, R>, begin: BackupBegin) -> Result<CommandReply, Reject> {
     let signed = begin.backup.as_ref().ok_or_else(|| invalid("no backup"))?;
@@ -27,15 +27,15 @@ pub(crate) fn begin<R: Rows>(step: &mut Step<'_, R>, begin: BackupBegin) -> Resu
     let owner: DeviceListRow = rows::get(step.rows, &Key::DeviceList(user.as_str()))
         .ok_or_else(|| reject(ErrorCode::UserNotFound, format!("user {user} has no devices")))?;
     let backup: KeyBackup = signatures::verify(step.cluster, signed, &[&owner.user_key]).map_err(invalid)?;
-    hash(&backup.key_check, "check of the recovery key")?;
+    parse_hash(&backup.key_check, "check of the recovery key")?;
     let place = Key::KeyBackup(user.as_str());
     let before: KeyBackupRow = rows::get(step.rows, &place).unwrap_or_default();
     if before.backup.as_ref().is_some_and(|known| known.payload == signed.payload) {
         return Ok(done());
     }
-    require(backup.version == before.version + 1, || other_version(&user, backup.version, before.version + 1))?;
+    require(backup.version == before.version + 1, || version_mismatch(&user, backup.version, before.version + 1))?;
     rows::put(step.rows, &place, &KeyBackupRow { backup: begin.backup, version: backup.version, keys: 0 });
-    tidy(step.rows, &user, backup.version);
+    delete_old_keys(step.rows, &user, backup.version);
     Ok(done())
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: BackupPut) -> Result<Com
     let keys: Vec<_> = put.keys.into_iter().map(check).collect::<Result<_, _>>()?;
     let place = Key::KeyBackup(user.as_str());
     let mut backup: KeyBackupRow = rows::get(step.rows, &place).unwrap_or_default();
-    require(backup.version == put.version && put.version > 0, || other_version(&user, put.version, backup.version))?;
+    require(backup.version == put.version && put.version > 0, || version_mismatch(&user, put.version, backup.version))?;
     let mut better = BTreeMap::<[u8; 32], BackedUpKey>::new();
     for (session, key) in keys {
         let known = better.get(&session).cloned();
@@ -66,17 +66,17 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: BackupPut) -> Result<Com
     })?;
     better.iter().for_each(|(session, key)| rows::put(step.rows, &place_of(session), key));
     rows::put(step.rows, &place, &backup);
-    tidy(step.rows, &user, put.version);
+    delete_old_keys(step.rows, &user, put.version);
     Ok(done())
 }
 
-/// Checks a key's size and returns it with its session.
+/// Checks the size of a backed-up key, and returns its session id together with the key.
 fn check(key: BackedUpKey) -> Result<([u8; 32], BackedUpKey), Reject> {
     at_most(key.encoded_len(), BACKUP_KEY_BYTES_MAX, "bytes of a key of a backup")?;
-    Ok((hash(&key.session_id, "session of a key")?, key))
+    Ok((parse_hash(&key.session_id, "session of a key")?, key))
 }
 
-fn other_version(user: &Handle, found: u64, expected: u64) -> Reject {
+fn version_mismatch(user: &Handle, found: u64, expected: u64) -> Reject {
     let message = format!(
         "cannot write to the key backup of {user}: the request has version {found}, expected version {expected}; \
          another device may have created a new backup, so read the current backup before you retry"
@@ -84,8 +84,8 @@ fn other_version(user: &Handle, found: u64, expected: u64) -> Reject {
     Reject { expected, ..reject(ErrorCode::SequenceMismatch, message) }
 }
 
-/// Deletes some of the keys of earlier backups.
-fn tidy<R: Rows>(rows: &mut R, user: &Handle, version: u64) {
+/// Deletes a limited number of keys from the user's backups that are older than `version`.
+fn delete_old_keys<R: Rows>(rows: &mut R, user: &Handle, version: u64) {
     let (from, to) = key::range_of_backups(user.as_str(), 0, version);
-    rows.scan(&from, &to, DELETED_TOGETHER).iter().for_each(|(key, _)| rows.delete(key));
+    rows.scan(&from, &to, DELETE_BATCH_SIZE).iter().for_each(|(key, _)| rows.delete(key));
 }

@@ -1,6 +1,6 @@
-//! One-time keys of devices: the owner fills a pool, and others claim keys from it while the owner is away.
-//! No key is handed out twice: the lowest id goes first, ids only rise, and a retry gets the first answer
-//! again.
+//! One-time keys of devices. A device fills its pool with keys, and other devices claim them, even while the owner is
+//! offline. No key is handed out twice: the lowest id goes first, ids only increase, and a retried claim gets its first
+//! answer again.
 
 use std::collections::BTreeSet;
 
@@ -14,23 +14,23 @@ use unibus_proto::row::{KeyPoolRow, KeyTaker};
 use unibus_proto::v1::{ClaimKeysResponse, ClaimedKey, DeviceName, OneTimeKey, PublishKeysResponse, Reject, Signed};
 
 use crate::e2e::mailbox;
-use crate::fields::{at_most, hash, invalid, parse, reject, require};
+use crate::fields::{at_most, invalid, parse, parse_hash, reject, require};
 use crate::key::{self, Key, ordinal};
 use crate::mutants;
-use crate::request::remember;
+use crate::request::deduplicate;
 use crate::room::epoch;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};
 
-/// Parses the name of a device, live or not.
-pub(crate) fn named(name: Option<&DeviceName>) -> Result<(Handle, DeviceId), Reject> {
+/// Parses a device name into its user and device id, without checking that the device is active.
+pub(crate) fn parse_device(name: Option<&DeviceName>) -> Result<(Handle, DeviceId), Reject> {
     let name = name.ok_or_else(|| invalid("device: not set, expected a user and a device id"))?;
     Ok((parse(&name.user)?, DeviceId::from_bytes(&name.device_id).map_err(invalid)?))
 }
 
-/// Parses the name of a device, and refuses one that is not live.
-pub(crate) fn live<R: Rows>(rows: &R, name: Option<&DeviceName>) -> Result<(Handle, DeviceId), Reject> {
-    let (user, device) = named(name)?;
+/// Parses a device name into its user and device id. Fails unless the device is active.
+pub(crate) fn parse_live_device<R: Rows>(rows: &R, name: Option<&DeviceName>) -> Result<(Handle, DeviceId), Reject> {
+    let (user, device) = parse_device(name)?;
     require(rows::exists(rows, &Key::Device(user.as_str(), device)), || {
         reject(ErrorCode::DeviceNotFound, format!("device {device} is not, or no longer, on the list of user {user}"))
     })?;
@@ -38,7 +38,7 @@ pub(crate) fn live<R: Rows>(rows: &R, name: Option<&DeviceName>) -> Result<(Hand
 }
 
 pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> Result<CommandReply, Reject> {
-    let (user, device) = live(step.rows, publish.device.as_ref())?;
+    let (user, device) = parse_live_device(step.rows, publish.device.as_ref())?;
     let owner = (user.as_str(), device);
     let before: Option<KeyPoolRow> = rows::get(step.rows, &Key::KeyPool(owner.0, device));
     let needed_letters = before.as_ref().is_some_and(|pool| needs_letters(pool, step.now()));
@@ -49,7 +49,7 @@ pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> 
         let id = check(owner, &signed, false)?;
         match rows::get::<Signed>(step.rows, &Key::OneTimeKey(owner.0, device, id)) {
             Some(known) => {
-                require(known.payload == signed.payload, || rolled_back(id))?;
+                require(known.payload == signed.payload, || key_id_reused(id))?;
                 kept.insert(id);
             }
             // Claimed already.
@@ -61,7 +61,7 @@ pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> 
     if is_of_before {
         kept.clear();
     }
-    let lost = if publish.replace || is_of_before { others(step.rows, owner, &kept) } else { Vec::new() };
+    let lost = if publish.replace || is_of_before { keys_not_in(step.rows, owner, &kept) } else { Vec::new() };
     require(new.is_sorted_by(|(before, _), (id, _)| before < id), || invalid("one-time keys: their ids do not rise"))?;
     pool.available -= lost.len() as u32;
     at_most(pool.available as usize + new.len(), ONE_TIME_KEYS_MAX as usize, "one-time keys of a device")?;
@@ -79,7 +79,7 @@ pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> 
     if !new.is_empty() {
         pool.takers.clear();
     }
-    if step.knows_keyrings() {
+    if step.has_keyrings_level() {
         if publish.reads_keyrings && !pool.reads_keyrings && needed_letters {
             pool.letters_until_ms = step.now().saturating_add(LETTERS_GRACE.as_millis() as u64);
         }
@@ -95,27 +95,27 @@ pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> 
         available: pool.available,
         highest_id: pool.highest_id,
         fallback_used: pool.fallback_used,
-        letters_taken: mailbox::taken(step.rows, owner.0, device),
+        letters_taken: mailbox::last_taken_sequence(step.rows, owner.0, device),
     }))
 }
 
-/// True if a device may run a client that cannot read keyrings.
+/// Returns whether a device still needs its keys in letters, because it may run a client that cannot read keyrings.
 pub(crate) fn needs_letters(pool: &KeyPoolRow, now_ms: u64) -> bool {
     !pool.reads_keyrings || now_ms < pool.letters_until_ms
 }
 
-/// The keys of a pool that are not in `kept`.
-fn others<R: Rows>(rows: &R, (user, device): (&str, DeviceId), kept: &BTreeSet<u64>) -> Vec<Bytes> {
+/// Returns the row keys of a device's one-time keys whose ids are not in `kept`.
+fn keys_not_in<R: Rows>(rows: &R, (user, device): (&str, DeviceId), kept: &BTreeSet<u64>) -> Vec<Bytes> {
     let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
     let all = rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, _)| key);
     all.filter(|key| !matches!(Key::parse(key), Some(Key::OneTimeKey(.., id)) if kept.contains(&id))).collect()
 }
 
-/// Checks that a key belongs to its owner and returns its id. Its signature is checked at admission, and by
-/// the device that claims it.
+/// Checks that a one-time key names this device and has the right `fallback` flag, and returns its id. The signature is
+/// checked elsewhere: by the proposing node, and by the device that claims the key.
 fn check((user, device): (&str, DeviceId), signed: &Signed, fallback: bool) -> Result<u64, Reject> {
     let key: OneTimeKey = signed.decode_unverified().map_err(invalid)?;
-    hash(&key.key, "one-time key")?;
+    parse_hash(&key.key, "one-time key")?;
     let is_its_own = key.user == user && key.device_id == device.0[..];
     require(is_its_own, || invalid(format!("one-time key {}: it is of another device", key.key_id)))?;
     require(key.fallback == fallback && key.key_id > 0, || {
@@ -128,7 +128,7 @@ fn check((user, device): (&str, DeviceId), signed: &Signed, fallback: bool) -> R
     Ok(key.key_id)
 }
 
-fn rolled_back(id: u64) -> Reject {
+fn key_id_reused(id: u64) -> Reject {
     let message = format!(
         "cannot publish one-time key {id}: this device has already used that id for a different key, so its key store \
          was probably rolled back to an older copy; enroll the device again with new keys"
@@ -139,18 +139,18 @@ fn rolled_back(id: u64) -> Reject {
 pub(crate) fn claim<R: Rows>(step: &mut Step<'_, R>, claim: &KeysClaim) -> Result<CommandReply, Reject> {
     at_most(claim.devices.len(), DEVICES_PER_REQUEST_MAX, "devices of a claim")?;
     let taker = claim.claimant.as_ref().map_or("", |claimant| &claimant.user);
-    remember(step, &claim.request_id, "KeysClaim", &claim.encode_to_vec(), |step| {
+    deduplicate(step, &claim.request_id, "KeysClaim", &claim.encode_to_vec(), |step| {
         let recoveries = step.group.recoveries;
         let taken = claim.devices.iter().map(|device| {
-            let found = live(step.rows, Some(device)).ok();
-            let key = found.and_then(|(user, id)| pop(step.rows, (user.as_str(), id), taker, recoveries));
+            let found = parse_live_device(step.rows, Some(device)).ok();
+            let key = found.and_then(|(user, id)| pop_key(step.rows, (user.as_str(), id), taker, recoveries));
             ClaimedKey { device: Some(device.clone()), key }
         });
         CommandReply::Claimed(ClaimKeysResponse { keys: taken.collect() })
     })
 }
 
-fn pop<R: Rows>(rows: &mut R, (user, device): (&str, DeviceId), taker: &str, recoveries: u64) -> Option<Signed> {
+fn pop_key<R: Rows>(rows: &mut R, (user, device): (&str, DeviceId), taker: &str, recoveries: u64) -> Option<Signed> {
     let place = Key::KeyPool(user, device);
     let mut pool: KeyPoolRow = rows::get(rows, &place)?;
     let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
@@ -158,7 +158,7 @@ fn pop<R: Rows>(rows: &mut R, (user, device): (&str, DeviceId), taker: &str, rec
     let next =
         if pool.recoveries == recoveries && may_take(&pool, taker) { rows.scan(&from, &to, 1).pop() } else { None };
     if next.is_some() {
-        count(&mut pool, taker);
+        count_claim(&mut pool, taker);
     }
     let taken = match next {
         Some((key, value)) if mutants::is(mutants::KEY_TWICE) => Some(rows::decode(&key, value)),
@@ -181,16 +181,16 @@ fn may_take(pool: &KeyPoolRow, taker: &str) -> bool {
     known.is_none_or(|known| known.keys < ONE_TIME_KEYS_PER_TAKER_MAX)
 }
 
-/// Counts a claimed key. Claims of the fallback key are not counted, so there are never more entries than
-/// there were keys.
-fn count(pool: &mut KeyPoolRow, taker: &str) {
+/// Counts a claimed one-time key against the limit of the user `taker`. Claims of the fallback key are not counted, so
+/// the list of takers is never longer than the number of keys.
+fn count_claim(pool: &mut KeyPoolRow, taker: &str) {
     match pool.takers.iter_mut().find(|known| known.user == taker) {
         Some(known) => known.keys += 1,
         None => pool.takers.push(KeyTaker { user: taker.into(), keys: 1 }),
     }
 }
 
-/// Deletes the keys of a device that has ended.
+/// Deletes the one-time keys and the key pool of a retired or revoked device.
 pub(crate) fn forget<R: Rows>(rows: &mut R, user: &str, device: DeviceId) {
     let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
     rows.scan(&from, &to, usize::MAX).iter().for_each(|(key, _)| rows.delete(key));

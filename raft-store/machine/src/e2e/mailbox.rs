@@ -1,8 +1,8 @@
-//! Letters between devices. Each device has an ordered mailbox. A letter stays until its device has taken it
-//! out; a full mailbox refuses new letters and drops nothing.
+//! Letters between devices. Each device has an ordered mailbox. A letter stays until its device confirms that it has
+//! taken the letter. A full mailbox refuses new letters, and never drops old ones.
 //!
-//! A device reads the letters after the last sequence that it has seen, which a restore may have lost. Sequences
-//! therefore jump ahead of all earlier ones after a restore.
+//! A device reads the letters after the last sequence that it has seen, and a restore may have lost that sequence.
+//! After a restore, sequences therefore jump ahead of all earlier ones.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
@@ -12,25 +12,26 @@ use unibus_proto::log::{MailSend, MailTaken};
 use unibus_proto::row::MailboxRow;
 use unibus_proto::v1::{DeviceName, Mail, OutgoingMail, Reject, SendMailResponse, Undelivered};
 
-use crate::e2e::keys::{live, named};
+use crate::e2e::keys::{parse_device, parse_live_device};
 use crate::fields::at_most;
 use crate::key::{self, Key, ordinal};
 use crate::meta::recovery;
 use crate::mutants;
-use crate::request::remember;
+use crate::request::deduplicate;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Sequences that are reserved for each millisecond before a restore. No mailbox gets letters that fast, and the product
-/// stays below 2^53, which JavaScript represents exactly.
+/// After a restore, letter sequences continue from the restore's time in milliseconds multiplied by this factor. No
+/// mailbox gets this many letters per millisecond, and the product stays below 2^53, which JavaScript represents
+/// exactly.
 const SEQUENCES_PER_MS: u64 = 1_000;
 
 pub(crate) fn send<R: Rows>(step: &mut Step<'_, R>, send: &MailSend) -> Result<CommandReply, Reject> {
     at_most(send.mail.len(), DEVICES_PER_REQUEST_MAX, "letters")?;
     send.mail.iter().try_for_each(|mail| at_most(mail.ciphertext.len(), MAIL_BYTES_MAX, "bytes of a letter"))?;
     // The sender's device list is in another shard; it was checked when they signed in.
-    named(send.from.as_ref())?;
-    remember(step, &send.request_id, "MailSend", &send.encode_to_vec(), |step| {
+    parse_device(send.from.as_ref())?;
+    deduplicate(step, &send.request_id, "MailSend", &send.encode_to_vec(), |step| {
         let undelivered = send.mail.iter().filter_map(|mail| {
             let code = put(step, send.from.as_ref(), mail).err()?;
             Some(Undelivered { to: mail.to.clone(), code: code.as_str().into() })
@@ -40,7 +41,7 @@ pub(crate) fn send<R: Rows>(step: &mut Step<'_, R>, send: &MailSend) -> Result<C
 }
 
 fn put<R: Rows>(step: &mut Step<'_, R>, from: Option<&DeviceName>, mail: &OutgoingMail) -> Result<(), ErrorCode> {
-    let (user, device) = live(step.rows, mail.to.as_ref()).map_err(|_| ErrorCode::DeviceNotFound)?;
+    let (user, device) = parse_live_device(step.rows, mail.to.as_ref()).map_err(|_| ErrorCode::DeviceNotFound)?;
     let place = Key::Mailbox(user.as_str(), device);
     let mut mailbox: MailboxRow = rows::get(step.rows, &place).unwrap_or_default();
     let bytes = mailbox.bytes + mail.ciphertext.len() as u64;
@@ -66,7 +67,7 @@ fn put<R: Rows>(step: &mut Step<'_, R>, from: Option<&DeviceName>, mail: &Outgoi
 }
 
 pub(crate) fn take<R: Rows>(step: &mut Step<'_, R>, taken: &MailTaken) -> Result<CommandReply, Reject> {
-    let (user, device) = live(step.rows, taken.device.as_ref())?;
+    let (user, device) = parse_live_device(step.rows, taken.device.as_ref())?;
     let place = Key::Mailbox(user.as_str(), device);
     let Some(mut mailbox) = rows::get::<MailboxRow>(step.rows, &place) else { return Ok(done()) };
     let (from, _) = key::range_of_device(ordinal::LETTER, user.as_str(), device);
@@ -82,8 +83,8 @@ pub(crate) fn take<R: Rows>(step: &mut Step<'_, R>, taken: &MailTaken) -> Result
     Ok(done())
 }
 
-/// The sequence of the last letter that the device has taken out.
-pub(crate) fn taken<R: Rows>(rows: &R, user: &str, device: DeviceId) -> u64 {
+/// Returns the sequence of the last letter that a device has removed from its mailbox.
+pub(crate) fn last_taken_sequence<R: Rows>(rows: &R, user: &str, device: DeviceId) -> u64 {
     last_taken(&rows::get(rows, &Key::Mailbox(user, device)).unwrap_or_default())
 }
 
@@ -91,7 +92,7 @@ fn last_taken(mailbox: &MailboxRow) -> u64 {
     mailbox.taken.unwrap_or(mailbox.last_sequence - u64::from(mailbox.letters))
 }
 
-/// Deletes the mailbox of a device that has ended.
+/// Deletes the mailbox and the letters of a retired or revoked device.
 pub(crate) fn forget<R: Rows>(rows: &mut R, user: &str, device: DeviceId) {
     let (from, to) = key::range_of_device(ordinal::LETTER, user, device);
     rows.scan(&from, &to, usize::MAX).iter().for_each(|(key, _)| rows.delete(key));

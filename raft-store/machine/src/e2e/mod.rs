@@ -1,4 +1,4 @@
-//! The keys and letters that nodes keep for encrypted rooms, without being able to open them.
+//! The keys and letters that nodes store for encrypted rooms. The nodes cannot decrypt them.
 
 pub(crate) mod backup;
 pub(crate) mod keyring;

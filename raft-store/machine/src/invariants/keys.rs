@@ -29,7 +29,8 @@ pub(crate) fn check<R: Rows>(rows: &R) -> Result {
     ensure(letters == count(rows, &[ordinal::LETTER]), || "letters without a mailbox".into())
 }
 
-/// The keys of a pool are counted, have ids up to its highest one, and belong to a live device.
+/// Checks that a pool of one-time keys belongs to an active device, that its count is right, and that no key id exceeds
+/// its highest id.
 fn pool_is_sound<R: Rows>(rows: &R, user: &str, device: DeviceId, pool: &KeyPoolRow) -> Result {
     ensure(rows::exists(rows, &Key::Device(user, device)), || "its device is not live".into())?;
     let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
@@ -47,7 +48,7 @@ fn pool_is_sound<R: Rows>(rows: &R, user: &str, device: DeviceId, pool: &KeyPool
     })
 }
 
-/// The keys of a backup are counted, and none belongs to a later version.
+/// Checks that a key backup's count of keys is right, and that no key belongs to a later version of the backup.
 fn backup_is_sound<R: Rows>(rows: &R, user: &str, backup: &KeyBackupRow) -> Result {
     let found = |from, to| {
         let (from, to) = key::range_of_backups(user, from, to);
@@ -59,8 +60,8 @@ fn backup_is_sound<R: Rows>(rows: &R, user: &str, backup: &KeyBackupRow) -> Resu
     })
 }
 
-/// The letters of a mailbox are counted, end at its last sequence, and belong to a live device. Only a restore leaves a
-/// gap between them.
+/// Checks that a mailbox belongs to an active device, that its counts are right, and that its letters end at its last
+/// sequence. Only a restore may leave a gap in the sequences.
 fn mailbox_is_sound<R: Rows>(rows: &R, user: &str, device: DeviceId, mailbox: &MailboxRow) -> Result {
     ensure(rows::exists(rows, &Key::Device(user, device)), || "its device is not live".into())?;
     let (from, to) = key::range_of_device(ordinal::LETTER, user, device);

@@ -115,7 +115,7 @@ fn rooms_are_counted<R: Rows>(machine: &Machine<R>) -> Result {
     ensure(found == counted, || format!("{found} rooms, but the group counts {counted}"))
 }
 
-/// Once there was an admin, at least one stays active.
+/// Checks that a cluster that has admins has at least one active admin.
 fn one_active_admin_stays<R: Rows>(rows: &R) -> Result {
     let (mut admins, mut active) = (0, 0);
     each_row::<_, UserRow>(rows, &[ordinal::USER], |key, row| {
@@ -128,8 +128,8 @@ fn one_active_admin_stays<R: Rows>(rows: &R) -> Result {
     ensure(admins == 0 || active > 0, || format!("{admins} admins, none of them active"))
 }
 
-/// Once there was a node, at least one stays; names are unique; a replaced node and its replacement name each
-/// other; each spare is unused, and belongs to one node.
+/// Checks the node registry. Unless it is empty, at least one node remains a member. Names are unique, a replaced node
+/// and its replacement refer to each other, and each spare is unused and belongs to one node.
 fn nodes_are_sound<R: Rows>(rows: &R) -> Result {
     let nodes = node::all(rows);
     let by_id = |id: u64| nodes.iter().find(|row| row.node.as_ref().is_some_and(|node| node.node_id == id));
@@ -143,8 +143,8 @@ fn nodes_are_sound<R: Rows>(rows: &R) -> Result {
         ensure(state == NodeState::Removed || is_superseded(&nodes, row) || names.insert(&node.name), || {
             format!("two nodes are named {:?}", node.name)
         })?;
-        let agrees =
-            row.replaced_by == 0 || (!node::stays(row) && by_id(row.replaced_by).is_some_and(|by| by.replaces == id));
+        let agrees = row.replaced_by == 0
+            || (!node::is_wanted_member(row) && by_id(row.replaced_by).is_some_and(|by| by.replaces == id));
         ensure(agrees, || format!("node {id} is replaced by {}, which does not know it", row.replaced_by))?;
         let agrees = row.replaces == 0 || by_id(row.replaces).is_some_and(|replaced| replaced.replaced_by == id);
         ensure(agrees, || format!("node {id} replaces {}, which does not know it", row.replaces))?;
@@ -154,7 +154,7 @@ fn nodes_are_sound<R: Rows>(rows: &R) -> Result {
             ensure(holds, || format!("node {id} has given up its name, but kept spare {spare}"))?;
         }
     }
-    let staying = nodes.iter().filter(|row| node::stays(row)).count();
+    let staying = nodes.iter().filter(|row| node::is_wanted_member(row)).count();
     ensure(nodes.is_empty() || (1..=NODES_MAX).contains(&staying), || format!("{staying} nodes stay"))?;
     let may_lead = nodes.iter().any(|row| node::state(row) == NodeState::Voter);
     ensure(nodes.is_empty() || may_lead, || "no node may lead".into())
@@ -188,7 +188,7 @@ fn pending_rooms_are_the_inactive_ones<R: Rows>(rows: &R) -> Result {
 fn remembered_answers_expire<R: Rows>(rows: &R) -> Result {
     each_row::<_, RequestRow>(rows, &[ordinal::REQUEST], |key, row| {
         let Key::Request(id) = key else { return Ok(()) };
-        ensure(rows::exists(rows, &Key::RequestExpiry(request::expires(row.at_ms), id)), || "no deadline".into())
+        ensure(rows::exists(rows, &Key::RequestExpiry(request::expires_ms(row.at_ms), id)), || "no deadline".into())
     })?;
     let (answers, deadlines) = (count(rows, &[ordinal::REQUEST]), count(rows, &[ordinal::REQUEST_EXPIRY]));
     ensure(answers == deadlines, || format!("{answers} remembered answers, but {deadlines} deadlines"))
@@ -200,13 +200,14 @@ fn audit_is_a_chain<R: Rows>(machine: &Machine<R>) -> Result {
     audit::check_chain(&machine.audit(0, usize::MAX), head)
 }
 
-/// Rights are ascending and none is empty; the access row of a user in meta agrees with the user's own row.
+/// Checks that each principal's grants are sorted and not empty, and that a user's access row in meta agrees with the
+/// user's own row.
 fn access_is_sound<R: Rows>(rows: &R) -> Result {
     for kind in [ordinal::ACCESS, ordinal::ACCESS_COPY] {
         each_row::<_, AccessRow>(rows, &[kind], |key, row| {
             let (Key::Access(name) | Key::AccessCopy(name)) = key else { return Ok(()) };
             let principal: Principal = name.parse().map_err(|error| format!("{error}"))?;
-            ensure(grant::is_merged(&row.grants), || format!("{:?}", row.grants))?;
+            ensure(grant::is_canonical(&row.grants), || format!("{:?}", row.grants))?;
             let user = if kind == ordinal::ACCESS { user::find(rows, name) } else { None };
             let agrees = user.is_none_or(|user| (user.status, user.role) == (row.status, row.role));
             ensure(agrees, || format!("{principal} differs from the user's own row"))
@@ -240,7 +241,7 @@ fn room_is_sound<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
     epochs_are_numbered(rows, room, row)
 }
 
-/// Each epoch began with a roster event or an epoch bump.
+/// Checks that a room's epoch number equals the number of roster events and epoch bumps that started an epoch.
 fn epochs_are_numbered<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
     let (mut begun, mut last) = (0, (0, 0));
     each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &room.0[..]].concat(), |_, roster| {

@@ -1,5 +1,5 @@
-//! The invariants of retention: each entry from the floor on is in one span; segments count the entries that
-//! are still readable; entries that a policy no longer keeps are gone or due.
+//! The invariants of retention. Each entry at or above a room's floor is in exactly one span, and each segment counts
+//! its readable entries correctly. Entries that a policy no longer keeps are either deleted or scheduled for deletion.
 
 use std::collections::BTreeMap;
 
@@ -82,7 +82,7 @@ fn spans_are_the_timeline(room: &RoomRow, spans: &[SpanRow]) -> Result {
     })
 }
 
-/// A room keeps more than its policy allows only if the next tick will trim it.
+/// Checks that a room keeps more than its retention policy allows only if the next tick will trim it.
 fn policy_holds_or_is_due(room: &RoomRow, spans: &[SpanRow], now_ms: u64) -> Result {
     let (policy, due_ms) = (policy(room), room.retention_due_ms);
     let is_due = due_ms > 0 && due_ms <= now_ms;

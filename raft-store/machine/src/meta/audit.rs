@@ -1,5 +1,5 @@
-//! The audit log: commands made in an admin's name, and their results. The machine writes it when it decides
-//! the command, so neither happens without the other.
+//! The audit log, which records the commands of admins and their results. The machine writes the audit entry in the
+//! same step that applies the command, so neither happens without the other.
 
 use prost::Message;
 use unibus_proto::audit::hash;
@@ -22,20 +22,22 @@ use crate::meta::user::LOCAL_ACTOR;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};
 
-/// Characters kept of each name: a refused command can contain anything.
-const TEXT_MAX: usize = 300;
+/// Maximum number of characters in each text field of an audit entry. A rejected command can contain text of any
+/// length.
+const TEXT_CHARS_MAX: usize = 300;
 
-/// A command that is decided once and audited.
+/// A command that is recorded in the audit log, and whose retries get the first answer again.
 pub(crate) trait AuditedCommand: Message {
-    /// Distinguishes commands of different kinds that have the same bytes.
+    /// The name of the command type. It is hashed with the command, so that commands of different types with the same
+    /// bytes are not mistaken for retries.
     const NAME: &'static str;
-    /// The command as the audit log describes it.
+    /// Returns the description of the command for the audit log.
     fn audit_line(&self) -> AuditLine<'_>;
-    /// The command without its origin, so that a retry through another node is recognised.
+    /// Returns a copy of the command with an empty `origin`, so that a retry through another node is recognised.
     fn without_origin(&self) -> Self;
 }
 
-/// A command as the audit log describes it.
+/// The description of a command for the audit log: who did what to which object, and from where.
 pub(crate) struct AuditLine<'a> {
     pub request_id: &'a [u8],
     verb: &'static str,
@@ -112,7 +114,7 @@ audited!(InvitationPut, |it| "user.invite", {
     if subjects.is_empty() { invitation.user } else { format!("{} to {}", invitation.user, subjects.join(" ")) }
 });
 audited!(CertificatePut, |it| "user.certify", {
-    let certificate = it.link.as_ref().map(certificate::document).unwrap_or_default();
+    let certificate = it.link.as_ref().map(certificate::decode_certificate).unwrap_or_default();
     let rights = match () {
         () if certificate.key_fingerprint == certificate.root => " root".into(),
         () if certificate.is_admin => " admin".into(),
@@ -120,7 +122,7 @@ audited!(CertificatePut, |it| "user.certify", {
         () if certificate.creates.is_empty() => String::new(),
         () => format!(" creates {}", certificate.creates.join(" ")),
     };
-    format!("{} key {}{rights}", certificate.user, first_digits(&certificate.key_fingerprint))
+    format!("{} key {}{rights}", certificate.user, short_hex(&certificate.key_fingerprint))
 });
 audited!(InvitationWithdraw, |it| "user.uninvite", it.user.clone());
 
@@ -151,7 +153,7 @@ pub(crate) fn founding(found: &ClusterFound) -> Vec<AuditLine<'_>> {
     lines
 }
 
-/// The audit entry of a node that continues as a spare.
+/// The audit entry of a node that has lost its disk and rejoins under a spare identity.
 pub(crate) fn healing<'a>(heal: &'a NodeHeal, name: &str, spare: u64) -> AuditLine<'a> {
     let object = format!("{name}: spare {spare} for node {}", heal.replaces);
     AuditLine { request_id: &[], verb: "node.heal", object, actor: LOCAL_ACTOR, origin: &heal.origin }
@@ -178,12 +180,12 @@ pub(crate) fn restore_notice(put: &unibus_proto::log::RestoreNoticePut) -> Audit
     AuditLine { request_id: &[], verb: "cluster.sign-restore", object, actor: &put.actor, origin: &put.origin }
 }
 
-/// The first digits of a user key's fingerprint.
+/// Returns the first 16 hexadecimal digits of a user key's fingerprint.
 fn fingerprint(user_key: &[u8]) -> String {
-    first_digits(&sha256(user_key))
+    short_hex(&sha256(user_key))
 }
 
-fn first_digits(hash: &[u8]) -> String {
+fn short_hex(hash: &[u8]) -> String {
     hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -211,9 +213,9 @@ fn status(status: UserStatus) -> &'static str {
     }
 }
 
-/// Appends an entry; the oldest is deleted beyond [`AUDIT_ENTRIES_MAX`].
+/// Appends an entry to the audit log. Deletes the oldest entry if there are more than [`AUDIT_ENTRIES_MAX`].
 pub(crate) fn record<R: Rows>(step: &mut Step<'_, R>, audit_line: AuditLine<'_>, answer: &CommandReply) {
-    let short = |text: &str| text.chars().take(TEXT_MAX).collect::<String>();
+    let short = |text: &str| text.chars().take(TEXT_CHARS_MAX).collect::<String>();
     let sequence = step.group.audit_entries + 1;
     let entry = AuditEntry {
         sequence,

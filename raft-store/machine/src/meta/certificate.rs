@@ -1,6 +1,7 @@
-//! The cluster's root, and the certificates of users' keys. Each certificate is stored with its whole path to the root,
-//! so one row answers a device whatever the number of users. Certificates outlive the rights that they state, because
-//! rooms outlive their creators' rights. The certificate of a room has the hash of its creation in place of a key.
+//! Stores the cluster's root of trust, and the certificates of user keys. Each certificate is stored with its whole
+//! path to the root, so one row answers a device's query however many users there are. A certificate is kept after its
+//! user loses the rights that it states, because the user's rooms remain. A certificate for a single room has the hash
+//! of the room's creation event in place of a key.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
@@ -17,39 +18,42 @@ use unibus_proto::v1::{
 
 use crate::apply::Machine;
 use crate::certificate::{Certified, verify_links};
-use crate::fields::{hash, invalid, reject, require};
+use crate::fields::{invalid, parse_hash, reject, require};
 use crate::invariants::{self, each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::meta::user;
-use crate::request::once;
+use crate::request::audit_once;
 use crate::room::access;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Limit for the certificates of one key, which travel in one answer. A usual path takes about 1.5 KiB.
+/// Maximum total size of one key's certificates, in bytes, because they are sent in a single reply. A typical path
+/// takes about 1.5 KiB.
 const ROW_BYTES_MAX: usize = 512 << 10;
 
 impl<R: Rows> Machine<R> {
-    /// The cluster's root (meta).
+    /// Returns the cluster's root of trust, if it has one. Meta only.
     pub fn root(&self) -> Option<ClusterRoot> {
         root(&self.rows)
     }
 
-    /// The paths from a key to a root, both given by their fingerprints (meta).
+    /// Returns the certificate paths from a user key to a root. `key` and `root` are fingerprints. Meta only.
     pub fn certificates(&self, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePath> {
         paths(&self.rows, key, root)
     }
 
-    /// Refuses a room that services would accept only because of a right that its creator has lost (meta).
+    /// Refuses to create a room if the creator's certificate covers `subject` but the creator has since lost that
+    /// right. Services would otherwise trust the room. Meta only.
     pub fn check_entitlement(&self, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
         check_creation(&self.rows, creator, subject)
     }
 
-    /// The certificate that an active user lacks for their key and rights, if the cluster has a root (meta).
+    /// Returns the unsigned certificate that an active user still needs for their current key and rights. Returns
+    /// `None` if none is missing, or if the cluster has no root. Meta only.
     pub fn missing_certificate(&self, user: &User) -> Option<UserCertificate> {
         let root = self.root().filter(|_| user.status() == UserStatus::Active)?.fingerprint;
         let key = sha256(&user.user_key);
-        let held: Vec<_> = self.certificates(key, root[..].try_into().ok()?).iter().filter_map(statement).collect();
+        let held: Vec<_> = self.certificates(key, root[..].try_into().ok()?).iter().filter_map(stated_rights).collect();
         let Certified { is_admin, mut creates, .. } = current_rights(&self.rows, user)?;
         creates.retain(|filter| !is_admin && !held.iter().any(|held| held.covers(filter)));
         let has_role = held.iter().any(|held| held.user.as_str() == user.handle && (held.is_admin || !is_admin));
@@ -72,7 +76,7 @@ fn paths<R: Rows>(rows: &R, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePat
     rows::get::<CertificatesRow>(rows, &Key::Certificates(key, root)).unwrap_or_default().paths
 }
 
-/// The paths of a key to each root that the cluster has had.
+/// Returns a key's certificate paths, grouped by the fingerprint of their root. A cluster may have had several roots.
 fn paths_by_root<R: Rows>(rows: &R, key: [u8; 32]) -> Vec<([u8; 32], Vec<CertificatePath>)> {
     let (from, to) = key::range_of(&[&[ordinal::CERTIFICATES], &key[..]].concat());
     let found = rows.scan(&from, &to, usize::MAX).into_iter().filter_map(|(place, value)| {
@@ -82,17 +86,18 @@ fn paths_by_root<R: Rows>(rows: &R, key: [u8; 32]) -> Vec<([u8; 32], Vec<Certifi
     found.collect()
 }
 
-/// The certificate of a link, without checking its signature.
-pub(crate) fn document(link: &CertificateLink) -> UserCertificate {
+/// Decodes the certificate in a link, without checking its signature.
+pub(crate) fn decode_certificate(link: &CertificateLink) -> UserCertificate {
     link.certificate.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default()
 }
 
-/// The statement of a path, which was verified when it was stored.
-fn statement(path: &CertificatePath) -> Option<Certified> {
-    Certified::stated_by(&document(path.links.first()?)).ok()
+/// Returns the user and the rights that a stored certificate path confirms. The path was verified when it was stored.
+fn stated_rights(path: &CertificatePath) -> Option<Certified> {
+    Certified::stated_by(&decode_certificate(path.links.first()?)).ok()
 }
 
-/// The rights that a user's role and own grants justify now. Grants to roles entitle nobody.
+/// Returns the rights that a certificate may currently state for a user, based on the user's role and personal grants.
+/// Grants to roles do not count.
 fn current_rights<R: Rows>(rows: &R, user: &User) -> Option<Certified> {
     let mut grants = access::row(rows, true, &user.handle).grants;
     grants.retain(|grant| grant.rights.contains(&Right::Create.into()));
@@ -105,16 +110,16 @@ fn current_rights<R: Rows>(rows: &R, user: &User) -> Option<Certified> {
 }
 
 pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: &CertificatePut) -> Result<CommandReply, Reject> {
-    once(step, put, |step| {
+    audit_once(step, put, |step| {
         user::check_actor(step.rows, &put.actor)?;
         let link = put.link.clone().unwrap_or_default();
         let issuer = link.issuer.clone().unwrap_or_default().user_key;
         require(user::find(step.rows, &put.actor).is_some_and(|admin| admin.user_key == issuer), || {
             reject(ErrorCode::Forbidden, format!("certificate: it is not signed by {}, who sends it", put.actor))
         })?;
-        let certificate = document(&link);
-        let root = hash(&certificate.root, "root of a certificate")?;
-        let key = hash(&certificate.key_fingerprint, "key of a certificate")?;
+        let certificate = decode_certificate(&link);
+        let root = parse_hash(&certificate.root, "root of a certificate")?;
+        let key = parse_hash(&certificate.key_fingerprint, "key of a certificate")?;
         let makes_root = key == root;
         check_root(step.rows, root, makes_root.then_some(&put.replaced_root[..]))?;
 
@@ -138,7 +143,8 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: &CertificatePut) -> Resu
     })
 }
 
-/// Checks that a certificate names the cluster's root, or makes a new one in place of `replaced`.
+/// Checks that a certificate names the cluster's root. If `replaced` is given, the certificate sets a new root, and is
+/// also accepted if the cluster's root is `replaced` or there is none.
 fn check_root<R: Rows>(rows: &R, named: [u8; 32], replaced: Option<&[u8]>) -> Result<(), Reject> {
     let Some(ClusterRoot { user, fingerprint }) = root(rows) else {
         return require(replaced.is_some(), || {
@@ -157,12 +163,13 @@ fn check_root<R: Rows>(rows: &R, named: [u8; 32], replaced: Option<&[u8]>) -> Re
     Err(reject(code, message))
 }
 
-/// The shortest path that certifies an issuer as an admin. The root needs none.
+/// Returns the shortest certificate chain that certifies the issuer `name` as an admin. The chain is empty if the
+/// issuer is the root.
 fn issuer_links<R: Rows>(rows: &R, name: &str, key: [u8; 32], root: [u8; 32]) -> Result<Vec<CertificateLink>, Reject> {
     if key == root {
         return Ok(Vec::new());
     }
-    let as_admin = paths(rows, key, root).into_iter().filter(|path| statement(path).is_some_and(|it| it.is_admin));
+    let as_admin = paths(rows, key, root).into_iter().filter(|path| stated_rights(path).is_some_and(|it| it.is_admin));
     let links = as_admin.map(|path| path.links).min_by_key(Vec::len).ok_or_else(|| {
         let message = format!(
             "certificate: {name} is not certified as an admin; the root or a certified admin must run: unibusctl trust init"
@@ -179,7 +186,8 @@ fn issuer_links<R: Rows>(rows: &R, name: &str, key: [u8; 32], root: [u8; 32]) ->
     Ok(links)
 }
 
-/// Returns whether a certificate is for the creation of an existing room, and states only its creator and its subject.
+/// Returns whether a certificate is for a single existing room: `creation` is the hash of the room's creation event,
+/// and the certificate states only the room's creator and subject.
 fn is_for_room<R: Rows>(rows: &R, stated: &Certified, creation: [u8; 32]) -> bool {
     let [subject] = &stated.creates[..] else { return false };
     let entry = rows::get::<SubjectRow>(rows, &Key::Subject(subject.as_str()))
@@ -203,7 +211,7 @@ pub(crate) fn forget_room<R: Rows>(rows: &mut R, entry: &DirectoryRow) {
 /// Checks that a certificate is for a user's current key, and states no right that the user lacks.
 fn check_rights<R: Rows>(rows: &R, stated: &Certified, key: [u8; 32]) -> Result<(), Reject> {
     let name = &stated.user;
-    let user = user::known(rows, name)?;
+    let user = user::require_user(rows, name)?;
     require(sha256(&user.user_key) == key, || {
         invalid(format!("certificate: the cluster has another key for {name}; compare the fingerprints with that user"))
     })?;
@@ -212,7 +220,8 @@ fn check_rights<R: Rows>(rows: &R, stated: &Certified, key: [u8; 32]) -> Result<
     })
 }
 
-/// The key under which the certificate of an invitation is stored: its own until it is used, and then its user's.
+/// Returns the fingerprint under which an invitation's certificate is stored, and the acceptance if there is one. The
+/// fingerprint is that of the invitation's key until the invitation is accepted, and then that of the new user's key.
 fn invited_key<R: Rows>(rows: &R, user: &Handle, key: [u8; 32]) -> Result<([u8; 32], Option<Signed>), Reject> {
     let row = rows::get::<StoredInvitation>(rows, &Key::Invitation(user.as_str()))
         .filter(|row| invitation_key(row) == Some(key))
@@ -230,21 +239,23 @@ fn accepted_key(row: &StoredInvitation) -> Option<[u8; 32]> {
     Some(sha256(&row.acceptance.as_ref()?.decode_unverified::<Acceptance>().ok()?.user_key))
 }
 
-/// Stores a verified path in place of those that it makes needless.
+/// Stores a verified certificate path, and deletes the paths that it supersedes. Does nothing if an existing path
+/// supersedes the new one.
 fn insert<R: Rows>(rows: &mut R, key: [u8; 32], root: [u8; 32], new: CertificatePath) -> Result<(), Reject> {
     let mut paths = paths(rows, key, root);
-    let user = |path: &CertificatePath| statement(path).map(|stated| stated.user);
+    let user = |path: &CertificatePath| stated_rights(path).map(|stated| stated.user);
     if let Some(other) = paths.first().and_then(user).filter(|other| Some(other) != user(&new).as_ref()) {
         let message = format!("certificate: this key belongs to {other}; give each user an identity of their own");
         return Err(reject(ErrorCode::AlreadyExists, message));
     }
-    // The role does not stand in for a filter, which the next key of a demoted admin inherits.
+    // An admin certificate does not supersede one with filters, because the next key of a demoted admin inherits those
+    // filters.
     let says_all = |one: Certified, other: Certified| {
         one.includes(&other) && other.creates.iter().all(|filter| one.creates.iter().any(|held| held.covers(filter)))
     };
     let supersedes = |one: &CertificatePath, other: &CertificatePath| {
         let is_as_short = one.links.len() <= other.links.len();
-        is_as_short && statement(one).zip(statement(other)).is_some_and(|(one, other)| says_all(one, other))
+        is_as_short && stated_rights(one).zip(stated_rights(other)).is_some_and(|(one, other)| says_all(one, other))
     };
     if paths.iter().any(|known| supersedes(known, &new)) {
         return Ok(());
@@ -264,11 +275,12 @@ fn insert<R: Rows>(rows: &mut R, key: [u8; 32], root: [u8; 32], new: Certificate
     Ok(())
 }
 
-/// Ends the certificates of an invitation that is used, withdrawn or replaced. Those of a used one pass to its user.
+/// Deletes the certificates of an invitation that was accepted, withdrawn or replaced. If it was accepted, the
+/// certificates move to the new user's key.
 pub(crate) fn end_invitation<R: Rows>(rows: &mut R, invitation: &StoredInvitation) {
     let Some(key) = invitation_key(invitation) else { return };
     let is_pending = |path: &CertificatePath| {
-        path.acceptance.is_none() && path.links.first().is_some_and(|link| document(link).is_invitation)
+        path.acceptance.is_none() && path.links.first().is_some_and(|link| decode_certificate(link).is_invitation)
     };
     for (root, paths) in paths_by_root(rows, key).into_iter().filter(|(_, paths)| paths.iter().all(is_pending)) {
         rows::delete(rows, &Key::Certificates(key, root));
@@ -280,11 +292,12 @@ pub(crate) fn end_invitation<R: Rows>(rows: &mut R, invitation: &StoredInvitatio
     }
 }
 
-/// Refuses a room that services would accept only because of a right that its creator has lost.
+/// Refuses to create a room if the creator's certificate covers `subject` but the creator has since lost that right.
+/// Services would otherwise trust the room.
 pub(crate) fn check_creation<R: Rows>(rows: &R, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
-    let user = user::known(rows, creator)?;
+    let user = user::require_user(rows, creator)?;
     let mut paths = paths_by_root(rows, sha256(&user.user_key)).into_iter().flat_map(|(_, paths)| paths);
-    let is_certified = paths.any(|path| statement(&path).is_some_and(|stated| stated.may_create(subject)));
+    let is_certified = paths.any(|path| stated_rights(&path).is_some_and(|stated| stated.may_create(subject)));
     require(!is_certified || current_rights(rows, &user).is_some_and(|rights| rights.may_create(subject)), || {
         let message = format!(
             "{creator} may not create {subject}: services would trust the room because of a role or grant that {creator} \
@@ -295,7 +308,8 @@ pub(crate) fn check_creation<R: Rows>(rows: &R, creator: &Handle, subject: &Subj
     })
 }
 
-/// Refuses to take the key, the role or the access of the root, which must be able to act after any other loss.
+/// Fails if `user` is the root of trust. The root's key, role and access must not be taken away, because the root must
+/// be able to act after any other loss.
 pub(crate) fn check_not_root<R: Rows>(rows: &R, user: &Handle) -> Result<(), Reject> {
     require(root(rows).is_none_or(|root| root.user != user.as_str()), || {
         let message = format!(
@@ -306,7 +320,8 @@ pub(crate) fn check_not_root<R: Rows>(rows: &R, user: &Handle) -> Result<(), Rej
     })
 }
 
-/// The root is an active admin with its first key, and the paths of a key name one user and the root of their row.
+/// Checks that the root is an active admin who still has the root key, and that all paths in a row name the same user
+/// and that row's root.
 pub(crate) fn check<R: Rows>(rows: &R) -> invariants::Result {
     each_row::<_, ClusterRoot>(rows, &[ordinal::ROOT], |_, root| {
         let admin = user::find(rows, &root.user).filter(user::is_active_admin);
@@ -314,7 +329,7 @@ pub(crate) fn check<R: Rows>(rows: &R) -> invariants::Result {
     })?;
     each_row::<_, CertificatesRow>(rows, &[ordinal::CERTIFICATES], |key, row| {
         let Key::Certificates(_, root) = key else { return Ok(()) };
-        let stated: Vec<_> = row.paths.iter().filter_map(|path| path.links.first()).map(document).collect();
+        let stated: Vec<_> = row.paths.iter().filter_map(|path| path.links.first()).map(decode_certificate).collect();
         ensure(!stated.is_empty() && stated.len() == row.paths.len(), || "it or one of its paths is empty".into())?;
         ensure(stated.iter().all(|it| it.root == root[..] && it.user == stated[0].user), || "its paths differ".into())
     })

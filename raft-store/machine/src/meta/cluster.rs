@@ -1,4 +1,4 @@
-//! The cluster: its plan and its feature level.
+//! Initialises the cluster from its plan, raises its feature level, and records the time of its last backup.
 
 use std::collections::BTreeSet;
 
@@ -11,19 +11,19 @@ use unibus_proto::row::{ClusterRow, NodeRow};
 use unibus_proto::v1::{NodeState, Reject};
 
 use crate::deletion::wipe;
-use crate::fields::{at_most, invalid, public_key, reject, require};
+use crate::fields::{at_most, invalid, parse_public_key, reject, require};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::meta::node;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Longest name or address, in bytes; a longer one is a mistake.
+/// Maximum length of a node's name or address, in bytes. A longer value can only be a mistake.
 const NAME_BYTES_MAX: usize = 255;
 
 pub(crate) fn init<R: Rows>(step: &mut Step<'_, R>, init: ClusterInit) -> Result<CommandReply, Reject> {
     validate(step.cluster, &init)?;
     if let Some(cluster) = rows::get::<ClusterRow>(step.rows, &Key::Cluster) {
-        return again(step, &cluster, init);
+        return check_repeated_init(step, &cluster, init);
     }
     let ClusterInit { cluster_id, shards, nodes } = init;
     let cluster = ClusterRow { cluster_id, shards, feature_level: FIRST_LEVEL, ..ClusterRow::default() };
@@ -38,12 +38,12 @@ pub(crate) fn init<R: Rows>(step: &mut Step<'_, R>, init: ClusterInit) -> Result
 pub(crate) fn raise_level<R: Rows>(step: &mut Step<'_, R>, raise: FeatureLevel) -> Result<CommandReply, Reject> {
     let known = (FIRST_LEVEL..=FEATURE_LEVEL).contains(&raise.level);
     require(known, || invalid(format!("level {}: this version knows {FIRST_LEVEL} to {FEATURE_LEVEL}", raise.level)))?;
-    if !step.id.is_meta() {
+    if !step.group_id.is_meta() {
         require(raise.level >= KEYRINGS_LEVEL, || {
-            invalid(format!("FeatureLevel in group {}: it belongs to meta", step.id))
+            invalid(format!("FeatureLevel in group {}: it belongs to meta", step.group_id))
         })?;
         wipe::note_level(step, raise.level);
-        let knew_wipes = step.knows_wipes();
+        let knew_wipes = step.has_wipes_level();
         step.group.feature_level = step.group.feature_level.max(raise.level);
         if !knew_wipes && (step.group.segment > 0 || step.group.segment_bytes > 0) {
             // Earlier deletions were not recorded.
@@ -65,8 +65,13 @@ pub(crate) fn record_backup<R: Rows>(step: &mut Step<'_, R>, stored: BackupStore
     Ok(done())
 }
 
-/// Accepts a retry of the same plan and refuses any other.
-fn again<R: Rows>(step: &Step<'_, R>, cluster: &ClusterRow, init: ClusterInit) -> Result<CommandReply, Reject> {
+/// Handles a `ClusterInit` for a cluster that is already initialised: accepts the same plan as a retry, and refuses any
+/// other.
+fn check_repeated_init<R: Rows>(
+    step: &Step<'_, R>,
+    cluster: &ClusterRow,
+    init: ClusterInit,
+) -> Result<CommandReply, Reject> {
     let (from, to) = range_of_kind(ordinal::NODE);
     let count = step.rows.scan(&from, &to, usize::MAX).len();
     // Nodes that joined later have changed the registry since.
@@ -115,7 +120,7 @@ pub(crate) fn validate_node(node: &PlannedNode) -> Result<(), Reject> {
         require(!text.is_empty(), || invalid(format!("node {}: its {what} is empty", node.node_id)))?;
         at_most(text.len(), NAME_BYTES_MAX, &format!("bytes of the {what} of node {}", node.node_id))?;
     }
-    public_key(&node.sign_key, &format!("sign key of node {}", node.node_id))?;
+    parse_public_key(&node.sign_key, &format!("sign key of node {}", node.node_id))?;
     DirectoryId::from_bytes(&node.directory_id).map_err(invalid)?;
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! Devices. A device's bundle is signed by the device key and the user key; bundles are named in hash-chained
-//! lists signed by the user key.
+//! Users' devices. A device's *bundle* holds its public keys, and is signed by the device key and the user key. The
+//! user's *device lists* name the bundles, form a hash chain, and are signed by the user key.
 //!
-//! The checks are public, so that admission runs the same ones.
+//! The checks are public, so that a node can run them before it proposes a command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, DeviceList, EndedDev
 use crate::e2e::keys;
 use crate::e2e::mailbox;
 use crate::event::Event;
-use crate::fields::{at_most, hash, invalid, parse, public_key, reject, require};
+use crate::fields::{at_most, invalid, parse, parse_hash, parse_public_key, reject, require};
 use crate::key::{self, Key};
 use crate::room::access;
 use crate::room::epoch;
@@ -27,8 +27,9 @@ use crate::rows::{self, Rows};
 use crate::signatures;
 use crate::step::{CommandReply, Step, done};
 
-/// Limits on the algorithms that a bundle names, and on the bytes of each name.
+/// Maximum number of algorithms that a device bundle names.
 const ALGORITHMS_MAX: usize = 16;
+/// Maximum length of an algorithm's name in a device bundle, in bytes.
 const ALGORITHM_BYTES_MAX: usize = 64;
 
 /// A device with a verified bundle.
@@ -36,9 +37,9 @@ const ALGORITHM_BYTES_MAX: usize = 64;
 pub struct VerifiedDevice {
     /// The device id, which matches its keys.
     pub id: DeviceId,
-    /// SHA-256 of the bundle's payload, by which device lists name it.
+    /// SHA-256 of the bundle's payload. Device lists refer to the bundle by this hash.
     pub hash: [u8; 32],
-    /// The bundle.
+    /// The decoded bundle, with the device's public keys.
     pub bundle: DeviceBundle,
 }
 
@@ -67,7 +68,7 @@ pub fn verify_bundle(
 ) -> Result<VerifiedDevice, Reject> {
     at_most(signed.encoded_len(), DEVICE_BUNDLE_BYTES_MAX, "bytes of a device bundle")?;
     let bundle: DeviceBundle = signed.decode_unverified().map_err(invalid)?;
-    let key = public_key(&bundle.ed25519_key, "device key")?;
+    let key = parse_public_key(&bundle.ed25519_key, "device key")?;
     require(bundle.user == user.as_str(), || {
         invalid(format!("device bundle: it is of user {:?}, expected {user}", bundle.user))
     })?;
@@ -76,7 +77,7 @@ pub fn verify_bundle(
         invalid(format!("device bundle of {user}: {what}"))
     })?;
     signatures::verify::<DeviceBundle>(cluster, signed, &[&key, user_key]).map_err(invalid)?;
-    let curve = hash(&bundle.curve25519_key, "curve25519 key")?;
+    let curve = parse_hash(&bundle.curve25519_key, "curve25519 key")?;
     let id = DeviceId::of_keys(&key, &curve);
     require(bundle.device_id == id.0[..], || invalid(format!("device bundle: its keys belong to device id {id}")))?;
     check_description(&bundle)?;
@@ -108,7 +109,7 @@ pub struct DeviceListChange {
     pub version: u64,
     /// SHA-256 of the list's payload.
     pub hash: [u8; 32],
-    /// Bundles that are new in this list.
+    /// The devices whose bundles were sent with this list, each with its signed bundle.
     pub added: Vec<(DeviceId, Signed)>,
     /// Devices that the list no longer names.
     pub ended: Vec<DeviceId>,
@@ -116,8 +117,9 @@ pub struct DeviceListChange {
 
 /// Checks the next device list of a user against the user's row and the bundles of their live devices.
 ///
-/// The list is signed by the pinned user key and continues the hash chain. Each bundle that it names is known
-/// or comes along. A device that it no longer names is listed as ended, and stays so in all later lists.
+/// The list must be signed by the user key in `row`, and continue the hash chain. Each bundle that it names must be
+/// stored already or be included in `put`. A device that it no longer names must be listed as ended, and stay so in all
+/// later lists.
 pub fn verify_device_list(
     cluster: ClusterId,
     user: &Handle,
@@ -132,7 +134,7 @@ pub fn verify_device_list(
     check_chain(row, &list)?;
     let named = check_shape(&list)?;
     let live = live_devices(live);
-    let fresh = fresh_devices(cluster, user, &row.user_key, &named, &put.bundles)?;
+    let fresh = verify_new_bundles(cluster, user, &row.user_key, &named, &put.bundles)?;
     let kept: BTreeMap<DeviceId, [u8; 32]> =
         live.iter().filter(|(_, hash)| named.contains(*hash)).map(|(&id, &hash)| (id, hash)).collect();
     check_known(&named, &kept, &fresh)?;
@@ -163,14 +165,14 @@ fn check_chain(row: &DeviceListRow, list: &DeviceList) -> Result<(), Reject> {
     Err(Reject { expected: next, ..reject(ErrorCode::SequenceMismatch, message) })
 }
 
-/// Returns the bundle hashes that the list names.
+/// Checks the size and order of a device list, and returns the bundle hashes that it names.
 fn check_shape(list: &DeviceList) -> Result<BTreeSet<[u8; 32]>, Reject> {
     at_most(list.bundle_hashes.len(), DEVICES_MAX, "devices of a list")?;
     at_most(list.ended.len(), ENDED_DEVICES_MAX, "ended devices of a list")?;
     require(list.bundle_hashes.is_sorted_by(|a, b| a < b), || {
         invalid("device list: its bundle hashes are not ascending")
     })?;
-    list.bundle_hashes.iter().map(|bytes| hash(bytes, "bundle hash")).collect()
+    list.bundle_hashes.iter().map(|bytes| parse_hash(bytes, "bundle hash")).collect()
 }
 
 fn live_devices(live: &[Signed]) -> BTreeMap<DeviceId, [u8; 32]> {
@@ -181,15 +183,15 @@ fn live_devices(live: &[Signed]) -> BTreeMap<DeviceId, [u8; 32]> {
     live.iter().filter_map(device).collect()
 }
 
-type Fresh = BTreeMap<DeviceId, ([u8; 32], Signed)>;
+type NewBundles = BTreeMap<DeviceId, ([u8; 32], Signed)>;
 
-fn fresh_devices(
+fn verify_new_bundles(
     cluster: ClusterId,
     user: &Handle,
     user_key: &[u8],
     named: &BTreeSet<[u8; 32]>,
     bundles: &[Signed],
-) -> Result<Fresh, Reject> {
+) -> Result<NewBundles, Reject> {
     at_most(bundles.len(), DEVICES_MAX, "bundles beside a device list")?;
     let mut fresh = BTreeMap::new();
     for signed in bundles {
@@ -206,8 +208,13 @@ fn fresh_devices(
     Ok(fresh)
 }
 
-/// Checks that each named bundle is known and that no device has two.
-fn check_known(named: &BTreeSet<[u8; 32]>, kept: &BTreeMap<DeviceId, [u8; 32]>, fresh: &Fresh) -> Result<(), Reject> {
+/// Checks that each bundle hash in a device list belongs to a stored or newly sent bundle, and that no device has two
+/// bundles.
+fn check_known(
+    named: &BTreeSet<[u8; 32]>,
+    kept: &BTreeMap<DeviceId, [u8; 32]>,
+    fresh: &NewBundles,
+) -> Result<(), Reject> {
     let known: BTreeSet<_> = kept.values().chain(fresh.values().map(|(hash, _)| hash)).collect();
     require(named.iter().all(|hash| known.contains(hash)), || {
         invalid("device list: it names a bundle that is not known; send the bundle along")
@@ -260,27 +267,27 @@ fn check_ended<'a>(
 
 fn ended_before(row: &DeviceListRow) -> BTreeMap<DeviceId, DeviceEnd> {
     let list = row.device_list.as_ref().and_then(|signed| signed.decode_unverified::<DeviceList>().ok());
-    reasons(&list.unwrap_or_default())
+    ended_devices(&list.unwrap_or_default())
 }
 
 /// The devices that a list names as ended, with the reasons.
-fn reasons(list: &DeviceList) -> BTreeMap<DeviceId, DeviceEnd> {
+fn ended_devices(list: &DeviceList) -> BTreeMap<DeviceId, DeviceEnd> {
     let of = |device: &EndedDevice| Some((DeviceId::from_bytes(&device.device_id).ok()?, device.reason()));
     list.ended.iter().filter_map(of).collect()
 }
 
 /// True if the list revokes a device that was not revoked before. Retired devices do not count: they lose
 /// access with the next regular change of keys.
-fn revokes(row: &DeviceListRow, list: &DeviceList) -> bool {
+fn revokes_device(row: &DeviceListRow, list: &DeviceList) -> bool {
     let revoked = |reasons: &BTreeMap<DeviceId, DeviceEnd>| {
         reasons.values().filter(|reason| **reason == DeviceEnd::Revoked).count()
     };
-    revoked(&reasons(list)) > revoked(&ended_before(row))
+    revoked(&ended_devices(list)) > revoked(&ended_before(row))
 }
 
 pub(crate) fn attach<R: Rows>(step: &mut Step<'_, R>, attach: UserAttach) -> Result<CommandReply, Reject> {
     let user: Handle = parse(&attach.handle)?;
-    public_key(&attach.user_key, "user key")?;
+    parse_public_key(&attach.user_key, "user key")?;
     // Refuses the previous key from a node that has not learned the user's new one yet.
     let replaced = access::row(step.rows, false, user.as_str()).user_key;
     require(replaced.is_empty() || replaced == attach.user_key, || {
@@ -304,10 +311,12 @@ pub(crate) fn attach<R: Rows>(step: &mut Step<'_, R>, attach: UserAttach) -> Res
     Ok(done())
 }
 
-/// Ends all devices of a user whose key was replaced, since what they hold was lost or stolen. Their one-time
-/// keys and letters are deleted, and the first list under the new key is version 1 again. The backup of the
-/// user's room keys stays: the recovery key still opens it, and nobody can sign in with the old key to fetch
-/// it. Returns true if the key differs from the one before.
+/// Stores a user's new key in this shard, and deletes all the user's devices, because their secrets were lost or
+/// stolen. Returns whether the key has changed.
+///
+/// The devices' one-time keys and letters are deleted too, and the first device list under the new key is version 1
+/// again. The user's key backup stays: the recovery key still decrypts it, and nobody can sign in with the old key to
+/// fetch it.
 pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user_key: &Bytes) -> bool {
     let Principal::User(user) = principal else { return false };
     let place = Key::DeviceList(user.as_str());
@@ -317,7 +326,7 @@ pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user
     let (from, to) = key::range_of_devices(user.as_str());
     for (key, _) in step.rows.scan(&from, &to, usize::MAX) {
         if let Some(Key::Device(_, device)) = Key::parse(&key) {
-            end(step.rows, user, device);
+            delete_device(step.rows, user, device);
         }
     }
     rows::put(step.rows, &place, &DeviceListRow { user_key: user_key.clone(), ..DeviceListRow::default() });
@@ -326,7 +335,7 @@ pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user
 }
 
 /// Deletes a device with its one-time keys and the letters that wait for it.
-fn end<R: Rows>(rows: &mut R, user: &Handle, device: DeviceId) {
+fn delete_device<R: Rows>(rows: &mut R, user: &Handle, device: DeviceId) {
     rows::delete(rows, &Key::Device(user.as_str(), device));
     keys::forget(rows, user.as_str(), device);
     mailbox::forget(rows, user.as_str(), device);
@@ -351,8 +360,8 @@ pub(crate) fn put_list<R: Rows>(step: &mut Step<'_, R>, put: DeviceListPut) -> R
     let live = live_bundles(step.rows, &user);
     let change = verify_device_list(step.cluster, &user, &row, &live, &put)?;
     let version = change.version;
-    if revokes(&row, &list) {
-        epoch::revoked(step, user.as_str());
+    if revokes_device(&row, &list) {
+        epoch::note_revocation(step, user.as_str());
     } else if row.version > 0 {
         // The first list needs no new keyrings: its signer opens the wraps for the user key.
         epoch::readers_changed(step, user.as_str());
@@ -376,7 +385,7 @@ fn store<R: Rows>(
     change: DeviceListChange,
 ) {
     for device in change.ended {
-        end(step.rows, user, device);
+        delete_device(step.rows, user, device);
     }
     for (device, bundle) in change.added {
         rows::put(step.rows, &Key::Device(user.as_str(), device), &DeviceRow { bundle: Some(bundle) });

@@ -26,13 +26,13 @@ pub(crate) fn reserve<R: Rows>(step: &mut Step<'_, R>, reserve: RoomReserve) -> 
         require(row.event_hash == creation.hash[..], || {
             reject(ErrorCode::AlreadyExists, format!("room id {room} belongs to another room; mint a new id"))
         })?;
-        return Ok(answer(room, false, row.shard));
+        return Ok(room_reply(room, false, row.shard));
     }
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
     creation.check_level(cluster.feature_level)?;
     check_shard(cluster.shards, reserve.shard)?;
     check_creator(step, &creation, &actor)?;
-    check_free(step, &creation)?;
+    check_available(step, &creation)?;
     certificate::check_creation(step.rows, &creation.creator, &creation.subject)?;
     policy::check(&cluster, &creation)?;
     let mut creator = String::new();
@@ -41,15 +41,15 @@ pub(crate) fn reserve<R: Rows>(step: &mut Step<'_, R>, reserve: RoomReserve) -> 
         quota::charge_room(step.rows, &creator)?;
     }
     insert(step, creation, creator, reserve.shard, event, actor);
-    Ok(answer(room, true, reserve.shard))
+    Ok(room_reply(room, true, reserve.shard))
 }
 
 fn check_shard(shards: u32, shard: u32) -> Result<(), Reject> {
     require((1..=shards).contains(&shard), || invalid(format!("shard {shard}: the cluster has shards 1 to {shards}")))
 }
 
-/// Checks that the creator is an active user with a grant to create rooms here, and signs with their current
-/// key and a live device.
+/// Checks that a room's creator is an active user who has the right to create rooms with this subject, and who signs
+/// with their current key and an unexpired device.
 fn check_creator<R: Rows>(step: &Step<'_, R>, creation: &Creation, actor: &ActorProof) -> Result<(), Reject> {
     let creator = &creation.creator;
     let user = user::find(step.rows, creator.as_str());
@@ -87,7 +87,7 @@ fn check_creator<R: Rows>(step: &Step<'_, R>, creation: &Creation, actor: &Actor
     })
 }
 
-fn check_free<R: Rows>(step: &Step<'_, R>, creation: &Creation) -> Result<(), Reject> {
+fn check_available<R: Rows>(step: &Step<'_, R>, creation: &Creation) -> Result<(), Reject> {
     let subject = &creation.subject;
     require(!rows::exists(step.rows, &Key::Subject(subject.as_str())), || {
         reject(ErrorCode::AlreadyExists, format!("a room with subject {subject} exists; choose another subject"))
@@ -146,6 +146,6 @@ pub(crate) fn forget<R: Rows>(step: &mut Step<'_, R>, room: RoomId) {
     step.group.rooms -= 1;
 }
 
-fn answer(room: RoomId, created: bool, shard: u32) -> CommandReply {
+fn room_reply(room: RoomId, created: bool, shard: u32) -> CommandReply {
     CommandReply::Room(RoomReply { room_id: room.to_bytes(), created, shard })
 }

@@ -1,9 +1,9 @@
-//! Grants, and passing changes of access on from meta to the shards.
+//! Grants, and the propagation of access changes from meta to the shards.
 //!
-//! Each change in meta gets a version and a mark that it is pending (`PendingAccess`). The node that made it
-//! writes `AccessChanged` into the log of each shard, which takes only versions newer than its own, and then
-//! `AccessSettled` into meta's; the leader of meta finishes what was interrupted. So a shard may hear of a
-//! change twice, late and out of order.
+//! Each change in meta gets a version and is marked as pending (`PendingAccess`). The node that made the change writes
+//! `AccessChanged` into each shard's log, and then `AccessSettled` into meta's log. If that node is interrupted, the
+//! leader of meta finishes the work. A shard may therefore receive a change twice, late or out of order, and accepts
+//! only versions newer than its own.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ use crate::meta::device;
 use crate::meta::recovery::LOST_CHANGES_MAX;
 use crate::meta::user;
 use crate::mutants;
-use crate::request::once;
+use crate::request::audit_once;
 use crate::room::access;
 use crate::room::epoch;
 use crate::rows::{self, Rows};
@@ -32,21 +32,21 @@ use crate::state::suspension;
 use crate::step::{CommandReply, Step, done};
 
 pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, change: GrantChange) -> Result<CommandReply, Reject> {
-    once(step, &change, |step| decide(step, &change))
+    audit_once(step, &change, |step| apply_change(step, &change))
 }
 
-fn decide<R: Rows>(step: &mut Step<'_, R>, change: &GrantChange) -> Result<CommandReply, Reject> {
+fn apply_change<R: Rows>(step: &mut Step<'_, R>, change: &GrantChange) -> Result<CommandReply, Reject> {
     user::check_actor(step.rows, &change.actor)?;
     let principal: Principal = parse(&change.principal)?;
     let grant = change.grant.as_ref().ok_or_else(|| invalid("grant: not set, expected a filter and rights"))?;
     let filter: SubjectFilter = parse(&grant.filter)?;
     let rights = check_rights(&principal, grant)?;
     let user = match &principal {
-        Principal::User(handle) => Some(user::known(step.rows, handle)?),
+        Principal::User(handle) => Some(user::require_user(step.rows, handle)?),
         Principal::Role(_) => None,
     };
     let before = access::row(step.rows, true, &change.principal).grants;
-    let grants = merged(&before, &filter, &rights, change.removes);
+    let grants = merge_rights(&before, &filter, &rights, change.removes);
     require(grants.len() <= GRANTS_PER_PRINCIPAL_MAX, || {
         let why =
             format!("{principal} has {GRANTS_PER_PRINCIPAL_MAX} grants, the most there may be; use wider filters");
@@ -54,7 +54,7 @@ fn decide<R: Rows>(step: &mut Step<'_, R>, change: &GrantChange) -> Result<Comma
     })?;
     let access_version = match grants == before {
         true => 0,
-        false => update(step, &principal, user.as_ref(), Some(grants.clone())),
+        false => store_access(step, &principal, user.as_ref(), Some(grants.clone())),
     };
     Ok(CommandReply::Grants(GrantReply { grants, access_version }))
 }
@@ -75,8 +75,9 @@ fn check_rights(principal: &Principal, grant: &Grant) -> Result<Vec<i32>, Reject
     Ok(grant.rights.clone())
 }
 
-/// The grants after adding or removing these rights, ascending by filter.
-fn merged(grants: &[Grant], filter: &SubjectFilter, rights: &[i32], removes: bool) -> Vec<Grant> {
+/// Returns `grants` with `rights` added to `filter`, or removed from it if `removes` is set. The result is sorted by
+/// filter.
+fn merge_rights(grants: &[Grant], filter: &SubjectFilter, rights: &[i32], removes: bool) -> Vec<Grant> {
     let mut by_filter: BTreeMap<_, _> =
         grants.iter().map(|grant| (grant.filter.clone(), grant.rights.clone())).collect();
     let held = by_filter.entry(filter.to_string()).or_default();
@@ -90,15 +91,15 @@ fn merged(grants: &[Grant], filter: &SubjectFilter, rights: &[i32], removes: boo
     left.map(|(filter, rights)| Grant { filter, rights }).collect()
 }
 
-/// True if the grants have the form that [`merged`] gives them. Rights that this version does not know are
-/// accepted.
-pub(crate) fn is_merged(grants: &[Grant]) -> bool {
+/// Returns whether the grants are in the canonical form that [`merge_rights`] produces: sorted, and without duplicates
+/// or empty grants. Rights that this version does not know are accepted.
+pub(crate) fn is_canonical(grants: &[Grant]) -> bool {
     let ascends = grants.is_sorted_by(|a, b| a.filter < b.filter);
     ascends && grants.iter().all(|grant| !grant.rights.is_empty() && grant.rights.is_sorted_by(|a, b| a < b))
 }
 
 /// Stores a principal's new access and marks it as pending for the shards. Returns its version.
-fn update<R: Rows>(
+fn store_access<R: Rows>(
     step: &mut Step<'_, R>,
     principal: &Principal,
     user: Option<&User>,
@@ -121,14 +122,15 @@ fn update<R: Rows>(
     version
 }
 
-/// Stores the changed role or status of a user. Returns the version to tell the shards.
+/// Stores a user's changed role or status in the user's access row. Returns the version that must be sent to the
+/// shards.
 pub(crate) fn user_changed<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user: &User) -> u64 {
-    update(step, principal, Some(user), None)
+    store_access(step, principal, Some(user), None)
 }
 
-/// Marks the access of every principal as pending, with new versions, after `unibus-node recover`: shards may
-/// have lost changes that meta had passed on, or know newer ones than meta does now.
-pub(crate) fn tell_again<R: Rows>(step: &mut Step<'_, R>) {
+/// After a recovery or restore, gives every principal's access a new version and marks it as pending. The shards may
+/// have lost changes that meta had sent, or may know newer changes than meta does.
+pub(crate) fn mark_all_pending<R: Rows>(step: &mut Step<'_, R>) {
     step.group.access_version += LOST_CHANGES_MAX;
     let (from, to) = key::range_of_kind(ordinal::ACCESS);
     for (place, value) in step.rows.scan(&from, &to, usize::MAX) {
@@ -140,12 +142,13 @@ pub(crate) fn tell_again<R: Rows>(step: &mut Step<'_, R>) {
     }
 }
 
-/// Stores in a shard the access that meta sent.
-pub(crate) fn tell<R: Rows>(step: &mut Step<'_, R>, told: AccessChanged) -> Result<CommandReply, Reject> {
+/// Stores in a shard the access of a principal that meta has sent, unless the shard already has that version or a newer
+/// one.
+pub(crate) fn store_in_shard<R: Rows>(step: &mut Step<'_, R>, told: AccessChanged) -> Result<CommandReply, Reject> {
     let principal: Principal = parse(&told.principal)?;
     let key = Key::AccessCopy(&told.principal);
     let known: AccessRow = rows::get(step.rows, &key).unwrap_or_default();
-    require(is_merged(&told.grants), || invalid(format!("access of {principal}: its grants are not merged")))?;
+    require(is_canonical(&told.grants), || invalid(format!("access of {principal}: its grants are not merged")))?;
     let takes_away = told.grants.is_empty() || told.status == UserStatus::Revoked as i32;
     if told.version > known.version && !(takes_away && mutants::is(mutants::ACCESS_CHANGE_IGNORED)) {
         let is_revoked = told.status() == UserStatus::Revoked && known.status() != UserStatus::Revoked;
@@ -153,7 +156,7 @@ pub(crate) fn tell<R: Rows>(step: &mut Step<'_, R>, told: AccessChanged) -> Resu
         let has_devices = rows::exists(step.rows, &Key::DeviceList(&told.principal));
         let is_rekeyed = has_devices && !told.user_key.is_empty() && device::rekey(step, &principal, &told.user_key);
         if has_devices && (is_revoked || is_rekeyed) {
-            epoch::revoked(step, &told.principal);
+            epoch::note_revocation(step, &told.principal);
         } else if told.is_home && (is_revoked || is_reinstated) {
             epoch::readers_changed(step, &told.principal);
         }
@@ -166,8 +169,9 @@ pub(crate) fn tell<R: Rows>(step: &mut Step<'_, R>, told: AccessChanged) -> Resu
     Ok(done())
 }
 
-/// Removes the pending mark once every shard has this version.
-pub(crate) fn settle<R: Rows>(step: &mut Step<'_, R>, settled: &AccessSettled) -> Result<CommandReply, Reject> {
+/// Clears a principal's pending mark after all shards have received its access. The mark stays if the access has
+/// changed again since.
+pub(crate) fn clear_pending<R: Rows>(step: &mut Step<'_, R>, settled: &AccessSettled) -> Result<CommandReply, Reject> {
     if access::row(step.rows, true, &settled.principal).version == settled.version {
         rows::delete(step.rows, &Key::PendingAccess(&settled.principal));
     }

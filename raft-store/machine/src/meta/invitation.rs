@@ -1,5 +1,5 @@
-//! Invitations of new users, at most one for each handle. An invitation adds one user key, which its own key must have
-//! signed. A used one stays, as the proof of whose key that is.
+//! Invitations of new users, at most one per handle. An invitation admits one user key, which must be signed with the
+//! invitation's key. An accepted invitation is kept as the proof of whose user key that is.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
@@ -9,25 +9,26 @@ use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw};
 use unibus_proto::v1::{Acceptance, ActorProof, Invitation, Reject, Signed, StoredInvitation, UserRole};
 
 use crate::apply::Machine;
-use crate::fields::{at_most, invalid, parse, public_key, reject, require};
+use crate::fields::{at_most, invalid, parse, parse_public_key, reject, require};
 use crate::invariants::{self, each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::meta::device::verify_bundle;
 use crate::meta::{audit, certificate, user};
-use crate::request::once;
+use crate::request::audit_once;
 use crate::rows::{self, Rows};
 use crate::signatures;
 use crate::step::{CommandReply, Step, done};
 
-/// Limit for a signed invitation; each of its rooms takes at most 700 bytes.
+/// Maximum size of a signed invitation, in bytes. Each of its rooms takes at most 700 bytes.
 const INVITATION_BYTES_MAX: usize = 64 << 10;
-/// Limit for a signed acceptance, which takes about 350 bytes.
+/// Maximum size of a signed acceptance of an invitation, in bytes. A typical one takes about 350 bytes.
 const ACCEPTANCE_BYTES_MAX: usize = 1 << 10;
-/// Allowance for an admin's idea of the cluster's time, which may be ahead of log time.
-const SKEW_MS: u64 = 10 * 60_000;
+/// Tolerance added to an invitation's maximum lifetime, because the admin's estimate of the cluster's time may be ahead
+/// of log time.
+const CLOCK_SKEW_MS: u64 = 10 * 60_000;
 
-/// Checks that an invitation is signed by its own key and by a device of the user whom it names as its author. Returns it
-/// with that device. Does not check that this user is an admin of the cluster.
+/// Checks that an invitation is signed by its own key and by a device of the user whom it names as its author. Returns
+/// it with that device. Does not check that this user is an admin of the cluster.
 pub fn verify_invitation(
     cluster: ClusterId,
     signed: &Signed,
@@ -38,24 +39,24 @@ pub fn verify_invitation(
     at_most(signed.encoded_len(), INVITATION_BYTES_MAX, "bytes of an invitation")?;
     let bundle = actor.bundle.as_ref().ok_or_else(|| invalid("invitation: no device bundle"))?;
     let device = verify_bundle(cluster, bundle, &parse(&invitation.actor_user)?, &actor.user_key)?;
-    let key = public_key(&invitation.invitation_key, "invitation key")?;
+    let key = parse_public_key(&invitation.invitation_key, "invitation key")?;
     signatures::verify::<Invitation>(cluster, signed, &[&device.bundle.ed25519_key, &key]).map_err(invalid)?;
     Ok((invitation, device.id))
 }
 
 pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: &InvitationPut) -> Result<CommandReply, Reject> {
-    once(step, put, |step| {
+    audit_once(step, put, |step| {
         user::check_actor(step.rows, &put.actor)?;
         let signed = put.invitation.clone().unwrap_or_default();
         let proof = put.proof.clone().unwrap_or_default();
         let (invitation, _) = verify_invitation(step.cluster, &signed, &proof)?;
-        require(invitation.actor_user == put.actor && is_admins(step.rows, &invitation, &proof), || {
+        require(invitation.actor_user == put.actor && is_signed_by_admin(step.rows, &invitation, &proof), || {
             reject(ErrorCode::Forbidden, format!("invitation: it is not signed by {}, who asks for it", put.actor))
         })?;
         let handle: Handle = parse(&invitation.user)?;
         user::check_not_reserved(&handle)?;
-        check_free(step.rows, &handle)?;
-        let latest_ms = step.now().saturating_add(INVITATION_LIFETIME_MAX.as_millis() as u64 + SKEW_MS);
+        check_handle_free(step.rows, &handle)?;
+        let latest_ms = step.now().saturating_add(INVITATION_LIFETIME_MAX.as_millis() as u64 + CLOCK_SKEW_MS);
         require(invitation.expires_ms <= latest_ms, || {
             let days = INVITATION_LIFETIME_MAX.as_secs() / (24 * 3600);
             invalid(format!("invitation: it may be valid for at most {days} days; choose a shorter time"))
@@ -72,7 +73,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: &InvitationPut) -> Resul
 }
 
 pub(crate) fn withdraw<R: Rows>(step: &mut Step<'_, R>, withdraw: &InvitationWithdraw) -> Result<CommandReply, Reject> {
-    once(step, withdraw, |step| {
+    audit_once(step, withdraw, |step| {
         user::check_actor(step.rows, &withdraw.actor)?;
         let handle: Handle = parse(&withdraw.user)?;
         let key = Key::Invitation(handle.as_str());
@@ -99,7 +100,7 @@ pub(crate) fn accept<R: Rows>(step: &mut Step<'_, R>, accept: &InvitationAccept)
         return Ok(done());
     }
 
-    let inviter = document(&row).actor_user;
+    let inviter = decode_invitation(&row).actor_user;
     let used = StoredInvitation { acceptance: Some(signed), accepted_ms: step.now(), ..row };
     rows::put(step.rows, &Key::Invitation(handle.as_str()), &used);
     certificate::end_invitation(step.rows, &used);
@@ -108,7 +109,8 @@ pub(crate) fn accept<R: Rows>(step: &mut Step<'_, R>, accept: &InvitationAccept)
     Ok(done())
 }
 
-/// Checks a first or repeated acceptance. Only the holder of the invitation's key learns why it is refused.
+/// Verifies the acceptance of an invitation, which may be a retry. Returns the handle, the acceptance and the stored
+/// invitation. Only the holder of the invitation's key gets a specific reason for a refusal.
 fn check_acceptance<R: Rows>(
     rows: &R,
     cluster: ClusterId,
@@ -120,9 +122,9 @@ fn check_acceptance<R: Rows>(
     at_most(signed.encoded_len(), ACCEPTANCE_BYTES_MAX, "bytes of an acceptance")?;
     let acceptance: Acceptance = signed.decode_unverified().map_err(invalid)?;
     let handle: Handle = parse(&acceptance.user)?;
-    let user_key = public_key(&acceptance.user_key, "user key")?;
+    let user_key = parse_public_key(&acceptance.user_key, "user key")?;
     let row: StoredInvitation = rows::get(rows, &Key::Invitation(handle.as_str())).ok_or_else(unknown)?;
-    let invitation = document(&row);
+    let invitation = decode_invitation(&row);
     signatures::verify::<Acceptance>(cluster, signed, &[&invitation.invitation_key, &user_key])
         .map_err(|_| unknown())?;
 
@@ -136,56 +138,58 @@ fn check_acceptance<R: Rows>(
         return Ok((handle, acceptance, row));
     }
     require(now_ms < invitation.expires_ms, || refused("the invitation has expired"))?;
-    require(row.actor.as_ref().is_some_and(|proof| is_admins(rows, &invitation, proof)), || {
+    require(row.actor.as_ref().is_some_and(|proof| is_signed_by_admin(rows, &invitation, proof)), || {
         refused(&format!("the invitation is void: {} is no longer an admin of the cluster", invitation.actor_user))
     })?;
-    check_free(rows, &handle)?;
+    check_handle_free(rows, &handle)?;
     Ok((handle, acceptance, row))
 }
 
 /// True if the author of an invitation is an active admin who still has the key of the proof.
-fn is_admins<R: Rows>(rows: &R, invitation: &Invitation, proof: &ActorProof) -> bool {
+fn is_signed_by_admin<R: Rows>(rows: &R, invitation: &Invitation, proof: &ActorProof) -> bool {
     let author = user::find(rows, &invitation.actor_user);
     author.is_some_and(|author| user::is_active_admin(&author) && author.user_key == proof.user_key)
 }
 
-fn check_free<R: Rows>(rows: &R, handle: &Handle) -> Result<(), Reject> {
+fn check_handle_free<R: Rows>(rows: &R, handle: &Handle) -> Result<(), Reject> {
     require(user::find(rows, handle.as_str()).is_none(), || {
         reject(ErrorCode::AlreadyExists, format!("user {handle} exists already, and only new users can be invited"))
     })
 }
 
-/// The document of a row, which was verified when it was stored.
-fn document(row: &StoredInvitation) -> Invitation {
+/// Decodes a stored invitation. Its signatures were verified when it was stored.
+fn decode_invitation(row: &StoredInvitation) -> Invitation {
     row.invitation.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default()
 }
 
-/// Each invitation is stored under its handle, and a used one has its user.
+/// Checks that each invitation is stored under the invited handle, and that the user of each accepted invitation
+/// exists.
 pub(crate) fn check<R: Rows>(rows: &R) -> invariants::Result {
     each_row::<_, StoredInvitation>(rows, &[ordinal::INVITATION], |key, row| {
-        let handle = document(&row).user;
+        let handle = decode_invitation(&row).user;
         ensure(key == Key::Invitation(&handle), || format!("it invites {handle:?}"))?;
         ensure(row.acceptance.is_none() || user::find(rows, &handle).is_some(), || "used, but no user".into())
     })
 }
 
 impl<R: Rows> Machine<R> {
-    /// The invitation of a handle, and its document (meta).
+    /// Returns the invitation for a handle, both as its stored row and decoded. Meta only.
     pub fn invitation(&self, user: &Handle) -> Option<(StoredInvitation, Invitation)> {
         let row = rows::get(&self.rows, &Key::Invitation(user.as_str()))?;
-        let invitation = document(&row);
+        let invitation = decode_invitation(&row);
         Some((row, invitation))
     }
 
-    /// Invitations after a handle, ascending, each with its handle (meta).
+    /// Lists up to `limit` invitations with their handles in ascending order, starting after the handle `after`. Meta
+    /// only.
     pub fn invitations(&self, after: Option<&Handle>, limit: usize) -> Vec<(String, StoredInvitation)> {
         let (first, to) = key::range_of_kind(ordinal::INVITATION);
         let from = after.map_or(first, |after| key::after(&Key::Invitation(after.as_str())));
         let found = self.rows.scan(&from, &to, limit).into_iter().map(|(key, value)| rows::decode(&key, value));
-        found.map(|row: StoredInvitation| (document(&row).user, row)).collect()
+        found.map(|row: StoredInvitation| (decode_invitation(&row).user, row)).collect()
     }
 
-    /// Runs the checks of an acceptance, and returns its invitation (meta).
+    /// Verifies the acceptance of an invitation without applying it, and returns the stored invitation. Meta only.
     pub fn check_acceptance(&self, acceptance: &Signed, now_ms: u64) -> Result<StoredInvitation, Reject> {
         check_acceptance(&self.rows, self.cluster, acceptance, now_ms).map(|(_, _, row)| row)
     }

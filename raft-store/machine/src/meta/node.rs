@@ -1,6 +1,6 @@
-//! The registry of nodes and their wanted states. A used id stays registered for ever, so that no other disk
-//! ever votes under it. A replacement is one intent: the new node and the departure of the old one are
-//! recorded together, and the reconciler carries both out.
+//! The registry of nodes and their desired states. A node id stays registered for ever, so that no other disk can vote
+//! under it. A replacement records the new node and the old node's departure in one step, and the reconciler then
+//! carries out both.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::NodeId;
@@ -14,12 +14,12 @@ use crate::key::{Key, ordinal, range_of_kind};
 use crate::meta::cluster::validate_node;
 use crate::meta::recovery::LOST_CHANGES_MAX;
 use crate::meta::user::check_actor;
-use crate::request::once;
+use crate::request::audit_once;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
 pub(crate) fn add<R: Rows>(step: &mut Step<'_, R>, add: NodeAdd) -> Result<CommandReply, Reject> {
-    once(step, &add, |step| add_new(step, &add))
+    audit_once(step, &add, |step| add_new(step, &add))
 }
 
 fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &NodeAdd) -> Result<CommandReply, Reject> {
@@ -27,7 +27,7 @@ fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &NodeAdd) -> Result<CommandRepl
     let node = add.node.as_ref().ok_or_else(|| invalid("node: not set, expected the node to take in"))?;
     validate_node(node)?;
     if let Some(known) = find(step.rows, node.node_id) {
-        return added_before(&known, add, node);
+        return check_repeated_add(&known, add, node);
     }
     let is_spare = all(step.rows).iter().flat_map(|row| &row.spares).any(|spare| spare.node_id == node.node_id);
     require(!is_spare, || {
@@ -40,8 +40,8 @@ fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &NodeAdd) -> Result<CommandRepl
         let why = format!("another node is named {:?}; give the new one another name, or remove that one", node.name);
         reject(ErrorCode::AlreadyExists, format!("node {}: {why}", node.node_id))
     })?;
-    let replaced = if add.replaces == 0 { None } else { Some(replaceable(step.rows, add.replaces)?) };
-    let staying = all(step.rows).iter().filter(|row| stays(row) && id_of(row) != add.replaces).count();
+    let replaced = if add.replaces == 0 { None } else { Some(require_replaceable(step.rows, add.replaces)?) };
+    let staying = all(step.rows).iter().filter(|row| is_wanted_member(row) && id_of(row) != add.replaces).count();
     require(staying < NODES_MAX, || {
         reject(
             ErrorCode::QuotaExceeded,
@@ -52,16 +52,16 @@ fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &NodeAdd) -> Result<CommandRepl
         replaced.replaced_by = node.node_id;
         put(step, NodeState::Removing, without_spares(replaced));
     }
-    void_spares(step, |row| name_of(row) == node.name);
+    withdraw_spares(step, |row| name_of(row) == node.name);
     let row = NodeRow { node: Some(node.clone()), replaces: add.replaces, ..NodeRow::default() };
     put(step, NodeState::Voter, row);
     Ok(done())
 }
 
-/// Accepts a retry of the same node, and refuses any other node under its id.
-fn added_before(known: &NodeRow, add: &NodeAdd, node: &PlannedNode) -> Result<CommandReply, Reject> {
+/// Handles a `NodeAdd` whose id is already registered: accepts a retry for the same node, and refuses anything else.
+fn check_repeated_add(known: &NodeRow, add: &NodeAdd, node: &PlannedNode) -> Result<CommandReply, Reject> {
     let id = node.node_id;
-    require(stays(known), || {
+    require(is_wanted_member(known), || {
         let remedy = "a node id is never used again: mint another node with `unibus-node plan --add`";
         reject(ErrorCode::AlreadyExists, format!("node {id} was removed from the cluster; {remedy}"))
     })?;
@@ -72,8 +72,8 @@ fn added_before(known: &NodeRow, add: &NodeAdd, node: &PlannedNode) -> Result<Co
     Ok(done())
 }
 
-fn replaceable<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
-    let row = known(rows, id)?;
+fn require_replaceable<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
+    let row = require_node(rows, id)?;
     require(state(&row) != NodeState::Removed && row.replaced_by == 0, || {
         let what = if row.replaced_by == 0 { "was removed" } else { "is being replaced" };
         reject(ErrorCode::AlreadyExists, format!("node {id} {what} already; add the new node without replacing one"))
@@ -82,10 +82,10 @@ fn replaceable<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
 }
 
 pub(crate) fn drain<R: Rows>(step: &mut Step<'_, R>, drain: NodeDrain) -> Result<CommandReply, Reject> {
-    once(step, &drain, |step| {
+    audit_once(step, &drain, |step| {
         check_actor(step.rows, &drain.actor)?;
-        let row = known(step.rows, drain.node_id)?;
-        require(stays(&row), || leaving(drain.node_id))?;
+        let row = require_node(step.rows, drain.node_id)?;
+        require(is_wanted_member(&row), || reject_leaving(drain.node_id))?;
         let wanted = if drain.draining { NodeState::Draining } else { NodeState::Voter };
         require(!drain.draining || another_may_lead(step.rows, drain.node_id), || {
             let why = "no other node would be left to lead; undrain or add one first";
@@ -100,10 +100,10 @@ pub(crate) fn drain<R: Rows>(step: &mut Step<'_, R>, drain: NodeDrain) -> Result
 
 /// Changes the addresses of a node, unless another node has one of them.
 pub(crate) fn change_addresses<R: Rows>(step: &mut Step<'_, R>, moved: NodeMove) -> Result<CommandReply, Reject> {
-    once(step, &moved, |step| {
+    audit_once(step, &moved, |step| {
         check_actor(step.rows, &moved.actor)?;
-        let row = known(step.rows, moved.node_id)?;
-        require(state(&row) != NodeState::Removed, || leaving(moved.node_id))?;
+        let row = require_node(step.rows, moved.node_id)?;
+        require(state(&row) != NodeState::Removed, || reject_leaving(moved.node_id))?;
         let node = PlannedNode {
             peer_address: moved.peer_address.clone(),
             client_address: moved.client_address.clone(),
@@ -111,7 +111,8 @@ pub(crate) fn change_addresses<R: Rows>(step: &mut Step<'_, R>, moved: NodeMove)
         };
         validate_node(&node)?;
 
-        let others = all(step.rows).into_iter().filter(|other| stays(other) && id_of(other) != moved.node_id);
+        let others =
+            all(step.rows).into_iter().filter(|other| is_wanted_member(other) && id_of(other) != moved.node_id);
         for other in others.filter_map(|other| other.node) {
             let pairs = [(&node.peer_address, &other.peer_address), (&node.client_address, &other.client_address)];
             if let Some((taken, _)) = pairs.into_iter().find(|(wanted, used)| wanted == used) {
@@ -130,10 +131,10 @@ pub(crate) fn change_addresses<R: Rows>(step: &mut Step<'_, R>, moved: NodeMove)
 
 /// Replaces the key with which a node countersigns tokens.
 pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, rekey: &NodeRekey) -> Result<CommandReply, Reject> {
-    once(step, rekey, |step| {
+    audit_once(step, rekey, |step| {
         check_actor(step.rows, &rekey.actor)?;
-        let row = known(step.rows, rekey.node_id)?;
-        require(state(&row) != NodeState::Removed, || leaving(rekey.node_id))?;
+        let row = require_node(step.rows, rekey.node_id)?;
+        require(state(&row) != NodeState::Removed, || reject_leaving(rekey.node_id))?;
         let node = PlannedNode { sign_key: rekey.sign_key.clone(), ..row.node.clone().unwrap_or_default() };
         validate_node(&node)?;
         put(step, state(&row), NodeRow { node: Some(node), ..row });
@@ -142,14 +143,14 @@ pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, rekey: &NodeRekey) -> Resul
 }
 
 pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: NodeRemove) -> Result<CommandReply, Reject> {
-    once(step, &remove, |step| {
+    audit_once(step, &remove, |step| {
         check_actor(step.rows, &remove.actor)?;
-        let row = known(step.rows, remove.node_id)?;
-        if !stays(&row) {
-            void_spares(step, |row| id_of(row) == remove.node_id);
+        let row = require_node(step.rows, remove.node_id)?;
+        if !is_wanted_member(&row) {
+            withdraw_spares(step, |row| id_of(row) == remove.node_id);
             return Ok(done());
         }
-        let others = all(step.rows).iter().filter(|row| stays(row) && id_of(row) != remove.node_id).count();
+        let others = all(step.rows).iter().filter(|row| is_wanted_member(row) && id_of(row) != remove.node_id).count();
         require(others > 0, || {
             let why = "it is the last node of the cluster; add another one first";
             reject(ErrorCode::Forbidden, format!("remove node {}: {why}", remove.node_id))
@@ -164,53 +165,53 @@ pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: NodeRemove) -> Res
 }
 
 /// Marks a node as removed, once the reconciler has seen that no group has it as a member.
-pub(crate) fn gone<R: Rows>(step: &mut Step<'_, R>, gone: &NodeGone) -> Result<CommandReply, Reject> {
-    let row = known(step.rows, gone.node_id)?;
-    require(!stays(&row), || invalid(format!("node {}: it is wanted, it cannot be gone", gone.node_id)))?;
+pub(crate) fn mark_removed<R: Rows>(step: &mut Step<'_, R>, gone: &NodeGone) -> Result<CommandReply, Reject> {
+    let row = require_node(step.rows, gone.node_id)?;
+    require(!is_wanted_member(&row), || invalid(format!("node {}: it is wanted, it cannot be gone", gone.node_id)))?;
     if state(&row) != NodeState::Removed {
         put(step, NodeState::Removed, row);
     }
     Ok(done())
 }
 
-/// Marks all nodes but `left` as removed, after they were lost for good. Returns their ids. The registry's
-/// version jumps, so that a lost node that comes back all the same has an older one, however often it was
-/// changed there. The lost nodes keep their spares, and rejoin with them.
-pub(crate) fn lose_others<R: Rows>(step: &mut Step<'_, R>, left: u64) -> Result<Vec<u64>, Reject> {
-    let left = known(step.rows, left)?;
-    require(state(&left) != NodeState::Removed, || leaving(id_of(&left)))?;
+/// Marks all nodes except the survivor `left` as removed, and returns their ids. The registry's version jumps ahead, so
+/// that a lost node that returns anyway always has an older version. The lost nodes keep their spares, and can rejoin
+/// with them.
+pub(crate) fn remove_all_but<R: Rows>(step: &mut Step<'_, R>, left: u64) -> Result<Vec<u64>, Reject> {
+    let left = require_node(step.rows, left)?;
+    require(state(&left) != NodeState::Removed, || reject_leaving(id_of(&left)))?;
     let others =
         all(step.rows).into_iter().filter(|row| id_of(row) != id_of(&left) && state(row) != NodeState::Removed);
     let others: Vec<NodeRow> = others.collect();
     let lost = others.iter().map(id_of).collect();
     others.into_iter().for_each(|row| put(step, NodeState::Removed, row));
-    void_spares(step, |row| name_of(row) == name_of(&left) && id_of(row) != id_of(&left));
+    withdraw_spares(step, |row| name_of(row) == name_of(&left) && id_of(row) != id_of(&left));
     put(step, NodeState::Voter, NodeRow { replaced_by: 0, ..left });
-    skip_versions(step);
+    jump_version(step);
     Ok(lost)
 }
 
-/// Marks all nodes as removed and registers `new` ones, on which a backup is restored.
-pub(crate) fn lose_all<R: Rows>(step: &mut Step<'_, R>, new: &[PlannedNode]) -> Result<(), Reject> {
+/// Marks all nodes as removed, and registers the `new` nodes on which a backup is restored.
+pub(crate) fn replace_all<R: Rows>(step: &mut Step<'_, R>, new: &[PlannedNode]) -> Result<(), Reject> {
     for node in new {
         validate_node(node)?;
         let id = node.node_id;
         require(find(step.rows, id).is_none(), || invalid(format!("node {id}: its id was used before the backup")))?;
     }
     let before = all(step.rows);
-    void_spares(step, |_| true);
+    withdraw_spares(step, |_| true);
     let lost = all(step.rows).into_iter().filter(|row| state(row) != NodeState::Removed);
     lost.collect::<Vec<_>>().into_iter().for_each(|row| put(step, NodeState::Removed, row));
     for node in new {
         let expects_spares = before.iter().any(|row| row.expects_spares && name_of(row) == node.name);
         put(step, NodeState::Voter, NodeRow { node: Some(node.clone()), expects_spares, ..NodeRow::default() });
     }
-    skip_versions(step);
+    jump_version(step);
     Ok(())
 }
 
 /// Withdraws the spares of the selected nodes.
-fn void_spares<R: Rows>(step: &mut Step<'_, R>, is_selected: impl Fn(&NodeRow) -> bool) {
+fn withdraw_spares<R: Rows>(step: &mut Step<'_, R>, is_selected: impl Fn(&NodeRow) -> bool) {
     for row in all(step.rows).into_iter().filter(|row| row.expects_spares && is_selected(row)) {
         put(step, state(&row), without_spares(row));
     }
@@ -221,7 +222,7 @@ pub(crate) fn without_spares(row: NodeRow) -> NodeRow {
 }
 
 /// Raises the registry's version above any that a lost node may have.
-fn skip_versions<R: Rows>(step: &mut Step<'_, R>) {
+fn jump_version<R: Rows>(step: &mut Step<'_, R>) {
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
     let nodes_version = cluster.nodes_version + LOST_CHANGES_MAX;
     rows::put(step.rows, &Key::Cluster, &ClusterRow { nodes_version, ..cluster });
@@ -231,12 +232,12 @@ fn another_may_lead<R: Rows>(rows: &R, but: u64) -> bool {
     all(rows).iter().any(|row| state(row) == NodeState::Voter && id_of(row) != but)
 }
 
-fn known<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
+fn require_node<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
     let unknown = || invalid(format!("node {id}: not known; list the nodes with `unibusctl node list`"));
     find(rows, id).ok_or_else(unknown)
 }
 
-fn leaving(id: u64) -> Reject {
+fn reject_leaving(id: u64) -> Reject {
     reject(ErrorCode::Forbidden, format!("node {id} leaves or has left the cluster; that cannot be undone"))
 }
 
@@ -250,7 +251,7 @@ pub(crate) fn all<R: Rows>(rows: &R) -> Vec<NodeRow> {
     rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, value)| rows::decode(&key, value)).collect()
 }
 
-/// The wanted state of a node.
+/// Returns the desired state of a node. An unset state means `Voter`.
 pub(crate) fn state(row: &NodeRow) -> NodeState {
     match row.state() {
         NodeState::Unspecified => NodeState::Voter,
@@ -258,8 +259,8 @@ pub(crate) fn state(row: &NodeRow) -> NodeState {
     }
 }
 
-/// True if the node is to be a member of the cluster.
-pub(crate) fn stays(row: &NodeRow) -> bool {
+/// Returns whether the node should be a member of the cluster: it is neither being removed nor removed.
+pub(crate) fn is_wanted_member(row: &NodeRow) -> bool {
     matches!(state(row), NodeState::Voter | NodeState::Draining)
 }
 

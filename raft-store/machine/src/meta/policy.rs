@@ -11,13 +11,13 @@ use unibus_proto::v1::Reject;
 use crate::fields::{at_most, invalid, parse, reject, require};
 use crate::key::Key;
 use crate::meta::user;
-use crate::request::once;
+use crate::request::audit_once;
 use crate::room::roster::Creation;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
 pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: &PolicySet) -> Result<CommandReply, Reject> {
-    once(step, set, |step| {
+    audit_once(step, set, |step| {
         user::check_actor(step.rows, &set.actor)?;
         let policy = set.policy.clone().ok_or_else(|| invalid("policy: not set"))?;
         let exceptions = &policy.plaintext_exceptions;
@@ -34,7 +34,8 @@ pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: &PolicySet) -> Result<Co
     })
 }
 
-/// Refuses a new room that the policy forbids. An encrypted room never becomes plaintext, so this is the only check.
+/// Refuses a new plaintext room if the cluster's policy forbids it. An encrypted room never becomes plaintext, so the
+/// policy is checked only at creation.
 pub(crate) fn check(cluster: &ClusterRow, creation: &Creation) -> Result<(), Reject> {
     let subject = &creation.subject;
     let is_allowed = cluster.policy.as_ref().is_none_or(|policy| policy.allows_plaintext(subject));

@@ -1,5 +1,6 @@
-//! Quotas. The directory enforces the number of a user's rooms. The size of a room is enforced before a publish is
-//! proposed, because a refusal in `apply` comes after the message has filled the log.
+//! Quotas. The room directory enforces the limit on the number of rooms per user. The limit on a room's size is
+//! enforced before a publish is proposed, because by the time `apply` could refuse a message, it already takes space in
+//! the Raft log.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +18,12 @@ use crate::fields::{at_most, invalid, parse, reject, require};
 use crate::invariants::{self, each_row, ensure};
 use crate::key::{Key, ordinal};
 use crate::meta::user;
-use crate::request::once;
+use crate::request::audit_once;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
 impl<R: Rows> Machine<R> {
-    /// The cluster's quotas (meta).
+    /// The cluster's quotas. Meta only.
     pub fn quotas(&self) -> Quotas {
         load(&self.rows)
     }
@@ -33,7 +34,7 @@ fn load<R: Rows>(rows: &R) -> Quotas {
 }
 
 pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: &QuotaSet) -> Result<CommandReply, Reject> {
-    once(step, set, |step| {
+    audit_once(step, set, |step| {
         user::check_actor(step.rows, &set.actor)?;
         let change = set.change.as_ref().filter(|change| change.quota.is_some());
         let change = change.ok_or_else(|| invalid("quota: not set, expected `room` or `rooms_per_user`"))?;
@@ -69,7 +70,7 @@ pub(crate) fn charge_room<R: Rows>(rows: &mut R, creator: &str) -> Result<(), Re
     Ok(())
 }
 
-/// Stops counting a removed room.
+/// Decrements the number of rooms that count against the quota of `creator`, after one was removed.
 pub(crate) fn release_room<R: Rows>(rows: &mut R, creator: &str) {
     match rooms_of(rows, creator) {
         0 => {}
@@ -78,7 +79,7 @@ pub(crate) fn release_room<R: Rows>(rows: &mut R, creator: &str) {
     }
 }
 
-/// Checks that the counts agree with the creators in the directory.
+/// Checks that each user's room count equals the number of rooms in the directory that the user created.
 pub(crate) fn check<R: Rows>(rows: &R) -> invariants::Result {
     let mut created = BTreeMap::<String, u64>::new();
     each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |_, row| {

@@ -1,13 +1,13 @@
-//! Recovery of a cluster from one node, after all others were lost for good with whatever only they had
-//! (`unibus-node recover`), or on new nodes, from a backup (`unibus-node restore`).
+//! Recovers a cluster from one surviving node after all others are permanently lost (`unibus-node recover`), or
+//! restores it from a backup on new nodes (`unibus-node restore`).
 //!
-//! Lost entries may have been answered. Therefore the lost nodes never come back under their ids, and
-//! one-time keys from before are not handed out: each may have been claimed, and a key must never reach two
-//! devices.
+//! Clients may have received answers for log entries that are now lost. The lost nodes therefore never return under
+//! their ids. Earlier one-time keys are not handed out either: each may have been claimed, and a key must never reach
+//! two devices.
 //!
-//! From feature level 9 on, each recovery begins a new *history*, by which clients recognise that their positions are
-//! void. A room's *cut* is the first sequence that it gives out afterwards. The room records it with that entry, because
-//! retention may delete the entry before a client asks.
+//! From feature level 9 on, each recovery starts a new *history*, by which clients recognise that their positions may
+//! be invalid. A room's *cut* is the first sequence that it assigns afterwards. The room records the cut when it stores
+//! that entry, because retention may delete the entry before a client asks.
 
 use unibus_proto::feature::RESTORES_LEVEL;
 use unibus_proto::log::{FeatureLevel, Recovery, RestoreNoticePut};
@@ -25,19 +25,19 @@ use crate::rows::Rows;
 use crate::state;
 use crate::step::{CommandReply, Step, done};
 
-/// Upper bound on the lost changes of nodes or of access. Versions continue this far above the last known
-/// one, so that new changes never pass for old ones.
+/// Upper bound on the number of node or access changes that a recovery can lose. Versions continue this far above the
+/// last known version, so that a new change is never mistaken for an old one.
 pub(crate) const LOST_CHANGES_MAX: u64 = 1 << 32;
 
-pub(crate) fn go_on<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Result<CommandReply, Reject> {
-    if step.id.is_meta() {
+pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Result<CommandReply, Reject> {
+    if step.group_id.is_meta() {
         let line = if recovery.nodes.is_empty() {
-            audit::recovery(recovery.node_id, &node::lose_others(step, recovery.node_id)?)
+            audit::recovery(recovery.node_id, &node::remove_all_but(step, recovery.node_id)?)
         } else {
-            node::lose_all(step, &recovery.nodes)?;
+            node::replace_all(step, &recovery.nodes)?;
             audit::restore(&recovery.nodes)
         };
-        grant::tell_again(step);
+        grant::mark_all_pending(step);
         audit::record(step, line, &done());
     }
     if !mutants::is(mutants::KEYS_SURVIVE_RESTORE) {
@@ -46,10 +46,10 @@ pub(crate) fn go_on<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Res
     if recovery.history > 0 {
         begin_history(step, recovery);
     }
-    if !step.id.is_meta() {
+    if !step.group_id.is_meta() {
         state::note_restore(step, recovery);
     }
-    if step.knows_keyrings() {
+    if step.has_keyrings_level() {
         // Writers must not derive an earlier keyring again: a device that the cluster has forgotten may hold it.
         // Log time that is ahead would be the same in two restores of one backup.
         step.group.recovered_ms = if recovery.history > 0 { recovery.history } else { step.now() };
@@ -64,11 +64,12 @@ fn begin_history<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
     }
     // The clock of the new nodes may be behind the log time of the last entry that was kept.
     step.group.at_ms += 1;
-    let notice = recovery.notice.clone().filter(|_| step.id.is_meta());
+    let notice = recovery.notice.clone().filter(|_| step.group_id.is_meta());
     step.group.restores.push(RestoreRow { history: recovery.history, at_ms: step.now(), notice });
 }
 
-/// Stores the notice of a restore. Only devices can verify it, because the log has no key of the authority.
+/// Stores the signed notice of a restore without verifying it. Only devices can verify it, because the state machine
+/// does not have the certificate authority's key.
 pub(crate) fn put_notice<R: Rows>(step: &mut Step<'_, R>, put: &RestoreNoticePut) -> Result<CommandReply, Reject> {
     let notice = put.notice.clone().unwrap_or_default();
     let current = current_history(&step.group);
@@ -83,21 +84,24 @@ pub(crate) fn put_notice<R: Rows>(step: &mut Step<'_, R>, put: &RestoreNoticePut
     Ok(done())
 }
 
-/// The history that the last restore began; 0 before the first.
+/// Returns the id of the history that the last restore started, or 0 if the group was never restored.
 pub(crate) fn current_history(group: &GroupRow) -> u64 {
     group.restores.last().map_or(0, |restore| restore.history)
 }
 
-/// A time in milliseconds that is later than that of every restore before the last one; 0 before the first.
+/// Returns a time for the last restore, in milliseconds, that is later than the times of all earlier restores. Returns
+/// 0 if the group was never restored.
 ///
-/// The backup lacks the restores that came after it, and only the clock of the restore command orders those. If that
-/// clock was behind an earlier restore, log time is later than both.
+/// A backup does not know of restores that happened after it was taken, so only the clock of the restore command can
+/// order those. If that clock was behind a known earlier restore, log time is used instead, because it is later than
+/// both.
 pub(crate) fn last_restore_ms(group: &GroupRow) -> u64 {
     let Some((last, earlier)) = group.restores.split_last() else { return 0 };
     if earlier.iter().all(|restore| restore.history < last.history) { last.history } else { last.at_ms }
 }
 
-/// Records `sequence` as the room's cut if it is the first one since the last restore.
+/// If `sequence` is the room's first entry since the last restore, records it as the room's cut: the point from which
+/// sequences may have been reused.
 pub(crate) fn note_cut(group: &GroupRow, room: &mut RoomRow, sequence: u64) {
     let Some(restore) = group.restores.last() else { return };
     if room.cuts.last().is_none_or(|cut| cut.restore_ms != restore.at_ms) {
@@ -105,7 +109,8 @@ pub(crate) fn note_cut(group: &GroupRow, room: &mut RoomRow, sequence: u64) {
     }
 }
 
-/// True if a client has named another history than the current one.
+/// Returns whether a client's `history` differs from the group's current one, which means that a restore has happened
+/// in between.
 pub(crate) fn is_other_history(group: &GroupRow, history: Option<u64>) -> bool {
     group.feature_level >= RESTORES_LEVEL && history.is_some_and(|history| history != current_history(group))
 }
@@ -125,44 +130,47 @@ fn cut_ms(group: &GroupRow, history: u64) -> Option<u64> {
     restores.iter().find(|restore| restore.history > history).or(restores.last()).map(|restore| restore.at_ms)
 }
 
-/// The cut of a room whose entries before the sequence `end` have passed [`note_cut`].
+/// Returns the first sequence of a room that may name another entry than it did in `history`, or `None` if `history` is
+/// current. `end` is the first sequence that has not been passed to [`note_cut`] yet.
 fn cut(group: &GroupRow, room: &RoomRow, end: u64, history: u64) -> Option<u64> {
     let cut_ms = cut_ms(group, history)?;
     Some(room.cuts.iter().find(|cut| cut.restore_ms >= cut_ms).map_or(end, |cut| cut.sequence))
 }
 
-/// Returns whether the sequence of a position certainly names the same entry as when it was read. See [`cut`] for `end`.
-pub(crate) fn is_kept(group: &GroupRow, room: &RoomRow, end: u64, position: &Position) -> bool {
+/// Returns whether `position` certainly still names the entry that the client read, despite any restores. See [`cut`]
+/// for `end`.
+pub(crate) fn is_position_valid(group: &GroupRow, room: &RoomRow, end: u64, position: &Position) -> bool {
     !is_history_unknown(group, position.history)
         && cut(group, room, end, position.history).is_none_or(|cut| position.sequence < cut)
 }
 
 impl<R: Rows> Machine<R> {
-    /// The history that the last restore or recovery began, which is its time in milliseconds since the Unix epoch. It is
-    /// 0 before the first, and the same in all groups.
+    /// Returns the id of the current history, which is the time of the last restore or recovery in milliseconds since
+    /// the Unix epoch. It is 0 if there was none, and is the same in all groups.
     pub fn restored_ms(&self) -> u64 {
         current_history(&self.group_row())
     }
 
-    /// The log time from which on entries differ from those that a client has read in `history`; `None` if that is the
-    /// current history (shard).
+    /// Returns the log time of the restore that ended `history`. Entries from then on differ from those that a client
+    /// read in `history`. Returns `None` if `history` is current. Shards only.
     pub fn cut_ms(&self, history: u64) -> Option<u64> {
         cut_ms(&self.group_row(), history)
     }
 
-    /// The first sequence of a room that may name another entry than in `history`; `None` if that is the current history
-    /// (shard).
+    /// Returns the first sequence of a room that may name another entry than it did in `history`, because of a restore.
+    /// Returns `None` if `history` is current. Shards only.
     pub fn cut(&self, room: &RoomRow, history: u64) -> Option<u64> {
         cut(&self.group_row(), room, room.next_sequence, history)
     }
 
-    /// Returns whether `history` began with a restore that a later one has lost. The group cannot tell which backup that
-    /// restore used, so entries below the [cut](Self::cut) may differ too.
+    /// Returns whether `history` was started by a restore that this group has no record of, because a later restore
+    /// used an older backup. The group cannot tell which backup the unknown restore used, so entries below the
+    /// [cut](Self::cut) may differ too.
     pub fn is_history_unknown(&self, history: u64) -> bool {
         is_history_unknown(&self.group_row(), history)
     }
 
-    /// The signed notices of the restores, oldest first (meta).
+    /// The signed notices of the restores, oldest first. Meta only.
     pub fn restore_notices(&self) -> Vec<RestoreNotice> {
         self.group_row().restores.into_iter().filter_map(|restore| restore.notice).collect()
     }

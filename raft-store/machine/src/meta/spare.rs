@@ -1,7 +1,7 @@
 //! Spare identities, under which a node that has lost its disk rejoins the cluster without an admin.
 //!
-//! The unused spares of a name are stored in the row of the node that has this name. A spare that is used gets a row
-//! of its own, which stays for ever, and takes the other spares along.
+//! A node's unused spares are stored in its row. When a spare is used, it gets a row of its own, which is never
+//! deleted, and the remaining spares move to that row.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +12,17 @@ use unibus_proto::log::{ClusterFound, NodeHeal, PlannedNode, SparesSet};
 use unibus_proto::row::NodeRow;
 use unibus_proto::v1::{NodeSpares, NodeState, Reject, UserRole};
 
-use crate::fields::{at_most, invalid, parse, public_key, reject, require};
+use crate::fields::{at_most, invalid, parse, parse_public_key, reject, require};
 use crate::key::{ordinal, range_of_kind};
 use crate::meta::cluster::validate_node;
-use crate::meta::node::{self, id_of, name_of, state, stays, without_spares};
+use crate::meta::node::{self, id_of, is_wanted_member, name_of, state, without_spares};
 use crate::meta::{audit, user};
-use crate::request::once;
+use crate::request::audit_once;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
 /// Adds the first admin and registers the first spares. Users are never deleted, so this takes effect at most once.
-pub(crate) fn found<R: Rows>(step: &mut Step<'_, R>, found: &ClusterFound) -> Result<CommandReply, Reject> {
+pub(crate) fn add_first_admin<R: Rows>(step: &mut Step<'_, R>, found: &ClusterFound) -> Result<CommandReply, Reject> {
     let (from, to) = range_of_kind(ordinal::USER);
     if !step.rows.scan(&from, &to, 1).is_empty() {
         return Ok(done());
@@ -30,7 +30,7 @@ pub(crate) fn found<R: Rows>(step: &mut Step<'_, R>, found: &ClusterFound) -> Re
     require(!node::all(step.rows).is_empty(), || invalid("there is no cluster yet"))?;
     let handle: Handle = parse(&found.handle)?;
     user::check_not_reserved(&handle)?;
-    public_key(&found.user_key, "user key")?;
+    parse_public_key(&found.user_key, "user key")?;
 
     register(step, &found.nodes)?;
     let added = user::insert(step, handle, found.user_key.clone(), UserRole::Admin);
@@ -41,14 +41,14 @@ pub(crate) fn found<R: Rows>(step: &mut Step<'_, R>, found: &ClusterFound) -> Re
 }
 
 pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: &SparesSet) -> Result<CommandReply, Reject> {
-    once(step, set, |step| {
+    audit_once(step, set, |step| {
         user::check_actor(step.rows, &set.actor)?;
         register(step, &set.nodes)?;
         Ok(done())
     })
 }
 
-/// Replaces the spares of the named nodes, or changes nothing.
+/// Replaces the spares of the nodes in `lists`. If any list is invalid, nothing changes.
 fn register<R: Rows>(step: &mut Step<'_, R>, lists: &[NodeSpares]) -> Result<(), Reject> {
     let before = node::all(step.rows);
     let is_spent = |id: u64| before.iter().any(|row| id_of(row) == id || row.withdrawn_spares.contains(&id));
@@ -60,7 +60,7 @@ fn register<R: Rows>(step: &mut Step<'_, R>, lists: &[NodeSpares]) -> Result<(),
         at_most(unused.len(), SPARES_MAX, &format!("unused spares of {name}"))?;
         for spare in &unused {
             require(spare.node_id != 0, || invalid(format!("spare of {name}: found the id 0, expected 1 or more")))?;
-            public_key(&spare.sign_key, &format!("sign key of spare {}", spare.node_id))?;
+            parse_public_key(&spare.sign_key, &format!("sign key of spare {}", spare.node_id))?;
         }
         let mut row = NodeRow { spares: unused, expects_spares: !spares.is_empty(), ..holder.clone() };
         let registered = holder.spares.iter().map(|spare| spare.node_id);
@@ -85,13 +85,15 @@ fn register<R: Rows>(step: &mut Step<'_, R>, lists: &[NodeSpares]) -> Result<(),
     Ok(())
 }
 
-/// Replaces a node with one of its registered spares. Refusals are not audited, because the spare keeps asking.
+/// Replaces a node with one of its registered spares. Refusals are not audited, because the healing node retries until
+/// it succeeds.
 pub(crate) fn heal<R: Rows>(step: &mut Step<'_, R>, heal: &NodeHeal) -> Result<CommandReply, Reject> {
     let spare = heal.spare.clone().unwrap_or_default();
     let id = spare.node_id;
     let rows = node::all(step.rows);
     if let Some(used) = rows.iter().find(|row| id_of(row) == id) {
-        let is_retry = stays(used) && used.node.as_ref().is_some_and(|node| node.directory_id == heal.directory_id);
+        let is_retry =
+            is_wanted_member(used) && used.node.as_ref().is_some_and(|node| node.directory_id == heal.directory_id);
         require(is_retry, || reject(ErrorCode::AlreadyExists, format!("spare {id} has been used already")))?;
         return Ok(done());
     }
@@ -111,20 +113,22 @@ pub(crate) fn heal<R: Rows>(step: &mut Step<'_, R>, heal: &NodeHeal) -> Result<C
 
     let mut row = NodeRow { node: Some(healed), replaces: heal.replaces, withdrawn_spares: Vec::new(), ..lost.clone() };
     row.spares.retain(|spare| spare.node_id != id);
-    let leaves = if stays(lost) { NodeState::Removing } else { NodeState::Removed };
-    let joins = if stays(lost) { state(lost) } else { NodeState::Voter };
+    let leaves = if is_wanted_member(lost) { NodeState::Removing } else { NodeState::Removed };
+    let joins = if is_wanted_member(lost) { state(lost) } else { NodeState::Voter };
     node::put(step, leaves, NodeRow { replaced_by: id, ..without_spares(lost.clone()) });
     node::put(step, joins, row);
     audit::record(step, audit::healing(heal, name_of(lost), id), &done());
     Ok(done())
 }
 
-/// The row that holds the spares of `name`: that of a member, or of a node that a recovery has removed.
+/// Returns the row that holds the spares of the node called `name`. That node is either a member, or was removed by a
+/// recovery.
 pub fn spare_holder<'a>(rows: &'a [NodeRow], name: &str) -> Option<&'a NodeRow> {
-    rows.iter().find(|row| name_of(row) == name && (stays(row) || row.expects_spares))
+    rows.iter().find(|row| name_of(row) == name && (is_wanted_member(row) || row.expects_spares))
 }
 
-/// The change of the registry that a spare of `lost` has to wait for, worded to follow "waiting for".
+/// Describes what must happen before a spare can replace the node `lost`, or returns `None` if it can do so now. The
+/// text is worded to follow "waiting for".
 pub fn healing_obstacle(rows: &[NodeRow], lost: &NodeRow) -> Option<String> {
     // A node can lose its disk while it is still replacing others.
     let chain = std::iter::successors(Some(lost), |later| rows.iter().find(|row| id_of(row) == later.replaces));
@@ -136,10 +140,12 @@ pub fn healing_obstacle(rows: &[NodeRow], lost: &NodeRow) -> Option<String> {
 
     // After a recovery, an admin may have given the place to another node.
     let address = |row: &NodeRow| row.node.as_ref().map(|node| node.peer_address.clone());
-    if let Some(other) = others().find(|row| !stays(lost) && stays(row) && address(row) == address(lost)) {
+    if let Some(other) =
+        others().find(|row| !is_wanted_member(lost) && is_wanted_member(row) && address(row) == address(lost))
+    {
         return Some(format!("an admin to remove {}, which has the address of {}", name_of(other), name_of(lost)));
     }
-    let is_full = others().filter(|row| stays(row)).count() >= NODES_MAX;
+    let is_full = others().filter(|row| is_wanted_member(row)).count() >= NODES_MAX;
     is_full.then(|| format!("an admin to remove a node, because the cluster has the maximum of {NODES_MAX}"))
 }
 

@@ -12,31 +12,31 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::{KeyChange, KeyChangeProof, Reject, User, UserRole, UserStatus};
 
 use crate::event::Event;
-use crate::fields::{at_most, invalid, parse, public_key, reject, require};
+use crate::fields::{at_most, invalid, parse, parse_public_key, reject, require};
 use crate::key::{self, Key, ordinal};
 use crate::meta::certificate;
 use crate::meta::device::verify_bundle;
 use crate::meta::grant;
-use crate::request::once;
+use crate::request::audit_once;
 use crate::rows::{self, Rows};
 use crate::signatures;
 use crate::step::{CommandReply, Step};
 
-/// The actor of commands that come through a node's local socket; no user has this handle.
+/// The actor name of commands that arrive through a node's local socket. No user may have this handle.
 pub const LOCAL_ACTOR: &str = "local";
-/// Users per scan while looking for another active admin.
-const SCAN_PAGE: usize = 256;
-/// Limit for a signed change of a key, which takes about 350 bytes.
+/// Number of users that one scan reads in the search for another active admin.
+const SCAN_ROWS: usize = 256;
+/// Maximum size of a signed key change, in bytes. A typical one takes about 350 bytes.
 const KEY_CHANGE_BYTES_MAX: usize = 1 << 10;
 
 pub(crate) fn add<R: Rows>(step: &mut Step<'_, R>, add: UserAdd) -> Result<CommandReply, Reject> {
-    once(step, &add, |step| add_new(step, &add))
+    audit_once(step, &add, |step| add_new(step, &add))
 }
 
 fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &UserAdd) -> Result<CommandReply, Reject> {
     let handle: Handle = parse(&add.handle)?;
     check_not_reserved(&handle)?;
-    public_key(&add.user_key, "user key")?;
+    parse_public_key(&add.user_key, "user key")?;
     let role = UserRole::try_from(add.role).unwrap_or_default();
     require(role != UserRole::Unspecified, || invalid("user role: found none, expected MEMBER or ADMIN"))?;
     check_actor(step.rows, &add.actor)?;
@@ -47,7 +47,7 @@ fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &UserAdd) -> Result<CommandRepl
                 format!("user {handle} exists with another key; nothing was changed; choose another handle"),
             )
         })?;
-        return Ok(answer(user, false, 0));
+        return Ok(user_reply(user, false, 0));
     }
     Ok(insert(step, handle, add.user_key.clone(), role))
 }
@@ -56,7 +56,7 @@ pub(crate) fn check_not_reserved(handle: &Handle) -> Result<(), Reject> {
     require(handle.as_str() != LOCAL_ACTOR, || invalid(format!("handle {LOCAL_ACTOR:?} is reserved; choose another")))
 }
 
-/// Stores a user whose handle is free.
+/// Stores a new active user. The handle must not be in use.
 pub(crate) fn insert<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user_key: Bytes, role: UserRole) -> CommandReply {
     let user = User {
         handle: handle.to_string(),
@@ -70,7 +70,7 @@ pub(crate) fn insert<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user_key: 
 }
 
 pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, change: UserChange) -> Result<CommandReply, Reject> {
-    once(step, &change, |step| change_existing(step, &change))
+    audit_once(step, &change, |step| change_existing(step, &change))
 }
 
 fn change_existing<R: Rows>(step: &mut Step<'_, R>, change: &UserChange) -> Result<CommandReply, Reject> {
@@ -79,7 +79,7 @@ fn change_existing<R: Rows>(step: &mut Step<'_, R>, change: &UserChange) -> Resu
     let status =
         UserStatus::try_from(change.status).map_err(|_| invalid(format!("user status {}: unknown", change.status)))?;
     check_actor(step.rows, &change.actor)?;
-    let before = known(step.rows, &handle)?;
+    let before = require_user(step.rows, &handle)?;
     let mut user = before.clone();
     if role != UserRole::Unspecified {
         user.set_role(role);
@@ -102,17 +102,17 @@ fn change_existing<R: Rows>(step: &mut Step<'_, R>, change: &UserChange) -> Resu
         )
     })?;
     if user == before {
-        return Ok(answer(user, false, 0));
+        return Ok(user_reply(user, false, 0));
     }
     Ok(store(step, handle, user, false))
 }
 
 pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, rekey: UserRekey) -> Result<CommandReply, Reject> {
-    once(step, &rekey, |step| rekey_existing(step, &rekey))
+    audit_once(step, &rekey, |step| rekey_existing(step, &rekey))
 }
 
-/// Replaces a user's key and revokes the user. The shards end the devices of the old key when they are told
-/// (`device::rekey`); only then is the user reinstated.
+/// Replaces a user's key, and revokes the user. Each shard deletes the devices of the old key when it learns of the
+/// change (`device::rekey`); only then is the user reinstated.
 fn rekey_existing<R: Rows>(step: &mut Step<'_, R>, rekey: &UserRekey) -> Result<CommandReply, Reject> {
     check_actor(step.rows, &rekey.actor)?;
     let admin = find(step.rows, &rekey.actor).ok_or_else(|| {
@@ -126,7 +126,7 @@ fn rekey_existing<R: Rows>(step: &mut Step<'_, R>, rekey: &UserRekey) -> Result<
         reject(ErrorCode::Forbidden, format!("change of a key: it is not signed by {}, who asks for it", admin.handle))
     })?;
     let handle: Handle = parse(&change.user)?;
-    let before = known(step.rows, &handle)?;
+    let before = require_user(step.rows, &handle)?;
     certificate::check_not_root(step.rows, &handle)?;
     require(change.user != admin.handle, || {
         let message = format!(
@@ -162,12 +162,12 @@ pub fn verify_key_change(cluster: ClusterId, proof: &KeyChangeProof) -> Result<K
     let device = verify_bundle(cluster, bundle, &parse(&change.actor_user)?, &actor.user_key)?;
     require(change.actor_device == device.id.0[..], || invalid("change of a key: another device has signed it"))?;
     signatures::verify::<KeyChange>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)?;
-    public_key(&change.user_key, "user key")?;
+    parse_public_key(&change.user_key, "user key")?;
     Ok(change)
 }
 
-/// Checks that the actor is an active admin at this place in the log; they may have lost that since
-/// admission.
+/// Checks that `actor` is the local socket, or an active admin at this point in the log. An admin may have lost the
+/// role since the command was proposed.
 pub(crate) fn check_actor<R: Rows>(rows: &R, actor: &str) -> Result<(), Reject> {
     let allowed = actor == LOCAL_ACTOR || find(rows, actor).is_some_and(|user| is_active_admin(&user));
     require(allowed, || {
@@ -181,8 +181,8 @@ pub(crate) fn find<R: Rows>(rows: &R, handle: &str) -> Option<User> {
     rows::get::<UserRow>(rows, &Key::User(handle))?.user
 }
 
-/// The user with this handle, or the reject for an unknown one.
-pub(crate) fn known<R: Rows>(rows: &R, handle: &Handle) -> Result<User, Reject> {
+/// Reads the user with this handle. Fails with `UserNotFound` if there is none.
+pub(crate) fn require_user<R: Rows>(rows: &R, handle: &Handle) -> Result<User, Reject> {
     find(rows, handle.as_str()).ok_or_else(|| {
         reject(ErrorCode::UserNotFound, format!("user {handle}: not found; list the users with `unibusctl user list`"))
     })
@@ -195,7 +195,7 @@ pub(crate) fn is_active_admin(user: &User) -> bool {
 fn has_other_admin<R: Rows>(rows: &R, except: &str) -> bool {
     let (mut from, to) = key::range_of_kind(ordinal::USER);
     loop {
-        let page = rows.scan(&from, &to, SCAN_PAGE);
+        let page = rows.scan(&from, &to, SCAN_ROWS);
         let Some((last, _)) = page.last() else { return false };
         from = [last, &[0][..]].concat();
         let mut users = page.into_iter().filter_map(|(key, value)| rows::decode::<UserRow>(&key, value).user);
@@ -211,9 +211,9 @@ fn store<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user: User, created: b
     // The shards treat unknown users as active members.
     let is_usual = created && user.role() == UserRole::Member;
     let access_version = if is_usual { 0 } else { grant::user_changed(step, &Principal::User(handle), &user) };
-    answer(user, created, access_version)
+    user_reply(user, created, access_version)
 }
 
-fn answer(user: User, created: bool, access_version: u64) -> CommandReply {
+fn user_reply(user: User, created: bool, access_version: u64) -> CommandReply {
     CommandReply::User(UserReply { user: Some(user), created, access_version })
 }

@@ -1,10 +1,10 @@
-//! The answers of a producer: the decision for each of its numbers, and the digest of the content that it was
-//! made for.
+//! Remembers the answer to each message number of a producer, together with a digest of the message, so that a retry
+//! gets the same answer.
 //!
-//! They are stored in pages of 64 numbers, so that a publish rewrites one page and not all of them; within a
-//! page, consecutive answers are one run. The last 17 pages are kept whole: at least [`PRODUCER_WINDOW`]
-//! numbers. Of older pages, page 0 keeps the newest 64 runs without digests: an uninterrupted producer, which
-//! has one run, keeps all its answers.
+//! The answers are stored in pages of 64 numbers, so that a publish rewrites only one page. Within a page, consecutive
+//! answers form one run. The last 17 pages are kept completely, which covers at least [`PRODUCER_WINDOW`] numbers. Page
+//! 0 keeps the newest 64 runs of all older pages, without digests. A producer whose messages got consecutive sequences
+//! has a single run, and so keeps all its answers.
 
 use std::collections::BTreeMap;
 
@@ -16,29 +16,31 @@ use unibus_proto::row::{AnswerRun, AnswersRow};
 use crate::key::{Key, range_of_answers};
 use crate::rows::{self, Rows};
 
-/// Numbers per page: few enough to rewrite for one message, enough to need few pages.
-const PAGE_NUMBERS: u64 = 64;
-/// The page of the oldest answers.
-const OLDEST: u64 = 0;
-/// The current page, and the full ones that hold the window.
-const PAGES_KEPT: u64 = PRODUCER_WINDOW / PAGE_NUMBERS + 1;
+/// Number of a producer's answers per page. A page is small enough to rewrite for one message, and large enough that
+/// few pages are needed.
+const NUMBERS_PER_PAGE: u64 = 64;
+/// Number of the page that collects the answers of all pages that have left the window.
+const OLDEST_PAGE: u64 = 0;
+/// Number of complete pages of answers that are kept: the current page, and enough full pages to cover
+/// [`PRODUCER_WINDOW`].
+const PAGES_KEPT: u64 = PRODUCER_WINDOW / NUMBERS_PER_PAGE + 1;
 const OLDEST_RUNS_MAX: usize = 64;
 const DIGEST_BYTES: usize = 4;
 
-/// An earlier decision about a number.
+/// The result of looking up a producer's message number that was already answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Known {
-    /// Stored at this sequence.
+pub(crate) enum PriorAnswer {
+    /// The message was stored at this sequence.
     Stored(Sequence),
-    /// Refused with the error code of this name.
+    /// The message was rejected with the error code of this name.
     Refused(String),
-    /// Decided so long ago that the answer is not kept.
+    /// The number was answered so long ago that the answer is no longer kept.
     Forgotten,
-    /// Decided for other content.
+    /// The number was used for a message with different content.
     Reused,
 }
 
-/// The pages of a producer that were read or changed.
+/// A cache of the pages of one producer's answers that a publish batch has read or changed.
 #[derive(Debug)]
 pub(crate) struct Answers {
     room: RoomId,
@@ -54,17 +56,17 @@ struct Page {
     is_changed: bool,
 }
 
-/// The page of a number; the first page is 1.
+/// Returns the page that holds the answer to a message number. Pages are counted from 1.
 fn page_of(number: u64) -> u64 {
-    number / PAGE_NUMBERS + 1
+    number / NUMBERS_PER_PAGE + 1
 }
 
-/// The first number of a page: numbers start at 1.
-fn first_of(page: u64) -> u64 {
-    ((page - 1) * PAGE_NUMBERS).max(1)
+/// Returns the first message number in a page. Message numbers start at 1.
+fn first_number_of(page: u64) -> u64 {
+    ((page - 1) * NUMBERS_PER_PAGE).max(1)
 }
 
-/// The number after the last of a run.
+/// Returns the message number that follows the last one in `run`.
 pub(crate) fn end(run: &AnswerRun) -> u64 {
     run.first_number + u64::from(run.count)
 }
@@ -79,22 +81,22 @@ impl Answers {
         Key::Producer(self.room, self.producer)
     }
 
-    /// Looks up the answer to a number that was decided already.
-    pub(crate) fn known<R: Rows>(&mut self, rows: &R, number: u64, digest: u32) -> Known {
+    /// Looks up the earlier answer to a message number, and compares `digest` with that of the original message.
+    pub(crate) fn look_up<R: Rows>(&mut self, rows: &R, number: u64, digest: u32) -> PriorAnswer {
         let page = page_of(number);
         let found = self.page(rows, page);
-        let at = (number - first_of(page)) as usize * DIGEST_BYTES;
+        let at = (number - first_number_of(page)) as usize * DIGEST_BYTES;
         match found.digests.get(at..at + DIGEST_BYTES) {
             Some(kept) if kept == digest.to_le_bytes() => found.answer(number),
-            Some(_) => Known::Reused,
-            None => self.page(rows, OLDEST).answer(number),
+            Some(_) => PriorAnswer::Reused,
+            None => self.page(rows, OLDEST_PAGE).answer(number),
         }
     }
 
-    /// Adds the answer to the next number.
-    pub(crate) fn decided<R: Rows>(&mut self, rows: &R, run: AnswerRun, digest: u32) {
+    /// Records the answer to the producer's next message number.
+    pub(crate) fn record_answer<R: Rows>(&mut self, rows: &R, run: AnswerRun, digest: u32) {
         let (number, page) = (run.first_number, page_of(run.first_number));
-        if number == first_of(page) && page > PAGES_KEPT {
+        if number == first_number_of(page) && page > PAGES_KEPT {
             self.retire(rows, page - PAGES_KEPT);
         }
         let page = self.page(rows, page);
@@ -102,12 +104,13 @@ impl Answers {
         page.push(run);
     }
 
-    /// Moves the runs of a page to page 0, which keeps the newest [`OLDEST_RUNS_MAX`].
+    /// Deletes a page that has left the window, and moves its runs to page 0. Page 0 keeps only the newest
+    /// [`OLDEST_RUNS_MAX`] runs.
     fn retire<R: Rows>(&mut self, rows: &R, page: u64) {
         let runs = std::mem::take(&mut self.page(rows, page).runs);
         self.pages.remove(&page);
         self.retired.push(page);
-        let oldest = self.page(rows, OLDEST);
+        let oldest = self.page(rows, OLDEST_PAGE);
         runs.into_iter().for_each(|run| oldest.push(run));
         let excess = oldest.runs.len().saturating_sub(OLDEST_RUNS_MAX);
         oldest.runs.drain(..excess);
@@ -134,19 +137,19 @@ impl Answers {
 }
 
 impl Page {
-    fn answer(&self, number: u64) -> Known {
+    fn answer(&self, number: u64) -> PriorAnswer {
         let after = self.runs.partition_point(|run| run.first_number <= number);
         match after.checked_sub(1).map(|at| &self.runs[at]) {
-            Some(run) if number >= end(run) => Known::Forgotten,
+            Some(run) if number >= end(run) => PriorAnswer::Forgotten,
             Some(run) if run.reject.is_empty() => {
-                Known::Stored(Sequence(run.first_sequence + (number - run.first_number)))
+                PriorAnswer::Stored(Sequence(run.first_sequence + (number - run.first_number)))
             }
-            Some(run) => Known::Refused(run.reject.clone()),
-            None => Known::Forgotten,
+            Some(run) => PriorAnswer::Refused(run.reject.clone()),
+            None => PriorAnswer::Forgotten,
         }
     }
 
-    /// Appends a run, or lengthens the last one with it.
+    /// Appends a run of answers, or merges it into the last run if it continues that run.
     fn push(&mut self, run: AnswerRun) {
         self.is_changed = true;
         if let Some(last) = self.runs.last_mut() {
@@ -218,21 +221,28 @@ mod tests {
                     let is_stored = reject.is_empty();
                     head += skipped;
                     let (first_number, first_sequence) = (model.len() as u64 + 1, if is_stored { head } else { 0 });
-                    model.push(if is_stored { Known::Stored(Sequence(head)) } else { Known::Refused(reject.clone()) });
+                    model.push(if is_stored {
+                        PriorAnswer::Stored(Sequence(head))
+                    } else {
+                        PriorAnswer::Refused(reject.clone())
+                    });
                     head += u64::from(is_stored);
                     let run = AnswerRun { first_number, count: 1, first_sequence, reject };
-                    answers.decided(&rows, run, digest(first_number));
+                    answers.record_answer(&rows, run, digest(first_number));
                 }
                 answers.flush(&mut rows);
                 prop_assert!(at > 0 || !rows.is_empty());
             }
             let (last, mut answers) = (model.len() as u64, Answers::new(ROOM, PRODUCER));
             for (number, wanted) in (1..).zip(&model) {
-                let known = answers.known(&rows, number, digest(number));
+                let known = answers.look_up(&rows, number, digest(number));
                 let in_window = number + PRODUCER_WINDOW > last;
-                prop_assert!(known == *wanted || (!in_window && known == Known::Forgotten), "{number}: {known:?}");
-                let other = answers.known(&rows, number, digest(number) + 1);
-                prop_assert!(other == Known::Reused || !in_window, "{number} with other content: {other:?}");
+                prop_assert!(
+                    known == *wanted || (!in_window && known == PriorAnswer::Forgotten),
+                    "{number}: {known:?}"
+                );
+                let other = answers.look_up(&rows, number, digest(number) + 1);
+                prop_assert!(other == PriorAnswer::Reused || !in_window, "{number} with other content: {other:?}");
             }
             prop_assert!(rows.len() as u64 <= PAGES_KEPT + 1);
         }

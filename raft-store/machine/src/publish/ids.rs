@@ -1,12 +1,13 @@
 //! Message ids: a message whose id the room remembers is not stored again, whichever producer sends it.
 //!
-//! The messages of a batch share one id, whose row counts those that are stored. Only the next one is stored, so a
-//! repeated batch completes an interrupted one, and two producers that send it at once store each message once.
+//! The messages of a batch share one id, whose row counts how many of them are stored. Only the next missing message is
+//! accepted. A repeated batch therefore completes an interrupted one, and two producers that send the same batch at
+//! once store each message once.
 //!
-//! Each id is a row under its hash. Pages list the hashes in the order of their arrival, and ticks forget the oldest
-//! page: after [`MESSAGE_ID_LIFETIME`], or after [`MESSAGE_ID_LIFETIME_MIN`] while the room has too many ids. `apply`
-//! never refuses an id for lack of space, because the refusal would use up its producer's number. Admission slows the
-//! publishers down instead ([`Machine::takes_ids`]).
+//! Each id has a row, keyed by the id's hash. Pages list the hashes in their order of arrival, and ticks delete the
+//! oldest page: after [`MESSAGE_ID_LIFETIME`], or after [`MESSAGE_ID_LIFETIME_MIN`] while the room has too many ids.
+//! `apply` never refuses an id for lack of space, because the refusal would consume the producer's message number.
+//! Instead, a node slows the publishers down before it proposes their messages ([`Machine::takes_ids`]).
 
 use unibus_proto::feature::{BATCH_IDS_LEVEL, IDS_LEVEL};
 use unibus_proto::id::{Handle, ProducerId, RoomId};
@@ -18,7 +19,7 @@ use unibus_proto::row::{BatchProgress, IdPageRow, MessageIdRow, ProducerRow, Roo
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{ContentMatch, FoundId, MessageId, PartRun, Reject};
 
-use super::answers::{self, Answers, Known};
+use super::answers::{self, Answers, PriorAnswer};
 use crate::apply::Machine;
 use crate::fields::{at_most, invalid, require};
 use crate::invariants::{count, each_row, ensure};
@@ -29,19 +30,20 @@ use crate::step::Step;
 
 const LIFETIME_MS: u64 = MESSAGE_ID_LIFETIME.as_millis() as u64;
 const LIFETIME_MIN_MS: u64 = MESSAGE_ID_LIFETIME_MIN.as_millis() as u64;
-/// Ids per page: few enough to rewrite for one message.
-const PAGE_IDS: usize = 64;
-/// Ids that a room keeps for the whole lifetime, however full its shard is.
+/// Number of message ids per page. A page is small enough to rewrite for one message.
+const IDS_PER_PAGE: usize = 64;
+/// Number of message ids that a room keeps for their full lifetime, even if its shard has too many ids.
 const ROOM_IDS_MIN: u64 = 10_000;
-/// Ids above a room's limit from which on admission waits: what arrives at full speed between two ticks.
-const OVERDRAFT: u64 = 10_000;
-/// Pages that one tick forgets, so that it cannot hold up the group.
+/// Number of message ids by which a room may exceed its limit before publishers must wait. This many arrive at full
+/// speed between two ticks.
+const ROOM_IDS_EXCESS_MAX: u64 = 10_000;
+/// Maximum number of pages of message ids that one tick deletes, so that a tick cannot stall the Raft group.
 const TICK_PAGES_MAX: usize = 32;
-/// Runs of sequences that the row of a batch lists, which keeps the row below 1 KiB.
+/// Maximum number of runs of sequences that the row of a batch's id lists. It keeps the row below 1 KiB.
 const BATCH_RUNS_MAX: usize = 64;
 
-/// The first half of the SHA-256 of an id and its scope.
-type Hash = [u8; 16];
+/// The hash under which a message id is stored: the first 16 bytes of the SHA-256 of the id and its scope.
+type IdHash = [u8; 16];
 
 /// Checks the fields of an id.
 pub fn check_id(id: &MessageId) -> Result<(), Reject> {
@@ -63,45 +65,47 @@ pub fn check_id(id: &MessageId) -> Result<(), Reject> {
     at_most(id.alias.len(), MESSAGE_ID_BYTES_MAX, "bytes of an id's alias")
 }
 
-/// The feature level from which all nodes know every field that an id uses.
+/// Returns the lowest feature level that supports every field that `id` uses.
 pub fn id_level(id: &MessageId) -> u32 {
     if id.batch_size > 0 || id.digest.is_some() || !id.alias.is_empty() { BATCH_IDS_LEVEL } else { IDS_LEVEL }
 }
 
-/// The id of the message at `index` of a batch in a cluster below [`BATCH_IDS_LEVEL`].
+/// Builds the individual id of the message at `index` of a batch, for clusters below [`BATCH_IDS_LEVEL`], which have no
+/// ids for whole batches.
 pub fn line_id(batch: &str, index: u32) -> String {
     format!("{batch} line {}", u64::from(index) + 1)
 }
 
-/// The things that have ids. Each kind has ids of its own.
+/// Whether an id belongs to a message or to a schedule. The two kinds have separate namespaces.
 #[derive(Clone, Copy)]
-pub(crate) enum Kind {
+pub(crate) enum IdKind {
     Message = 0,
     Schedule = 1,
 }
 
-/// An id that a user has sent to a room.
-pub(crate) struct Id<'a> {
+/// A message id together with its scope: the room, the user who sent it, and its kind.
+pub(crate) struct ScopedId<'a> {
     pub(crate) room: RoomId,
     pub(crate) user: &'a str,
-    pub(crate) kind: Kind,
+    pub(crate) kind: IdKind,
     pub(crate) sent: &'a MessageId,
 }
 
-/// The decision about a message with an id.
-pub(super) enum Claim {
-    /// The message is to be stored, and its id is remembered.
+/// The result of checking a message's id against the ids that the room remembers.
+pub(super) enum IdVerdict {
+    /// The id is new and is now remembered. The message must be stored.
     New,
-    /// The message is not stored again. The sequence is 0 if it is not kept.
+    /// The message is a duplicate of the one at this sequence, and is not stored again. The sequence is 0 if it is no
+    /// longer known.
     Duplicate(Sequence),
-    /// The id stands for other plaintext.
+    /// The id was already used for a plaintext message with different content.
     Reused,
-    /// An earlier message of its batch is not stored.
+    /// The message cannot be stored, because an earlier message of its batch is missing.
     Gap,
 }
 
-impl Id<'_> {
-    fn hash(&self, text: &str) -> Hash {
+impl ScopedId<'_> {
+    fn hash(&self, text: &str) -> IdHash {
         // No handle is empty or contains a control character.
         let scope = if self.sent.room_wide { "" } else { self.user };
         let hash = sha256(&[scope.as_bytes(), &[self.kind as u8], text.as_bytes()].concat());
@@ -109,7 +113,7 @@ impl Id<'_> {
     }
 
     /// The hashes of the id and of its alias.
-    fn hashes(&self) -> impl Iterator<Item = Hash> {
+    fn hashes(&self) -> impl Iterator<Item = IdHash> {
         let MessageId { text, alias, batch_size, .. } = self.sent;
         let alias = Some(alias).filter(|alias| !alias.is_empty() && *alias != text && *batch_size == 0);
         std::iter::once(text).chain(alias).map(|text| self.hash(text))
@@ -125,7 +129,8 @@ impl Id<'_> {
         self.find(rows).is_some_and(|row| row.batch.is_none_or(|batch| self.sent.batch_index < batch.stored))
     }
 
-    /// Compares the content with that of the id's first use. `crc` is that of a plaintext message.
+    /// Compares the content that is sent now with the content for which the id was first used. `crc` is the checksum of
+    /// the message if it is plaintext.
     pub(crate) fn compare(&self, first: &MessageIdRow, crc: Option<u32>) -> ContentMatch {
         if first.batch.as_ref().map_or(0, |batch| batch.size) != self.sent.batch_size {
             return ContentMatch::Different;
@@ -139,33 +144,36 @@ impl Id<'_> {
         }
     }
 
-    /// Decides a message that would be stored at `next`. `crc` is `None` if the message is sealed, and so has other
-    /// bytes each time.
-    pub(super) fn claim<R: Rows>(&self, step: &mut Step<'_, R>, crc: Option<u32>, next: Sequence) -> Claim {
+    /// Checks the id of a message that would be stored at `next`, and records the id if it is new. `crc` is `None` for
+    /// an encrypted message, whose bytes differ on every attempt.
+    pub(super) fn claim<R: Rows>(&self, step: &mut Step<'_, R>, crc: Option<u32>, next: Sequence) -> IdVerdict {
         let index = self.sent.batch_index;
         let row = self.find(step.rows);
         let stored = row.as_ref().map_or(0, |row| row.batch.as_ref().map_or(1, |batch| batch.stored));
         if let Some(row) = &row {
             let differs = self.compare(row, crc) == ContentMatch::Different;
             if differs && crc.is_some() {
-                return Claim::Reused;
+                return IdVerdict::Reused;
             }
             if differs || index < stored {
-                return Claim::Duplicate(sequence_at(row, index));
+                return IdVerdict::Duplicate(sequence_at(row, index));
             }
         }
         if index > stored {
-            return Claim::Gap;
+            return IdVerdict::Gap;
         }
 
         let is_batch = self.sent.batch_size > 0;
-        let earlier =
-            if is_batch { self.known_as_line(step.rows, crc) } else { self.known_to_producer(step.rows, crc) };
+        let earlier = if is_batch {
+            self.stored_as_legacy_line(step.rows, crc)
+        } else {
+            self.stored_by_legacy_producer(step.rows, crc)
+        };
         let (claim, sequence, content) = match earlier {
-            None => (Claim::New, next, self.sent.digest),
-            Some(Known::Stored(sequence)) if is_batch => (Claim::Duplicate(sequence), sequence, None),
-            Some(Known::Stored(sequence)) => return Claim::Duplicate(sequence),
-            Some(_) => return Claim::Reused,
+            None => (IdVerdict::New, next, self.sent.digest),
+            Some(PriorAnswer::Stored(sequence)) if is_batch => (IdVerdict::Duplicate(sequence), sequence, None),
+            Some(PriorAnswer::Stored(sequence)) => return IdVerdict::Duplicate(sequence),
+            Some(_) => return IdVerdict::Reused,
         };
 
         let is_new = row.is_none();
@@ -173,7 +181,7 @@ impl Id<'_> {
             row.unwrap_or(MessageIdRow { sequence: sequence.0, digest: crc, content, ..MessageIdRow::default() });
         if is_batch {
             let batch = BatchProgress { size: self.sent.batch_size, ..BatchProgress::default() };
-            advance(row.batch.get_or_insert(batch), sequence);
+            record_batch_message(row.batch.get_or_insert(batch), sequence);
         }
         if is_new {
             self.remember(step, &row);
@@ -183,45 +191,48 @@ impl Id<'_> {
         claim
     }
 
-    /// The producer that stood for this id at a lower feature level, if the room remembers it.
-    fn producer<R: Rows>(&self, rows: &R) -> Option<(ProducerId, ProducerRow)> {
+    /// Returns the producer that clients use in place of this id below [`IDS_LEVEL`], if the room still remembers that
+    /// producer.
+    fn legacy_producer<R: Rows>(&self, rows: &R) -> Option<(ProducerId, ProducerRow)> {
         let producer = ProducerId::from_bytes(&self.sent.producer_id).ok()?;
         Some((producer, rows::get(rows, &Key::Producer(self.room, producer))?))
     }
 
-    /// The first message of the producer that stood for this id before nodes knew ids.
-    fn known_to_producer<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<Known> {
-        let (producer, _) = self.producer(rows)?;
+    /// Looks up whether the message was stored before the cluster supported ids, as the first message of the producer
+    /// that stood in for this id.
+    fn stored_by_legacy_producer<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
+        let (producer, _) = self.legacy_producer(rows)?;
         let stored = answers::all(rows, self.room, producer).0.into_iter().find(|run| run.reject.is_empty())?;
-        let compared = |crc| Answers::new(self.room, producer).known(rows, stored.first_number, crc);
-        Some(crc.map_or(Known::Stored(Sequence(stored.first_sequence)), compared))
+        let compared = |crc| Answers::new(self.room, producer).look_up(rows, stored.first_number, crc);
+        Some(crc.map_or(PriorAnswer::Stored(Sequence(stored.first_sequence)), compared))
     }
 
-    /// This message of a batch, if it was stored before nodes knew batches: under a [`line_id`], or by a producer.
-    fn known_as_line<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<Known> {
+    /// Looks up whether this message of a batch was stored before the cluster supported batch ids: either under its
+    /// [`line_id`], or by the producer that stood in for the id.
+    fn stored_as_legacy_line<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
         let line = Key::MessageId(self.room, self.hash(&line_id(&self.sent.text, self.sent.batch_index)));
         if let Some(row) = rows::get::<MessageIdRow>(rows, &line) {
             let differs = row.digest.zip(crc).is_some_and(|(first, sent)| first != sent);
-            return Some(if differs { Known::Reused } else { Known::Stored(Sequence(row.sequence)) });
+            return Some(if differs { PriorAnswer::Reused } else { PriorAnswer::Stored(Sequence(row.sequence)) });
         }
 
         let number = u64::from(self.sent.batch_index) + 1;
         let (producer, _) =
-            self.producer(rows).filter(|(_, row)| row.user == self.user && number <= row.last_number)?;
-        match Answers::new(self.room, producer).known(rows, number, crc?) {
-            Known::Refused(_) => None,
-            Known::Forgotten => Some(Known::Stored(Sequence(0))),
+            self.legacy_producer(rows).filter(|(_, row)| row.user == self.user && number <= row.last_number)?;
+        match Answers::new(self.room, producer).look_up(rows, number, crc?) {
+            PriorAnswer::Refused(_) => None,
+            PriorAnswer::Forgotten => Some(PriorAnswer::Stored(Sequence(0))),
             known => Some(known),
         }
     }
 
-    /// Remembers an id that the room does not know.
+    /// Stores `row` under a new id and its alias, and schedules their expiry.
     pub(crate) fn remember<R: Rows>(&self, step: &mut Step<'_, R>, row: &MessageIdRow) {
         for hash in self.hashes() {
             rows::put(step.rows, &Key::MessageId(self.room, hash), row);
 
             let mut ids: RoomIdsRow = rows::get(step.rows, &Key::RoomIds(self.room)).unwrap_or_default();
-            let key = Key::IdPage(self.room, ids.first_page + ids.count / PAGE_IDS as u64);
+            let key = Key::IdPage(self.room, ids.first_page + ids.count / IDS_PER_PAGE as u64);
             let page: IdPageRow = rows::get(step.rows, &key).unwrap_or_default();
             let hashes = [&page.hashes[..], &hash].concat().into();
             let now = step.now();
@@ -233,8 +244,8 @@ impl Id<'_> {
     }
 }
 
-/// Records the sequence of a batch's next message.
-fn advance(batch: &mut BatchProgress, Sequence(sequence): Sequence) {
+/// Records in a batch's progress that its next message was stored at `sequence`.
+fn record_batch_message(batch: &mut BatchProgress, Sequence(sequence): Sequence) {
     let has_space = batch.runs.len() < BATCH_RUNS_MAX;
     match batch.runs.last_mut() {
         Some(run) if run.first_sequence + u64::from(run.count) == sequence => run.count += 1,
@@ -245,7 +256,8 @@ fn advance(batch: &mut BatchProgress, Sequence(sequence): Sequence) {
     batch.last_sequence = sequence;
 }
 
-/// The sequence of the message at `index` under an id; 0 if it is not kept.
+/// Returns the sequence of the message at `index` of the batch that `row` describes, or of its single message. Returns
+/// 0 if that sequence was not recorded.
 fn sequence_at(row: &MessageIdRow, mut index: u32) -> Sequence {
     let Some(batch) = &row.batch else { return Sequence(row.sequence) };
     if index >= batch.stored - 1 {
@@ -260,10 +272,10 @@ fn sequence_at(row: &MessageIdRow, mut index: u32) -> Sequence {
     Sequence(0)
 }
 
-/// The log time at which the oldest page of a room is to be forgotten.
+/// Returns the log time at which a room's oldest page of message ids expires.
 fn due_ms<R: Rows>(step: &Step<'_, R>, ids: &RoomIdsRow, oldest: &IdPageRow) -> u64 {
     let limit = if step.group.message_ids > SHARD_IDS_MAX { ROOM_IDS_MIN } else { ROOM_IDS_MAX };
-    let is_surplus = ids.count >= limit + PAGE_IDS as u64 || mutants::is(mutants::IDS_FORGOTTEN_EARLY);
+    let is_surplus = ids.count >= limit + IDS_PER_PAGE as u64 || mutants::is(mutants::IDS_FORGOTTEN_EARLY);
     let lifetime_min_ms = if mutants::is(mutants::IDS_FORGOTTEN_EARLY) { 0 } else { LIFETIME_MIN_MS };
     oldest.last_ms.saturating_add(if is_surplus { lifetime_min_ms } else { LIFETIME_MS })
 }
@@ -272,8 +284,8 @@ fn oldest_page<R: Rows>(rows: &R, room: RoomId, ids: &RoomIdsRow) -> Option<IdPa
     rows::get(rows, &Key::IdPage(room, ids.first_page))
 }
 
-/// Writes the row of a room's ids with its deadline, or deletes it if no id is left. A deadline is only moved forward
-/// here; one that comes too early finds nothing to forget.
+/// Writes the summary row of a room's message ids with its expiry deadline, or deletes the row if no id is left. An
+/// existing deadline is only ever moved earlier; a deadline that comes too early is harmless.
 fn save<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut ids: RoomIdsRow) {
     let Some(oldest) = oldest_page(step.rows, room, &ids) else { return rows::delete(step.rows, &Key::RoomIds(room)) };
     let due_ms = due_ms(step, &ids, &oldest);
@@ -287,10 +299,10 @@ fn save<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut ids: RoomIdsRow) {
     rows::put(step.rows, &Key::RoomIds(room), &ids);
 }
 
-/// Forgets the pages that are due.
+/// Deletes the pages of message ids that have expired.
 pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
     let (from, _) = range_of_kind(ordinal::IDS_DUE);
-    let to = Key::IdsDue(step.aged_ms().saturating_add(1), RoomId([0; 16])).encode();
+    let to = Key::IdsDue(step.expiry_clock_ms().saturating_add(1), RoomId([0; 16])).encode();
     let mut pages_left = TICK_PAGES_MAX;
     for (key, _) in step.rows.scan(&from, &to, TICK_PAGES_MAX) {
         let Some(Key::IdsDue(_, room)) = Key::parse(&key) else { unreachable!("{key:?} among the deadlines of ids") };
@@ -299,16 +311,16 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
         let mut ids = RoomIdsRow { due_ms: 0, ..ids };
         while pages_left > 0
             && let Some(oldest) = oldest_page(step.rows, room, &ids)
-            && due_ms(step, &ids, &oldest) <= step.aged_ms()
+            && due_ms(step, &ids, &oldest) <= step.expiry_clock_ms()
         {
-            forget(step, room, &mut ids, &oldest);
+            delete_oldest_page(step, room, &mut ids, &oldest);
             pages_left -= 1;
         }
         save(step, room, ids);
     }
 }
 
-fn forget<R: Rows>(step: &mut Step<'_, R>, room: RoomId, ids: &mut RoomIdsRow, page: &IdPageRow) {
+fn delete_oldest_page<R: Rows>(step: &mut Step<'_, R>, room: RoomId, ids: &mut RoomIdsRow, page: &IdPageRow) {
     let (hashes, _) = page.hashes.as_chunks();
     hashes.iter().for_each(|hash| rows::delete(step.rows, &Key::MessageId(room, *hash)));
     rows::delete(step.rows, &Key::IdPage(room, ids.first_page));
@@ -319,22 +331,23 @@ fn forget<R: Rows>(step: &mut Step<'_, R>, room: RoomId, ids: &mut RoomIdsRow, p
 }
 
 impl<R: Rows> Machine<R> {
-    /// Looks up the id of a user's message, batch or file (shard).
+    /// Looks up the id of a user's message, batch or file. Shards only.
     pub fn find_id(&self, room: RoomId, user: &Handle, sent: &MessageId) -> FoundId {
-        let id = Id { room, user: user.as_str(), kind: Kind::Message, sent };
+        let id = ScopedId { room, user: user.as_str(), kind: IdKind::Message, sent };
         let Some(row) = id.find(&self.rows) else { return FoundId::default() };
         let content = id.compare(&row, None).into();
         let single = PartRun { first_sequence: row.sequence, count: 1 };
         FoundId { runs: row.batch.map_or_else(|| vec![single], |batch| batch.runs), content }
     }
 
-    /// Returns whether a room has space for more message ids (shard). It has none while all of its ids are younger than
-    /// [`MESSAGE_ID_LIFETIME_MIN`].
+    /// Returns whether a room has space for more message ids. A room fills up only while all its ids are younger than
+    /// [`MESSAGE_ID_LIFETIME_MIN`]. Shards only.
     pub fn takes_ids(&self, room: RoomId) -> bool {
-        rows::get::<RoomIdsRow>(&self.rows, &Key::RoomIds(room)).is_none_or(|ids| ids.count < ROOM_IDS_MAX + OVERDRAFT)
+        rows::get::<RoomIdsRow>(&self.rows, &Key::RoomIds(room))
+            .is_none_or(|ids| ids.count < ROOM_IDS_MAX + ROOM_IDS_EXCESS_MAX)
     }
 
-    /// The time in milliseconds before `now_ms` within which a room remembers every message id (shard).
+    /// Returns how far back from `now_ms` the room still remembers every message id, in milliseconds. Shards only.
     pub fn ids_reach_ms(&self, room: RoomId, now_ms: u64) -> u64 {
         let ids: RoomIdsRow = rows::get(&self.rows, &Key::RoomIds(room)).unwrap_or_default();
         now_ms.saturating_sub(ids.forgotten_ms).min(LIFETIME_MS)
@@ -350,7 +363,7 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     each_row::<_, RoomIdsRow>(rows, &[ordinal::ROOM_IDS], |key, ids| {
         let Key::RoomIds(room) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::IdsDue(ids.due_ms, room)), || "it has no deadline".into())?;
-        let page_count = ids.count.div_ceil(PAGE_IDS as u64);
+        let page_count = ids.count.div_ceil(IDS_PER_PAGE as u64);
         let mut found = 0;
         for page in ids.first_page..ids.first_page + page_count {
             let page: IdPageRow = rows::get(rows, &Key::IdPage(room, page)).ok_or("a page is missing")?;

@@ -1,13 +1,13 @@
-//! Publishing. Each message of a batch is answered after these checks, in this order: a number that was
-//! decided gets its first answer; the sender must still have access; the number must be the next one; the
-//! sizes must be within the limits; an id that the room remembers gets the sequence of its first message. Then the
-//! message takes a sequence.
+//! Applies publish batches. Each message passes these checks, in this order: a retried message number gets its first
+//! answer again; the sender must still have access; the number must be the producer's next one; the sizes must be
+//! within the limits; a message id that the room remembers gets the sequence of its first message. Then the message is
+//! stored under the next sequence.
 //!
-//! A producer belongs to the device that opened it. Any other device, even of the same user, never gets its
-//! answers: without access it gets `ROOM_NOT_FOUND`, with access `ID_REUSED`. Refusals that `apply` decides
-//! for the next number of a producer (no access, bad size) use the number up and are given again. Refusals
-//! with no producer to remember them in (no such room, an ephemeral one, unknown producer, quota) have no
-//! effect at all, nor have those of a removed room.
+//! A producer belongs to the device that opened it. Any other device, even of the same user, never gets the producer's
+//! answers: it gets `ROOM_NOT_FOUND` without access, and `ID_REUSED` with access. If `apply` rejects a producer's next
+//! number (no access, bad size), the number is consumed, and a retry gets the same rejection. A rejection that no
+//! producer can remember (no such room, an ephemeral room, an unknown producer, a quota) has no effect at all, and
+//! neither has a rejection in a removed room.
 
 pub(crate) mod answers;
 pub(crate) mod ids;
@@ -32,15 +32,15 @@ use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::{Header, OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored};
 
 use crate::apply::Machine;
-use crate::backlog::Arrivals;
+use crate::backlog::PendingSkips;
 use crate::consumer;
 use crate::e2e::keyring::{KeyUses, takes_guests};
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::recovery;
 use crate::mutants;
-use crate::publish::answers::Known;
-use crate::publish::ids::{Claim, Id, Kind};
+use crate::publish::answers::PriorAnswer;
+use crate::publish::ids::{IdKind, IdVerdict, ScopedId};
 use crate::publish::producer::Producer;
 use crate::room::access;
 use crate::room::closing;
@@ -52,39 +52,40 @@ use crate::step::{CommandReply, Step};
 
 pub(crate) fn batch<R: Rows>(step: &mut Step<'_, R>, batch: PublishBatch) -> Result<CommandReply, Reject> {
     let mut groups = vec![GroupOutcome::default(); batch.groups.len()];
-    let mut loaded = Loaded::default();
-    for (at, group) in in_order(batch.groups) {
-        groups[at] = GroupOutcome { outcomes: publish(step, &mut loaded, group) };
+    let mut cache = BatchCache::default();
+    for (at, group) in ordered_groups(batch.groups) {
+        groups[at] = GroupOutcome { outcomes: publish(step, &mut cache, group) };
     }
-    loaded.flush(step);
+    cache.flush(step);
     Ok(CommandReply::Publish(PublishReply { groups }))
 }
 
-/// The rows of a batch, read once and written once, however many groups share them.
+/// A cache of the rows that a publish batch uses. Each row is read once and written once, however many of the batch's
+/// publish groups share it.
 #[derive(Default)]
-struct Loaded {
-    rooms: BTreeMap<RoomId, Room>,
+struct BatchCache {
+    rooms: BTreeMap<RoomId, CachedRoom>,
     denied: BTreeMap<(RoomId, Handle), Option<Reject>>,
     producers: BTreeMap<(RoomId, ProducerId), Producer>,
     keys: KeyUses,
 }
 
-struct Room {
+struct CachedRoom {
     row: RoomRow,
     is_changed: bool,
-    arrivals: Arrivals,
+    pending_skips: PendingSkips,
 }
 
-impl Loaded {
+impl BatchCache {
     fn flush<R: Rows>(self, step: &mut Step<'_, R>) {
-        let mut work = retention::Work::default();
+        let mut budget = retention::DeletionBudget::default();
         for (id, mut room) in self.rooms.into_iter().filter(|(_, room)| room.is_changed) {
-            room.arrivals.flush(step, (id, &room.row));
-            retention::enforce(step, (id, &mut room.row), &mut work);
+            room.pending_skips.flush(step, (id, &room.row));
+            retention::enforce(step, (id, &mut room.row), &mut budget);
             consumer::wake(step, id, &mut room.row);
             rows::put(step.rows, &Key::Room(id), &room.row);
         }
-        work.finish(step);
+        budget.finish(step);
         self.keys.flush(step);
         for producer in self.producers.into_values() {
             producer.flush(step);
@@ -92,8 +93,8 @@ impl Loaded {
     }
 }
 
-/// The groups with their indexes, in the order in which they take sequences.
-fn in_order(groups: Vec<PublishGroup>) -> Vec<(usize, PublishGroup)> {
+/// Returns a batch's publish groups with their indexes, in the order in which they get their sequences.
+fn ordered_groups(groups: Vec<PublishGroup>) -> Vec<(usize, PublishGroup)> {
     let mut groups: Vec<_> = groups.into_iter().enumerate().collect();
     if mutants::is(mutants::HASH_ORDER_IN_APPLY) {
         use std::hash::{BuildHasher, RandomState};
@@ -103,19 +104,19 @@ fn in_order(groups: Vec<PublishGroup>) -> Vec<(usize, PublishGroup)> {
     groups
 }
 
-fn publish<R: Rows>(step: &mut Step<'_, R>, loaded: &mut Loaded, group: PublishGroup) -> Vec<PublishOutcome> {
+fn publish<R: Rows>(step: &mut Step<'_, R>, cache: &mut BatchCache, group: PublishGroup) -> Vec<PublishOutcome> {
     let (first_number, count) = (group.first_number, group.messages.len() as u32);
-    match Publishing::open(step, loaded, &group) {
+    match GroupPublisher::open(step, cache, &group) {
         Ok(publishing) => publishing.run(step, first_number, group.messages),
         Err(reject) => vec![PublishOutcome { first_number, count, outcome: Some(Outcome::Reject(reject)) }],
     }
 }
 
-/// One group of messages while it is decided.
-struct Publishing<'a> {
-    ids: Ids,
-    room: &'a mut Room,
-    /// The refusal for a sender who may not publish.
+/// The state for processing one publish group: consecutive messages from one producer to one room.
+struct GroupPublisher<'a> {
+    ids: PublisherIds,
+    room: &'a mut CachedRoom,
+    /// The rejection that every new message gets if the sender may not publish; `None` if the sender may.
     denied: Option<Reject>,
     producer: &'a mut Producer,
     keys: &'a mut KeyUses,
@@ -126,14 +127,14 @@ struct Publishing<'a> {
     outcomes: Vec<PublishOutcome>,
 }
 
-struct Ids {
+struct PublisherIds {
     room: RoomId,
     user: Handle,
     device: DeviceId,
     producer: ProducerId,
 }
 
-impl Ids {
+impl PublisherIds {
     fn of(group: &PublishGroup) -> Result<Self, Reject> {
         let count = group.messages.len();
         require((1..=BATCH_MESSAGES_MAX).contains(&count), || {
@@ -150,20 +151,20 @@ impl Ids {
     }
 }
 
-impl<'a> Publishing<'a> {
-    fn open<R: Rows>(step: &mut Step<'_, R>, loaded: &'a mut Loaded, group: &PublishGroup) -> Result<Self, Reject> {
-        let ids = Ids::of(group)?;
-        let room = match loaded.rooms.entry(ids.room) {
+impl<'a> GroupPublisher<'a> {
+    fn open<R: Rows>(step: &mut Step<'_, R>, cache: &'a mut BatchCache, group: &PublishGroup) -> Result<Self, Reject> {
+        let ids = PublisherIds::of(group)?;
+        let room = match cache.rooms.entry(ids.room) {
             Entry::Occupied(room) => room.into_mut(),
             Entry::Vacant(place) => {
                 let row = rows::get(step.rows, &Key::Room(ids.room)).ok_or_else(|| room_not_found(ids.room))?;
-                place.insert(Room { row, is_changed: false, arrivals: Arrivals::default() })
+                place.insert(CachedRoom { row, is_changed: false, pending_skips: PendingSkips::default() })
             }
         };
-        let denied = loaded.denied.entry((ids.room, ids.user.clone()));
+        let denied = cache.denied.entry((ids.room, ids.user.clone()));
         let denied = denied.or_insert_with(|| check_access(step.rows, &ids, &room.row).err()).clone();
-        require(!is_ephemeral(&room.row), || denied.clone().unwrap_or_else(|| not_stored(&ids)))?;
-        let producer = match loaded.producers.entry((ids.room, ids.producer)) {
+        require(!is_ephemeral(&room.row), || denied.clone().unwrap_or_else(|| ephemeral_not_stored(&ids)))?;
+        let producer = match cache.producers.entry((ids.room, ids.producer)) {
             Entry::Occupied(producer) => producer.into_mut(),
             Entry::Vacant(place) => {
                 let denied = (denied.as_ref(), closing::is_closed(&room.row));
@@ -171,7 +172,7 @@ impl<'a> Publishing<'a> {
             }
         };
         check_owner(producer, &ids, denied.as_ref())?;
-        producer.keep(group.kept_ms);
+        producer.set_lifetime(group.kept_ms);
         let sender = Sender::new(ids.user.as_str(), &group.device_id, &group.producer_id);
         let appender = Appender::for_messages(&sender, &group.messages, group.ttl_ms);
         Ok(Self {
@@ -179,7 +180,7 @@ impl<'a> Publishing<'a> {
             room,
             denied,
             producer,
-            keys: &mut loaded.keys,
+            keys: &mut cache.keys,
             sender,
             ttl_ms: group.ttl_ms,
             appender,
@@ -195,7 +196,7 @@ impl<'a> Publishing<'a> {
     ) -> Vec<PublishOutcome> {
         for (number, message) in (first_number..).zip(messages) {
             let outcome = self.decide(step, number, message);
-            push(&mut self.outcomes, number, outcome);
+            push_outcome(&mut self.outcomes, number, outcome);
         }
         if !self.appender.is_empty() {
             self.room.is_changed = true;
@@ -207,14 +208,14 @@ impl<'a> Publishing<'a> {
     fn decide<R: Rows>(&mut self, step: &mut Step<'_, R>, number: u64, message: OutgoingMessage) -> Outcome {
         let content = producer::digest(signature::comparable_headers(&self.room.row, &message), &message);
         let digest = producer::numbered_digest(content, message.id.as_deref());
-        if let Some(known) = self.producer.known(step.rows, number, digest) {
-            if mutants::is(mutants::STORED_AGAIN) && matches!(known, Known::Stored(_)) {
+        if let Some(known) = self.producer.look_up(step.rows, number, digest) {
+            if mutants::is(mutants::STORED_AGAIN) && matches!(known, PriorAnswer::Stored(_)) {
                 let again = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
                 return Outcome::Stored(Stored { first_sequence: again.0 });
             }
             return self.first_answer(number, known, &message, body_bytes_max(&step.group, &self.room.row, &message));
         }
-        let next = self.producer.next();
+        let next = self.producer.next_number();
         if number != next {
             return Outcome::Reject(self.denied.clone().unwrap_or_else(|| out_of_order(number, next)));
         }
@@ -228,33 +229,35 @@ impl<'a> Publishing<'a> {
             Err(reject) => return self.refuse(step, reject, digest),
         };
         if let Some(sent) = &message.id {
-            let id = Id { room: self.ids.room, user: self.ids.user.as_str(), kind: Kind::Message, sent };
+            let id = ScopedId { room: self.ids.room, user: self.ids.user.as_str(), kind: IdKind::Message, sent };
             match id.claim(step, sealed.is_none().then_some(content), Sequence(self.room.row.next_sequence)) {
-                Claim::New => {}
-                Claim::Duplicate(sequence) => return self.repeat(step, sequence, digest, sealed.as_ref()),
-                Claim::Reused => return self.refuse(step, id_reused(), digest),
-                Claim::Gap => return self.refuse(step, batch_gap(), digest),
+                IdVerdict::New => {}
+                IdVerdict::Duplicate(sequence) => {
+                    return self.answer_duplicate(step, sequence, digest, sealed.as_ref());
+                }
+                IdVerdict::Reused => return self.refuse(step, id_reused(), digest),
+                IdVerdict::Gap => return self.refuse(step, batch_gap(), digest),
             }
         }
 
-        self.room.arrivals.note(self.room.row.next_sequence, &message, step.now(), self.ttl_ms);
+        self.room.pending_skips.note(self.room.row.next_sequence, &message, step.now(), self.ttl_ms);
         let sequence = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
-        if let Some(sealed) = sealed.as_ref().filter(|_| step.knows_keyrings()) {
-            self.keys.stored(self.ids.room, sealed, sequence);
+        if let Some(sealed) = sealed.as_ref().filter(|_| step.has_keyrings_level()) {
+            self.keys.record_stored(self.ids.room, sealed, sequence);
         }
-        let saved = sealed.filter(|sealed| !(sealed.in_memory && step.knows_keyrings()));
-        self.producer.stored(step.rows, sequence, digest, saved);
+        let saved = sealed.filter(|sealed| !(sealed.in_memory && step.has_keyrings_level()));
+        self.producer.record_stored(step.rows, sequence, digest, saved);
         Outcome::Stored(Stored { first_sequence: sequence.0 })
     }
 
-    /// Refuses the producer's next message, which uses up its number.
+    /// Rejects the producer's next message. The rejection still consumes its message number.
     fn refuse<R: Rows>(&mut self, step: &Step<'_, R>, reject: Reject, digest: u32) -> Outcome {
-        self.producer.refused(step.rows, &reject.code, digest);
+        self.producer.record_rejection(step.rows, &reject.code, digest);
         Outcome::Reject(reject)
     }
 
-    /// Answers a message whose id is known.
-    fn repeat<R: Rows>(
+    /// Answers a message whose id the room already knows with the `sequence` of the original, without storing it again.
+    fn answer_duplicate<R: Rows>(
         &mut self,
         step: &Step<'_, R>,
         sequence: Sequence,
@@ -262,24 +265,25 @@ impl<'a> Publishing<'a> {
         sealed: Option<&SealedBody>,
     ) -> Outcome {
         // The next messages of its session rely on the ticket.
-        if let Some(sealed) = sealed.filter(|sealed| sealed.keeps_ticket && step.knows_keyrings()) {
-            self.keys.stored(self.ids.room, sealed, Sequence(self.room.row.next_sequence - 1));
+        if let Some(sealed) = sealed.filter(|sealed| sealed.keeps_ticket && step.has_keyrings_level()) {
+            self.keys.record_stored(self.ids.room, sealed, Sequence(self.room.row.next_sequence - 1));
         }
-        self.producer.repeated(step.rows, sequence, digest);
+        self.producer.record_duplicate(step.rows, sequence, digest);
         Outcome::Duplicate(Stored { first_sequence: sequence.0 })
     }
 
-    /// Checks whether the message may be stored, and returns its seal in an encrypted room.
+    /// Checks whether the message may be stored. In an encrypted room, returns the decoded envelope of its encrypted
+    /// body.
     fn check<R: Rows>(&mut self, step: &Step<'_, R>, message: &OutgoingMessage) -> Result<Option<SealedBody>, Reject> {
         if let Some(reject) = &self.denied {
             return Err(reject.clone());
         }
         let room = &self.room.row;
         if let Some(question) = message.reply_to.as_ref().filter(|_| step.group.feature_level >= REPLIES_LEVEL) {
-            let is_kept = recovery::is_kept(&step.group, room, self.appender.first_sequence(room), question);
-            require(is_kept && question.room_id[..] == self.ids.room.0, || question_lost(message))?;
+            let is_kept = recovery::is_position_valid(&step.group, room, self.appender.first_sequence(room), question);
+            require(is_kept && question.room_id[..] == self.ids.room.0, || reply_target_lost(message))?;
         }
-        let sealed = admit(step.rows, &step.group, (self.ids.room, room), self.ids.device, self.keys, message)?;
+        let sealed = check_message(step.rows, &step.group, (self.ids.room, room), self.ids.device, self.keys, message)?;
 
         // Guests cannot send letters, so nobody could read a message of theirs that names no keyring.
         let needs_letters = takes_guests(room) && sealed.as_ref().is_some_and(|sealed| sealed.keyring_id.is_empty());
@@ -288,15 +292,15 @@ impl<'a> Publishing<'a> {
         Ok(sealed)
     }
 
-    fn first_answer(&self, number: u64, known: Known, message: &OutgoingMessage, body_max: usize) -> Outcome {
+    fn first_answer(&self, number: u64, known: PriorAnswer, message: &OutgoingMessage, body_max: usize) -> Outcome {
         match known {
-            Known::Stored(sequence) if mutants::is(mutants::RETRY_ANSWERED_OTHERWISE) => {
+            PriorAnswer::Stored(sequence) if mutants::is(mutants::RETRY_ANSWERED_OTHERWISE) => {
                 Outcome::Duplicate(Stored { first_sequence: sequence.0 + 1 })
             }
-            Known::Stored(sequence) => Outcome::Duplicate(Stored { first_sequence: sequence.0 }),
-            Known::Forgotten => Outcome::Duplicate(Stored { first_sequence: 0 }),
-            Known::Refused(code) => Outcome::Reject(refused(&code, &self.ids, message, body_max)),
-            Known::Reused => Outcome::Reject(reject(
+            PriorAnswer::Stored(sequence) => Outcome::Duplicate(Stored { first_sequence: sequence.0 }),
+            PriorAnswer::Forgotten => Outcome::Duplicate(Stored { first_sequence: 0 }),
+            PriorAnswer::Refused(code) => Outcome::Reject(rebuild_reject(&code, &self.ids, message, body_max)),
+            PriorAnswer::Reused => Outcome::Reject(reject(
                 ErrorCode::IdReused,
                 format!(
                     "the message was not stored: number {number} of producer {} was already used for a different \
@@ -309,34 +313,40 @@ impl<'a> Publishing<'a> {
 }
 
 impl<R: Rows> Machine<R> {
-    /// Tells for each message of a group whether it repeats a decided number or a known id, and so would not be stored
-    /// (shard).
+    /// Returns for each message of `group` whether it is a duplicate, because its number was already answered or its id
+    /// is known. Duplicates would not be stored. Shards only.
     pub fn repeats(&self, group: &PublishGroup) -> Vec<bool> {
-        let Ok(ids) = Ids::of(group) else { return vec![false; group.messages.len()] };
+        let Ok(ids) = PublisherIds::of(group) else { return vec![false; group.messages.len()] };
         let producer: Option<ProducerRow> = rows::get(&self.rows, &Key::Producer(ids.room, ids.producer));
         let last_number = producer.map_or(0, |producer| producer.last_number);
         let is_repeat = |(message, number): (&OutgoingMessage, u64)| {
-            let id =
-                message.id.as_deref().map(|sent| Id { room: ids.room, user: &group.user, kind: Kind::Message, sent });
+            let id = message.id.as_deref().map(|sent| ScopedId {
+                room: ids.room,
+                user: &group.user,
+                kind: IdKind::Message,
+                sent,
+            });
             number <= last_number || id.is_some_and(|id| id.is_stored(&self.rows))
         };
         group.messages.iter().zip(group.first_number..).map(is_repeat).collect()
     }
 
-    /// The refusal of each message that a device sends to an ephemeral room, if its size or its seal is wrong (shard).
+    /// Checks the size and the encryption of the messages that a device sends to an ephemeral room. Returns for each
+    /// message its rejection, or `None` if it is valid. Shards only.
     pub fn refusals(&self, room: RoomId, device: DeviceId, messages: &[OutgoingMessage]) -> Vec<Option<Reject>> {
         let Some(row) = self.room(room) else { return vec![Some(room_not_found(room)); messages.len()] };
         let group = self.group_row();
         let mut keys = KeyUses::default();
         messages
             .iter()
-            .map(|message| admit(&self.rows, &group, (room, &row), device, &mut keys, message).err())
+            .map(|message| check_message(&self.rows, &group, (room, &row), device, &mut keys, message).err())
             .collect()
     }
 }
 
-/// Checks the size and the seal of a message, and returns the seal in an encrypted room.
-fn admit<R: Rows>(
+/// Checks a message's size, that it has a signature if the room requires one, and that it is encrypted with current
+/// keys. In an encrypted room, returns the decoded envelope of its body.
+fn check_message<R: Rows>(
     rows: &R,
     group: &GroupRow,
     (id, room): (RoomId, &RoomRow),
@@ -358,9 +368,9 @@ fn admit<R: Rows>(
     Ok(sealed)
 }
 
-/// The reject for a message to an ephemeral room. Nodes deliver those directly; a node that proposes one is
-/// too old to know such rooms.
-fn not_stored(ids: &Ids) -> Reject {
+/// Builds the rejection for a message that was proposed for an ephemeral room. Nodes deliver such messages directly, so
+/// the proposing node must be too old to know ephemeral rooms.
+fn ephemeral_not_stored(ids: &PublisherIds) -> Reject {
     let message = format!(
         "the messages were not published: room {} is ephemeral and stores no messages, but the node that received \
          them is too old to know ephemeral rooms and tried to store them; upgrade that node",
@@ -369,18 +379,18 @@ fn not_stored(ids: &Ids) -> Reject {
     reject(ErrorCode::VersionSkew, message)
 }
 
-/// Checks that the sender may publish at this place in the log.
-fn check_access<R: Rows>(rows: &R, ids: &Ids, room: &RoomRow) -> Result<(), Reject> {
+/// Checks that the sender may publish at this point in the log.
+fn check_access<R: Rows>(rows: &R, ids: &PublisherIds, room: &RoomRow) -> Result<(), Reject> {
     let access = access::in_room(rows, ids.room, room, ids.user.as_str());
     require(!access.any() || !closing::is_closed(room), || closing::room_closed(room))?;
     match access.publish {
         true => Ok(()),
-        false if access.any() => Err(readers_only_read(ids)),
+        false if access.any() => Err(reader_may_not_publish(ids)),
         false => Err(room_not_found(ids.room)),
     }
 }
 
-fn check_owner(producer: &Producer, ids: &Ids, denied: Option<&Reject>) -> Result<(), Reject> {
+fn check_owner(producer: &Producer, ids: &PublisherIds, denied: Option<&Reject>) -> Result<(), Reject> {
     require(producer.belongs_to(ids.user.as_str(), ids.device), || {
         denied.cloned().unwrap_or_else(|| {
             let message = format!("producer {} belongs to another device; open a producer of your own", ids.producer);
@@ -389,10 +399,11 @@ fn check_owner(producer: &Producer, ids: &Ids, denied: Option<&Reject>) -> Resul
     })
 }
 
-/// Loads the producer, or opens a new one with number 1 unless the room is closed.
+/// Loads the producer of a publish group. If it is unknown, opens a new one, which requires message number 1 and a room
+/// that is not removed.
 fn load_or_open<R: Rows>(
     step: &mut Step<'_, R>,
-    ids: &Ids,
+    ids: &PublisherIds,
     group: &PublishGroup,
     (denied, is_closed): (Option<&Reject>, bool),
 ) -> Result<Producer, Reject> {
@@ -407,15 +418,16 @@ fn load_or_open<R: Rows>(
     Ok(producer::open(step, (ids.room, ids.producer), (ids.user.as_str(), ids.device), group))
 }
 
-/// Rebuilds an earlier refusal from its code. Its text depends on nothing that may have changed since.
-fn refused(code: &str, ids: &Ids, message: &OutgoingMessage, body_max: usize) -> Reject {
+/// Rebuilds the rejection of a retried message from its stored error code. The text does not depend on anything that
+/// may have changed since.
+fn rebuild_reject(code: &str, ids: &PublisherIds, message: &OutgoingMessage, body_max: usize) -> Reject {
     let before = || Reject { code: code.into(), message: "refused before".into(), ..Reject::default() };
     match code.parse() {
         Ok(ErrorCode::RoomNotFound) => room_not_found(ids.room),
-        Ok(ErrorCode::Forbidden) => readers_only_read(ids),
+        Ok(ErrorCode::Forbidden) => reader_may_not_publish(ids),
         Ok(ErrorCode::NotEncrypted) => not_encrypted(),
         Ok(ErrorCode::EpochStale) => epoch_stale(),
-        Ok(ErrorCode::OutOfRange) => question_lost(message),
+        Ok(ErrorCode::OutOfRange) => reply_target_lost(message),
         Ok(ErrorCode::IdReused) => id_reused(),
         Ok(ErrorCode::Invalid) => too_large(message, body_max).unwrap_or_else(before),
         _ => before(),
@@ -434,7 +446,7 @@ pub(crate) fn id_reused() -> Reject {
     reject(ErrorCode::IdReused, what)
 }
 
-fn question_lost(reply: &OutgoingMessage) -> Reject {
+fn reply_target_lost(reply: &OutgoingMessage) -> Reject {
     let sequence = reply.reply_to.as_ref().map_or(0, |question| question.sequence);
     let message = format!(
         "reply to message {sequence}: its position is of another room, or was lost in a restore of the cluster"
@@ -442,8 +454,8 @@ fn question_lost(reply: &OutgoingMessage) -> Reject {
     reject(ErrorCode::OutOfRange, message)
 }
 
-fn readers_only_read(ids: &Ids) -> Reject {
-    let Ids { room, user, .. } = ids;
+fn reader_may_not_publish(ids: &PublisherIds) -> Reject {
+    let PublisherIds { room, user, .. } = ids;
     let message = format!("{user} is a reader of room {room} and may not publish; ask an admin of the room");
     reject(ErrorCode::Forbidden, message)
 }
@@ -456,13 +468,13 @@ fn out_of_order(number: u64, next: u64) -> Reject {
     Reject { expected: next, ..reject(ErrorCode::OutOfOrder, message) }
 }
 
-/// Checks the sizes of a message against the limits. Depends on the message alone, so that a retry gets the
-/// same answer.
+/// Returns the rejection for a message whose body or headers violate the limits, or `None` if it is valid. The result
+/// depends only on the message, so a retry gets the same answer.
 pub fn bad_size(message: &OutgoingMessage) -> Option<Reject> {
     too_large(message, BODY_BYTES_MAX)
 }
 
-/// The largest body of a message in this room, its seal included.
+/// Returns the maximum size of this message's body in this room, including the overhead of encryption.
 fn body_bytes_max(group: &GroupRow, room: &RoomRow, message: &OutgoingMessage) -> usize {
     let is_sealed = !message.part && room.policy.is_some_and(|policy| policy.encrypt);
     if is_sealed && group.feature_level >= KEYRINGS_LEVEL { BODY_BYTES_MAX + SEAL_BYTES_MAX } else { BODY_BYTES_MAX }
@@ -481,8 +493,8 @@ fn too_large(message: &OutgoingMessage, body_max: usize) -> Option<Reject> {
         .or_else(|| too_many("bytes of headers", bytes, HEADERS_BYTES_MAX))
 }
 
-/// The seal of a message to an encrypted room; `None` in other rooms. Refuses a message that is not sealed,
-/// or that was sealed before the members last changed.
+/// Decodes the envelope of an encrypted message. Returns `None` in a plaintext room, and for parts of blobs. Fails if
+/// the message is not encrypted, or was encrypted for another epoch than the room's current one.
 pub fn sealed_with(room: &RoomRow, message: &OutgoingMessage) -> Result<Option<SealedBody>, Reject> {
     // Parts of blobs are sealed with keys of their own, which a node cannot check.
     if message.part || !room.policy.is_some_and(|policy| policy.encrypt) {
@@ -537,8 +549,8 @@ fn bad_header(at: usize, header: &Header) -> Option<Reject> {
     Some(invalid(message))
 }
 
-/// Adds the outcome of a message, joined with the previous one if they are equal.
-fn push(outcomes: &mut Vec<PublishOutcome>, number: u64, outcome: Outcome) {
+/// Appends the outcome of one message, or merges it into the previous outcome if it continues that one.
+fn push_outcome(outcomes: &mut Vec<PublishOutcome>, number: u64, outcome: Outcome) {
     if let Some(last) = outcomes.last_mut() {
         let follows = |first: &Stored, this: &Stored| match first.first_sequence {
             0 => this.first_sequence == 0,
@@ -558,7 +570,8 @@ fn push(outcomes: &mut Vec<PublishOutcome>, number: u64, outcome: Outcome) {
     outcomes.push(PublishOutcome { first_number: number, count: 1, outcome: Some(outcome) });
 }
 
-/// Compares two rejects. The text for numbers that are out of order may name only the first of them.
+/// Returns whether two rejections can be reported as one. Out-of-order rejections match even if their texts name
+/// different message numbers.
 fn is_same_reject(first: &Reject, this: &Reject) -> bool {
     let is_next = first.expected == 0;
     first.code == this.code && first.expected == this.expected && !(is_next && first.message != this.message)

@@ -1,11 +1,11 @@
-//! Producers: the numbers of a producer that were decided, and the decisions.
+//! Producers: which message numbers of each producer were answered, and when a producer expires.
 //!
-//! A producer belongs to the device that opened it in a room; its answers are in `answers.rs`. It is
-//! forgotten [`PRODUCER_LIFETIME`] after its last message or its opening, whichever is later. By then its
-//! opening time is too old to open it again, so a late retry of number 1 cannot be stored twice.
+//! A producer belongs to the device that opened it in a room; `answers.rs` stores its answers. It is forgotten
+//! [`PRODUCER_LIFETIME`] after its last message or its opening, whichever is later. By then its opening time is too old
+//! to open it again, so a late retry of message number 1 cannot be stored twice.
 //!
-//! A producer may ask for a shorter lifetime, and change it with each request. It must then be opened within
-//! [`PRODUCER_OPENING`] of its opening time, and is not forgotten before that has passed.
+//! A producer may request a shorter lifetime, and change it with each request. Its first request must then arrive
+//! within [`PRODUCER_OPENING`] of its opening time, and it is not forgotten before that period has passed.
 
 use prost::Message;
 use prost::encoding::decode_varint;
@@ -20,23 +20,23 @@ use unibus_proto::v1::{Header, MessageId, OutgoingMessage, Reject, SealedBody};
 use crate::fields::reject;
 use crate::key::{Key, range_of_producers};
 use crate::mutants;
-use crate::publish::answers::{self, Answers, Known};
+use crate::publish::answers::{self, Answers, PriorAnswer};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
 const LIFETIME_MS: u64 = PRODUCER_LIFETIME.as_millis() as u64;
 const OPENING_MS: u64 = PRODUCER_OPENING.as_millis() as u64;
-/// Interval between checks of a producer that sets its own lifetime, since it may shorten it later. The row
-/// of its deadline is found by that deadline alone, so a changed lifetime does not move it.
-const LOOK_MS: u64 = 3_600 * 1_000;
-/// Producers that one scan reads while looking for the newest of a device.
-const PAGE: usize = 32;
-/// Limit on a user's live producers in a room, for entries that do not carry one.
-const PRODUCERS_UNSAID: u32 = 64;
-/// The most that a client's clock may be ahead of log time when it opens a producer.
+/// Interval between the expiry checks of a producer that sets its own lifetime, because it may shorten that lifetime
+/// later. The deadline's row can be found only by its time, so a change of the lifetime cannot move the deadline.
+const EXPIRY_CHECK_INTERVAL_MS: u64 = 3_600 * 1_000;
+/// Number of producers that one scan reads in the search for a device's newest encrypted message.
+const SCAN_ROWS: usize = 32;
+/// Maximum number of live producers per user and room, for log entries that do not state a limit.
+const DEFAULT_PRODUCERS_MAX: u32 = 64;
+/// Maximum time in milliseconds by which a client's clock may be ahead of log time when it opens a producer.
 const OPENED_AHEAD_MS_MAX: u64 = 10 * 60 * 1_000;
 
-/// A producer while a batch is decided; it is read once and written once.
+/// The working copy of a producer while a publish batch is applied. Its row is read once and written once.
 pub(crate) struct Producer {
     row: ProducerRow,
     answers: Answers,
@@ -53,19 +53,19 @@ impl Producer {
         self.row.user == user && self.row.device_id == device.0[..]
     }
 
-    /// The next number.
-    pub(crate) fn next(&self) -> u64 {
+    /// Returns the message number that the producer must send next.
+    pub(crate) fn next_number(&self) -> u64 {
         self.row.last_number + 1
     }
 
-    /// Looks up the decision about `number`; `None` if it was not decided yet.
-    pub(crate) fn known<R: Rows>(&mut self, rows: &R, number: u64, digest: u32) -> Option<Known> {
-        (number <= self.row.last_number).then(|| self.answers.known(rows, number, digest))
+    /// Looks up the earlier answer to a message number. Returns `None` if the number has not been answered yet.
+    pub(crate) fn look_up<R: Rows>(&mut self, rows: &R, number: u64, digest: u32) -> Option<PriorAnswer> {
+        (number <= self.row.last_number).then(|| self.answers.look_up(rows, number, digest))
     }
 
-    /// Sets the producer's lifetime after its last message, in ms. A producer that was opened for a day keeps
-    /// that: until then, a late retry could open it again.
-    pub(crate) fn keep(&mut self, kept_ms: u64) {
+    /// Sets for how many milliseconds the producer is remembered after its last message. A producer that was opened
+    /// with the default lifetime of a day keeps that lifetime, because a late retry could otherwise open it again.
+    pub(crate) fn set_lifetime(&mut self, kept_ms: u64) {
         let kept_ms = kept_ms.min(LIFETIME_MS);
         if kept_ms != 0 && self.row.kept_ms != 0 && self.row.kept_ms != kept_ms {
             self.row.kept_ms = kept_ms;
@@ -73,29 +73,36 @@ impl Producer {
         }
     }
 
-    /// Records that the next number was stored, and the session and index of its seal in `sealed`.
-    pub(crate) fn stored<R: Rows>(&mut self, rows: &R, sequence: Sequence, digest: u32, sealed: Option<SealedBody>) {
-        self.decided(rows, sequence.0, "", digest);
+    /// Records that the producer's next message was stored at `sequence`. If `sealed` is given, also records the
+    /// message's Megolm session and index.
+    pub(crate) fn record_stored<R: Rows>(
+        &mut self,
+        rows: &R,
+        sequence: Sequence,
+        digest: u32,
+        sealed: Option<SealedBody>,
+    ) {
+        self.record_answer(rows, sequence.0, "", digest);
         if let Some(sealed) = sealed {
             self.row.sealed_index = megolm_index(&sealed.ciphertext).unwrap_or_default();
             self.row.sealed_session = sealed.session_id;
         }
     }
 
-    /// Records that the next number has the id of the message at `sequence`, which is its answer.
-    pub(crate) fn repeated<R: Rows>(&mut self, rows: &R, sequence: Sequence, digest: u32) {
-        self.decided(rows, sequence.0, "", digest);
+    /// Records that the producer's next message was a duplicate, by its id, of the message at `sequence`.
+    pub(crate) fn record_duplicate<R: Rows>(&mut self, rows: &R, sequence: Sequence, digest: u32) {
+        self.record_answer(rows, sequence.0, "", digest);
         self.row.has_repeated = true;
     }
 
-    /// Records that the next number was refused, which uses it up.
-    pub(crate) fn refused<R: Rows>(&mut self, rows: &R, code: &str, digest: u32) {
-        self.decided(rows, 0, code, digest);
+    /// Records a rejected publish. It still consumes the producer's next message number.
+    pub(crate) fn record_rejection<R: Rows>(&mut self, rows: &R, code: &str, digest: u32) {
+        self.record_answer(rows, 0, code, digest);
     }
 
-    fn decided<R: Rows>(&mut self, rows: &R, first_sequence: u64, reject: &str, digest: u32) {
-        let run = AnswerRun { first_number: self.next(), count: 1, first_sequence, reject: reject.into() };
-        self.answers.decided(rows, run, digest);
+    fn record_answer<R: Rows>(&mut self, rows: &R, first_sequence: u64, reject: &str, digest: u32) {
+        let run = AnswerRun { first_number: self.next_number(), count: 1, first_sequence, reject: reject.into() };
+        self.answers.record_answer(rows, run, digest);
         self.row.last_number += 1;
         self.is_changed = true;
     }
@@ -114,15 +121,15 @@ impl Producer {
     }
 }
 
-/// The index of a Megolm message, which its first bytes hold in clear: version 3, then the index as protobuf
-/// field 1 (Megolm specification, "Message format").
+/// Reads the message index of a Megolm message. Its first bytes are not encrypted: version 3, then the index as
+/// protobuf field 1 (Megolm specification, "Message format").
 fn megolm_index(ciphertext: &[u8]) -> Option<u32> {
-    const BEGINNING: [u8; 2] = [3, 1 << 3];
-    let mut rest = ciphertext.strip_prefix(&BEGINNING)?;
+    const MEGOLM_PREFIX: [u8; 2] = [3, 1 << 3];
+    let mut rest = ciphertext.strip_prefix(&MEGOLM_PREFIX)?;
     decode_varint(&mut rest).ok()?.try_into().ok()
 }
 
-/// CRC-32C over some headers of a message and its body, each with its length.
+/// Computes the CRC-32C of `headers` and the message's body, each preceded by its length.
 pub(crate) fn digest(headers: &[Header], message: &OutgoingMessage) -> u32 {
     let mut crc = 0;
     for header in headers {
@@ -138,12 +145,14 @@ pub(crate) fn digest(headers: &[Header], message: &OutgoingMessage) -> u32 {
     crc32c::crc32c_append(crc, &message.body)
 }
 
-/// The digest by which a producer recognises a number's message: that of its content, continued with its id.
+/// Extends the checksum of a message's content with its id, if it has one. A retry of the same message number must have
+/// the same result.
 pub(crate) fn numbered_digest(content: u32, id: Option<&MessageId>) -> u32 {
     id.map_or(content, |id| crc32c::crc32c_append(content, &id.encode_to_vec()))
 }
 
-/// Checks that this group may open an unknown producer now.
+/// Checks that a publish group may open a new producer: it starts at number 1, its opening time is recent, and its user
+/// is below the limit of producers.
 pub(crate) fn check_open<R: Rows>(
     step: &Step<'_, R>,
     (room, user, producer): (RoomId, &str, ProducerId),
@@ -158,7 +167,7 @@ pub(crate) fn check_open<R: Rows>(
         ));
     }
     let (opening_ms, words) = if kept_ms == 0 { (LIFETIME_MS, "24 h") } else { (OPENING_MS, "a minute") };
-    if step.aged_ms() >= opened_ms.saturating_add(opening_ms) {
+    if step.expiry_clock_ms() >= opened_ms.saturating_add(opening_ms) {
         return unknown(format!(
             "producer {producer} is not known in room {room}, and is too old to be registered: it was opened at \
              {opened_ms} ms, more than {words} before the cluster's current time of {now} ms; open a new producer"
@@ -170,7 +179,7 @@ pub(crate) fn check_open<R: Rows>(
              cluster's current time of {now} ms; correct the client's clock, and open a new producer"
         ));
     }
-    let most = if producers_max == 0 { PRODUCERS_UNSAID } else { producers_max };
+    let most = if producers_max == 0 { DEFAULT_PRODUCERS_MAX } else { producers_max };
     if count(step.rows, room, user) >= most {
         let message = format!(
             "{user} has {most} live producers in room {room}, the most a user may have; \
@@ -185,7 +194,7 @@ fn count<R: Rows>(rows: &R, room: RoomId, user: &str) -> u32 {
     rows::get::<ProducerCountRow>(rows, &Key::ProducerCount(room, user)).map_or(0, |row| row.count)
 }
 
-/// Opens a producer: counts it and sets its deadline.
+/// Opens a new producer, counts it against its user's limit, and schedules its expiry check.
 pub(crate) fn open<R: Rows>(
     step: &mut Step<'_, R>,
     (room, producer): (RoomId, ProducerId),
@@ -210,29 +219,33 @@ fn forgotten_at(row: &ProducerRow) -> u64 {
     }
 }
 
-/// The latest log time of a producer's next check.
+/// Returns the latest log time for which a producer's next expiry check may be scheduled.
 pub(crate) fn deadline(row: &ProducerRow) -> u64 {
     match row.kept_ms {
         0 => forgotten_at(row),
-        _ => forgotten_at(row).max(row.used_ms.saturating_add(LOOK_MS)),
+        _ => forgotten_at(row).max(row.used_ms.saturating_add(EXPIRY_CHECK_INTERVAL_MS)),
     }
 }
 
-/// Checks a producer that is due: forgets it, or sets a later check if it was used since. So the use of a
-/// producer writes no row but its own.
+/// Runs a producer's expiry check: deletes the producer, or schedules a later check if it was used in the meantime.
+/// Only this check moves the deadline, so a publish never has to.
 pub(crate) fn expire<R: Rows>(step: &mut Step<'_, R>, room: RoomId, producer: ProducerId) {
     let key = Key::Producer(room, producer);
     let mut row: ProducerRow = rows::get(step.rows, &key).expect("a deadline has its producer");
-    if row.kept_ms != 0 && forgotten_at(&row) <= step.aged_ms() && is_last_sealed(step.rows, room, &row) {
-        // A device that was reset to an older copy recognises that by the last message it sealed, which is
-        // therefore kept for a day.
+    if row.kept_ms != 0 && forgotten_at(&row) <= step.expiry_clock_ms() && is_last_sealed(step.rows, room, &row) {
+        // A device that was rolled back to an older copy detects that by its last encrypted message, so the producer of
+        // that message is kept for a day.
         row.kept_ms = 0;
         rows::put(step.rows, &key, &row);
     }
     let forgotten_at = forgotten_at(&row);
-    let now = step.aged_ms();
+    let now = step.expiry_clock_ms();
     if forgotten_at > now {
-        let look_at = if row.kept_ms == 0 { forgotten_at } else { forgotten_at.min(now.saturating_add(LOOK_MS)) };
+        let look_at = if row.kept_ms == 0 {
+            forgotten_at
+        } else {
+            forgotten_at.min(now.saturating_add(EXPIRY_CHECK_INTERVAL_MS))
+        };
         return step.rows.put(Key::ProducerExpiry(look_at, room, producer).encode(), Default::default());
     }
     rows::delete(step.rows, &key);
@@ -244,8 +257,8 @@ pub(crate) fn expire<R: Rows>(step: &mut Step<'_, R>, room: RoomId, producer: Pr
     }
 }
 
-/// True if no other producer of the same device in the room has sealed a message later. In a room where the
-/// device goes on publishing, the first few producers settle it.
+/// Returns whether this producer sent its device's newest encrypted message in the room. If the device still publishes
+/// there, the scan usually finds a newer one among the first few producers.
 fn is_last_sealed<R: Rows>(rows: &R, room: RoomId, row: &ProducerRow) -> bool {
     if row.sealed_session.is_empty() {
         return false;
@@ -256,7 +269,7 @@ fn is_last_sealed<R: Rows>(rows: &R, room: RoomId, row: &ProducerRow) -> bool {
     };
     let (mut from, to) = range_of_producers(room);
     loop {
-        let page = rows.scan(&from, &to, PAGE);
+        let page = rows.scan(&from, &to, SCAN_ROWS);
         let Some((last, _)) = page.last() else { return true };
         from = [&last[..], &[0]].concat();
         if page.into_iter().any(|(key, value)| is_newer(&rows::decode(&key, value))) {

@@ -1,5 +1,6 @@
-//! Messages of signed rooms. Admission and readers verify each signature. `apply` checks only that there is one, so that
-//! no replica spends its single thread on signatures that readers must verify anyway.
+//! Signatures of messages in signed rooms. The proposing node and the readers verify each signature. `apply` only
+//! checks that a signature is present, so that replicas do not spend their single thread on signatures that readers
+//! must verify anyway.
 
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::message_signature::{self, Content};
@@ -10,8 +11,8 @@ use unibus_proto::v1::{Header, MessageSignature, OutgoingMessage, Reject};
 use crate::fields::{invalid, require};
 use crate::meta::device::verify_bundle;
 
-/// Checks that a device of a user has signed a message, and returns the fingerprint of the user key that vouches for the
-/// device. The caller compares it with the room's roster.
+/// Checks that a device of a user has signed a message, and returns the fingerprint of the user key that vouches for
+/// the device. The caller compares it with the room's roster.
 pub fn verify_message(
     content: Content<'_>,
     user: &Handle,
@@ -45,7 +46,8 @@ pub(super) fn check_present(room: &RoomRow, message: &OutgoingMessage) -> Result
     require(!is_signed(room) || message.part || message_signature::split(&message.headers).is_some(), not_signed)
 }
 
-/// The headers by which a repeated message is recognised. Its signature differs when another run publishes it.
+/// Returns the headers that are compared to recognise a repeated message. In a signed room they exclude the signature,
+/// which differs when another run of the program publishes the message.
 pub(super) fn comparable_headers<'a>(room: &RoomRow, message: &'a OutgoingMessage) -> &'a [Header] {
     match message_signature::split(&message.headers) {
         Some((_, covered)) if is_signed(room) => covered,

@@ -1,4 +1,5 @@
-//! Rooms without a working admin. Nobody can sign a change of such a room, so an admin of the cluster may remove it.
+//! Removes rooms whose admins are all revoked or have lost their keys. Nobody can sign a change of such a room, so a
+//! cluster admin may remove it.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{Handle, RoomId};
@@ -34,11 +35,11 @@ fn check_abandoned<R: Rows>(rows: &R, room: RoomId, subject: &str) -> Result<(),
     Err(reject(ErrorCode::Forbidden, message))
 }
 
-/// Removes a room without a working admin. Meta checks the cluster's admin and writes the audit entry first, so that no
-/// such removal lacks one; only then is the command proposed to the room's shard.
-pub(crate) fn free<R: Rows>(step: &mut Step<'_, R>, free: &RoomFree) -> Result<CommandReply, Reject> {
+/// Removes a room that has no working admin. The command is applied in meta first, which checks the cluster admin and
+/// writes the audit entry. Only then is it proposed to the room's shard, so no such removal goes unaudited.
+pub(crate) fn remove_room<R: Rows>(step: &mut Step<'_, R>, free: &RoomFree) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&free.room_id).map_err(invalid)?;
-    if step.id.is_meta() {
+    if step.group_id.is_meta() {
         user::check_actor(step.rows, &free.actor)?;
         if let Some(entry) = rows::get::<DirectoryRow>(step.rows, &Key::Directory(id)) {
             audit::record(step, audit::removal("room.free", entry.subject, &free.actor, &free.origin), &done());
@@ -56,12 +57,12 @@ pub(crate) fn free<R: Rows>(step: &mut Step<'_, R>, free: &RoomFree) -> Result<C
 }
 
 impl<R: Rows> Machine<R> {
-    /// The admins of a room who are not revoked and still have the key that its roster names, ascending (shard).
+    /// The admins of a room who are not revoked and still have the key that its roster names, ascending. Shards only.
     pub fn working_admins(&self, room: RoomId) -> Vec<Handle> {
         working_admins(&self.rows, room)
     }
 
-    /// Refuses a room that has a working admin (shard).
+    /// Fails if the room still has an admin who can sign changes, and so is not abandoned. Shards only.
     pub fn check_abandoned(&self, room: RoomId, subject: &str) -> Result<(), Reject> {
         check_abandoned(&self.rows, room, subject)
     }

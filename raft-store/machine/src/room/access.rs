@@ -1,8 +1,8 @@
 //! Access to rooms. A user's rights come from their role in the room, from grants to them, or from grants to
 //! their role in the cluster, and from nothing else: the cluster's admin role alone does not allow reading.
 //!
-//! The decision is a pure function of its arguments ([`decide`]). A change is committed in meta first and
-//! then in each shard's own log, so every node applies it at the same place in that log (`grant.rs`).
+//! The decision is a pure function of its arguments ([`decide`]). A change of access is committed in meta first, and
+//! then in each shard's log, so every node applies it at the same point in that log (`grant.rs`).
 
 use std::fmt;
 
@@ -18,12 +18,13 @@ use crate::fields::{reject, require};
 use crate::key::Key;
 use crate::rows::{self, Rows};
 
-/// A user with everything that access decisions depend on.
+/// A user's status, cluster role and grants: everything about the user that access decisions need, except room
+/// memberships.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Standing {
     /// The user's name.
     pub user: String,
-    /// Status, role and the user's own grants.
+    /// The user's status, cluster role and personal grants.
     pub own: AccessRow,
     /// Grants to the user's role in the cluster.
     pub of_role: Vec<Grant>,
@@ -32,19 +33,19 @@ pub struct Standing {
 /// The properties of a room that access decisions depend on.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AccessTarget {
-    /// Its subject.
+    /// The room's subject.
     pub subject: Subject,
     /// True if the room's encryption reserves the action for members, so that no grant allows it.
     pub encrypted: bool,
-    /// True if only members can publish to it and manage it.
+    /// Whether the room is signed. Only members can publish to a signed room or manage it.
     pub signed: bool,
     /// The user's role in the room; `None` if they are not a member.
     pub member: Option<RoomRole>,
 }
 
 impl AccessTarget {
-    /// An existing room as the target of one right. Encryption does not keep the holders of a publish grant out of a
-    /// room that takes guests.
+    /// Describes an existing room for a decision about `right`. A room that accepts guests does not count as encrypted
+    /// for the right to publish, so that publish grants apply.
     pub fn of_room(subject: Subject, room: &RoomRow, member: Option<RoomRole>, right: Right) -> Self {
         let is_open = right == Right::Publish && takes_guests(room);
         let policy = room.policy.unwrap_or_default();
@@ -57,15 +58,16 @@ impl AccessTarget {
 pub enum Rule {
     /// The user is revoked and may do nothing.
     Revoked,
-    /// The user's role in the room allows it.
+    /// The user has this role in the room, which allows the action.
     Member(RoomRole),
-    /// A grant on this filter allows it.
+    /// A grant to this principal on this filter allows the action.
     Granted(Principal, String),
     /// The room is encrypted, and grants do not open encrypted rooms.
     Encrypted,
-    /// The room is signed, and readers accept only what its roster allows, because nobody signs grants.
+    /// The room is signed, so only members may publish or manage. Readers accept only what the roster allows, because
+    /// grants are not signed.
     Signed,
-    /// Nothing allows it.
+    /// Neither a role in the room nor a grant allows the action.
     Nothing,
 }
 
@@ -135,8 +137,8 @@ impl Standing {
         if self.own.role() == UserRole::Admin { UserRole::Admin } else { UserRole::Member }
     }
 
-    /// Reads the user's access as this group knows it. A shard that was told nothing treats them as an active
-    /// member, since nobody else can sign in.
+    /// Reads a user's status, role and grants as this group knows them. A shard that has no row for the user assumes an
+    /// active member, because nobody else can sign in.
     pub(crate) fn of<R: Rows>(rows: &R, is_meta: bool, user: &str) -> Self {
         let mut standing = Self { user: user.into(), own: row(rows, is_meta, user), of_role: Vec::new() };
         standing.add_role(rows, is_meta);
@@ -148,14 +150,16 @@ impl Standing {
     }
 }
 
-/// The access of a principal, as this group knows it.
+/// Reads the access row of a user or role: the original in meta, or the copy in a shard. Returns the default if it was
+/// never changed.
 pub(crate) fn row<R: Rows>(rows: &R, is_meta: bool, principal: &str) -> AccessRow {
     let key = if is_meta { Key::Access(principal) } else { Key::AccessCopy(principal) };
-    rows::get(rows, &key).unwrap_or_else(|| never_changed(principal))
+    rows::get(rows, &key).unwrap_or_else(|| default_access(principal))
 }
 
-/// The default access: all users may create rooms.
-fn never_changed(principal: &str) -> AccessRow {
+/// Returns the access of a principal whose access was never changed: each role may create any room, and users have no
+/// personal grants.
+fn default_access(principal: &str) -> AccessRow {
     let creates = Grant { filter: ">".into(), rights: vec![Right::Create.into()] };
     let grants = if principal.starts_with('@') { vec![creates] } else { Vec::new() };
     AccessRow { grants, ..AccessRow::default() }
@@ -164,25 +168,28 @@ fn never_changed(principal: &str) -> AccessRow {
 /// The rights of a user in a room of a shard.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RoomAccess {
-    /// Publish.
+    /// Whether the user may publish to the room.
     pub publish: bool,
-    /// Read.
+    /// Whether the user may read the room.
     pub subscribe: bool,
-    /// Change members and policy.
+    /// Whether the user may change the room's members and policy.
     pub manage: bool,
     /// The user's membership, if they are a member.
     pub member: Option<MemberRow>,
 }
 
 impl RoomAccess {
-    /// True if the user may do anything in the room. Only then may they learn that it exists.
+    /// Returns whether the user has any right in the room. Only such a user may learn that the room exists.
     pub fn any(&self) -> bool {
         self.publish || self.subscribe || self.manage
     }
 
-    /// True if the user may change keys, locks and schedules. In an encrypted room a grant admits only a guest's
-    /// messages, also to a reader: devices accept state from nobody below the role `member`. Elsewhere, a user who may
-    /// only send messages to a room, such as an inbox, must not destroy state that they cannot see.
+    /// Returns whether the user may change the room's keys, locks and schedules.
+    ///
+    /// In an encrypted room, that takes at least the role `member`, because devices accept state from nobody else; a
+    /// publish grant allows only guest messages there, even for a reader. In other rooms, the user must be able to both
+    /// publish and read: a user who may only send to a room, such as an inbox, must not destroy state that they cannot
+    /// see.
     pub(crate) fn writes_state(&self, room: &RoomRow) -> bool {
         let is_member = self.member.as_ref().is_some_and(|member| member.role() >= RoomRole::Member);
         self.publish && (is_member || (self.subscribe && room.policy.is_none_or(|policy| !policy.encrypt)))
@@ -216,8 +223,8 @@ pub(crate) fn in_room<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, user: &str)
     RoomAccess { publish, subscribe, manage, member }
 }
 
-/// Refuses a member of an encrypted or signed room whose user key was replaced since the room added them. An admin of
-/// the cluster can replace any key, and must not gain the member's right to delete by that.
+/// Refuses a member of an encrypted or signed room whose user key was replaced after they joined. A cluster admin can
+/// replace any user's key, and must not gain the member's right to delete that way.
 pub(crate) fn check_key<R: Rows>(rows: &R, room: &RoomRow, access: &RoomAccess, user: &str) -> Result<(), Reject> {
     let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
     let Some(member) = access.member.as_ref().filter(|_| is_protected) else { return Ok(()) };
@@ -226,7 +233,7 @@ pub(crate) fn check_key<R: Rows>(rows: &R, room: &RoomRow, access: &RoomAccess, 
     require(current.is_empty() || current == member.key_fingerprint, || other_key(room, user))
 }
 
-/// The refusal of a user whose key is not the one in the room's roster.
+/// Builds the rejection for a user whose key differs from the one in the room's roster.
 pub fn other_key(room: &RoomRow, user: &str) -> Reject {
     let message = format!(
         "the roster of room {} has another key for {user}; ask an admin of the room to remove {user} and add {user} again",

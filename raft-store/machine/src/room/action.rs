@@ -1,4 +1,5 @@
-//! The decision on an action in a room: the right that it takes, and whether the roster must have the user's key.
+//! Decides whether a user may perform an action in a room: which right the action needs, and whether the roster must
+//! have the user's current key.
 
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::Right;
@@ -6,19 +7,19 @@ use unibus_proto::v1::Right;
 use crate::e2e::keyring::takes_guests;
 use crate::room::access::RoomAccess;
 
-/// An action that a user asks a node for.
+/// An action that a user wants to perform in a room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Action {
     /// Learn that the room exists, and see its settings. Any right allows that.
     Find,
-    /// See the roster and the members' devices. Guests need both in order to encrypt.
+    /// See the roster and the members' devices. Guests need both in order to encrypt their messages.
     SeeAudience,
     /// Read messages and state, and use one's own consumers.
     Read,
     /// Send messages, keyrings and state.
     Publish,
-    /// Do the work of a room admin that destroys nothing: list all consumers, or wipe what is deleted already.
+    /// Perform a room admin's tasks that destroy nothing: list all consumers, or wipe data that is already deleted.
     Oversee,
     /// Erase a message, or use and change the consumers of other users.
     Moderate,
@@ -29,7 +30,8 @@ pub enum Action {
 }
 
 impl Action {
-    /// The action that stands for a right; `None` if the right is not about an existing room.
+    /// Returns the action that corresponds to a grantable right, or `None` if the right does not concern an existing
+    /// room.
     pub fn of(right: Right) -> Option<Self> {
         match right {
             Right::Subscribe => Some(Self::Read),
@@ -44,17 +46,18 @@ impl Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// Neither the user's role in the room nor a grant allows it.
+    /// Neither the user's role in the room nor a grant allows the action.
     NoRight,
     /// The user has the right, but the room's roster has another user key for them.
     OtherKey,
 }
 
 impl RoomAccess {
-    /// Decides on an action. `key` is the fingerprint of the user key that acts; an empty one is not compared.
+    /// Decides whether the user may perform `action`. `key` is the fingerprint of the acting user key; if it is empty,
+    /// it is not compared with the roster.
     ///
-    /// An admin of the cluster can replace any user's key, and must not gain that user's say in an encrypted or signed
-    /// room by that.
+    /// The key is compared because a cluster admin can replace any user's key, and must not gain that user's rights in
+    /// an encrypted or signed room that way.
     pub fn decide(&self, action: Action, room: &RoomRow, key: &[u8]) -> Result<(), Refusal> {
         let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
         let (has_right, needs_roster_key) = match action {

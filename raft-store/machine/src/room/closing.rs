@@ -1,10 +1,11 @@
-//! Removed rooms. A signed event closes a room in its shard: from there on nobody publishes or reads, and its
-//! entries and consumers are deleted, in steps if there are many. The shard notes that the directory must forget
-//! the room (`PendingRemoval`), which frees its subject; the leader of meta completes that if it was interrupted.
+//! Removes and purges rooms. A signed event *closes* a room in its shard. From then on nobody can publish or read, and
+//! the room's entries and consumers are deleted, in steps if there are many. The shard records that the directory must
+//! delete the room (`PendingRemoval`), which frees its subject; the leader of meta completes that step if it was
+//! interrupted.
 //!
-//! The signed roster stays for a while, so that members who were away can verify that an admin removed the room
-//! and no node hides it. Producers stay until they expire: a retry of a stored message still gets its first
-//! answer. Then the room's last rows are deleted.
+//! The signed roster is kept for a while, so that members who were offline can verify that an admin removed the room,
+//! and that no node is hiding it. Producers are kept until they expire, so that a retry of a stored message still gets
+//! its first answer. After that, the room's last rows are deleted.
 
 use std::time::Duration;
 
@@ -24,29 +25,29 @@ use crate::meta::{audit, directory, user};
 use crate::mutants;
 use crate::room;
 use crate::room::access;
-use crate::room::retention::{self, Work};
+use crate::room::retention::{self, DeletionBudget};
 use crate::rows::{self, Rows};
 use crate::state;
 use crate::step::{CommandReply, Step, done};
 
 /// Interval between checks whether the last producer of a removed room has expired.
-const PRODUCERS_LOOK_MS: u64 = 600 * 1_000;
-/// Time for which the rows of a removed plaintext room without other members are kept: long enough for a late retry
-/// of its creation. Programs may make and remove such rooms each minute.
-const OWN_LIFETIME: Duration = Duration::from_secs(600);
+const PRODUCER_CHECK_INTERVAL_MS: u64 = 600 * 1_000;
+/// Time for which the rows of a removed plaintext room with a single member are kept. It is long enough for a late
+/// retry of the room's creation, but short because programs may create and remove such rooms every minute.
+const SINGLE_MEMBER_ROOM_LIFETIME: Duration = Duration::from_secs(600);
 
 /// True if the room was removed.
 pub(crate) fn is_closed(room: &RoomRow) -> bool {
     room.closed_ms > 0
 }
 
-/// The refusal for those who had access to a removed room.
+/// Builds the rejection for a removed room. Only users who had access to the room get it.
 pub(crate) fn room_closed(room: &RoomRow) -> Reject {
     let message = format!("room {} was removed by one of its admins; its subject is free for a new room", room.subject);
     reject(ErrorCode::RoomClosed, message)
 }
 
-/// Closes a room. Retention deletes its entries.
+/// Marks a room as removed. Retention then deletes its entries.
 pub(crate) fn close<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
     if mutants::is(mutants::REMOVAL_IGNORED) {
         return;
@@ -59,35 +60,46 @@ pub(crate) fn close<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut Room
 }
 
 /// Deletes the consumers and the state of a removed room, and schedules the deletion of its last rows.
-pub(crate) fn tidy<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) {
-    let is_tidy = consumer::tidy(step.rows, id, work) && state::tidy(step, id, work);
-    let due_ms = if is_tidy { forgotten_at(room) } else { step.aged_ms() };
-    retention::remind(step, (id, room), due_ms);
+pub(crate) fn delete_contents<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    budget: &mut DeletionBudget,
+) {
+    let is_tidy =
+        consumer::delete_for_removed_room(step.rows, id, budget) && state::delete_for_removed_room(step, id, budget);
+    let due_ms = if is_tidy { forgotten_at(room) } else { step.expiry_clock_ms() };
+    retention::schedule_check(step, (id, room), due_ms);
 }
 
-/// The log time from which on the roster of a removed room is no longer kept.
+/// Returns the log time until which the roster of a removed room is kept.
 fn forgotten_at(room: &RoomRow) -> u64 {
     let needs_proof = room.members > 1 || room.policy.is_some_and(|policy| policy.encrypt);
-    let lifetime = if needs_proof { REMOVED_ROOM_LIFETIME } else { OWN_LIFETIME };
+    let lifetime = if needs_proof { REMOVED_ROOM_LIFETIME } else { SINGLE_MEMBER_ROOM_LIFETIME };
     room.closed_ms.saturating_add(lifetime.as_millis() as u64)
 }
 
-/// True if the room was removed so long ago that its last rows are to be deleted.
-pub(crate) fn is_over(room: &RoomRow, now_ms: u64) -> bool {
+/// Returns whether the room was removed long enough ago that its remaining rows can be deleted.
+pub(crate) fn is_ready_to_forget(room: &RoomRow, now_ms: u64) -> bool {
     is_closed(room) && forgotten_at(room) <= now_ms
 }
 
-/// Deletes the last rows of a removed room, and returns true once none is left; until then it sets a later check.
-pub(crate) fn forget<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) -> bool {
-    let now = step.aged_ms();
+/// Deletes the remaining rows of a removed room, and returns whether all are gone. If not, schedules another attempt.
+pub(crate) fn delete_last_rows<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    budget: &mut DeletionBudget,
+) -> bool {
+    let now = step.expiry_clock_ms();
     let (from, to) = range_of_producers(id);
     if rows::exists(step.rows, &Key::PendingRemoval(id)) || !step.rows.scan(&from, &to, 1).is_empty() {
-        retention::remind(step, (id, room), now.saturating_add(PRODUCERS_LOOK_MS));
+        retention::schedule_check(step, (id, room), now.saturating_add(PRODUCER_CHECK_INTERVAL_MS));
         return false;
     }
     let kinds = [ordinal::MEMBER, ordinal::INVITEE, ordinal::EPOCH_BUMP, ordinal::ROSTER];
-    if !state::tidy(step, id, work) || !kinds.into_iter().all(|kind| work.delete(step.rows, range_of_room(kind, id))) {
-        retention::remind(step, (id, room), now);
+    if !state::delete_for_removed_room(step, id, budget)
+        || !kinds.into_iter().all(|kind| budget.delete(step.rows, range_of_room(kind, id)))
+    {
+        retention::schedule_check(step, (id, room), now);
         return false;
     }
     rows::delete(step.rows, &Key::Room(id));
@@ -95,13 +107,14 @@ pub(crate) fn forget<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut 
     true
 }
 
-/// In meta, deletes a removed room from the directory; in its shard, deletes the note that this has to be done.
+/// Applies `RoomForget`. In meta, it deletes a removed room from the directory. In the room's shard, it deletes the
+/// `PendingRemoval` row that asked for this.
 pub(crate) fn forget_in_directory<R: Rows>(
     step: &mut Step<'_, R>,
     forget: &RoomForget,
 ) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&forget.room_id).map_err(invalid)?;
-    if step.id.is_meta() {
+    if step.group_id.is_meta() {
         let level = rows::get::<ClusterRow>(step.rows, &Key::Cluster).map_or(0, |cluster| cluster.feature_level);
         let entry: Option<DirectoryRow> = rows::get(step.rows, &Key::Directory(id));
         if let Some(entry) = entry.filter(|_| level >= SUCCESSION_LEVEL && !forget.actor.is_empty()) {
@@ -117,15 +130,18 @@ pub(crate) fn forget_in_directory<R: Rows>(
 /// Deletes the oldest entries of a room, at once or in the next ticks if there are many.
 pub(crate) fn purge<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&purge.room_id).map_err(invalid)?;
-    let row = managed(step.rows, id, &purge.user)?;
+    let row = require_manageable(step.rows, id, &purge.user)?;
     Ok(purge_before(step, id, row, purge.before_sequence))
 }
 
-/// Purges a room for an admin of the cluster. Meta checks the admin and writes the audit entry first, so that no such
-/// purge lacks one; only then is the command proposed to the room's shard.
-pub(crate) fn reclaim<R: Rows>(step: &mut Step<'_, R>, reclaim: &RoomReclaim) -> Result<CommandReply, Reject> {
+/// Purges a room on behalf of a cluster admin. The command is applied in meta first, which checks the admin and writes
+/// the audit entry. Only then is it proposed to the room's shard, so no such purge goes unaudited.
+pub(crate) fn purge_as_cluster_admin<R: Rows>(
+    step: &mut Step<'_, R>,
+    reclaim: &RoomReclaim,
+) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&reclaim.room_id).map_err(invalid)?;
-    if step.id.is_meta() {
+    if step.group_id.is_meta() {
         user::check_actor(step.rows, &reclaim.actor)?;
         let entry: DirectoryRow = rows::get(step.rows, &Key::Directory(id)).ok_or_else(|| room_not_found(id))?;
         audit::record(step, audit::purge(reclaim, &entry.subject), &done());
@@ -145,8 +161,8 @@ fn purge_before<R: Rows>(step: &mut Step<'_, R>, id: RoomId, mut row: RoomRow, s
     done()
 }
 
-/// The row of a room that is not removed, and that the user may manage.
-pub(crate) fn managed<R: Rows>(rows: &R, id: RoomId, user: &str) -> Result<RoomRow, Reject> {
+/// Reads a room's row. Fails if the room is missing or removed, or if `user` may not manage it.
+pub(crate) fn require_manageable<R: Rows>(rows: &R, id: RoomId, user: &str) -> Result<RoomRow, Reject> {
     let row: RoomRow = rows::get(rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
     let access = access::in_room(rows, id, &row, user);
     require(access.any(), || room_not_found(id))?;

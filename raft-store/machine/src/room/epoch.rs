@@ -1,11 +1,11 @@
-//! Epochs that begin without a roster event. When a member or one of their devices is revoked in the cluster,
-//! their rooms begin a new epoch and refuse messages that are sealed with the keys they had. Stored rooms and those
-//! with keyrings do so after every change of a member's devices or status, so that writers miss no new reader.
+//! Starts new epochs (key generations) without a roster event. When a user or one of their devices is revoked, the
+//! user's rooms start a new epoch, and refuse messages that are encrypted with the old keys. Stored rooms and rooms
+//! with keyrings also do so after every change of a member's devices or status, so that writers miss no new reader.
 //!
-//! The user's shard numbers each revocation and keeps a mark (`Revocation`) until all of the user's rooms
-//! have followed. The node that handles a revocation writes `EpochBumps` into the log of each shard, and then
-//! `RevocationSettled` into that of the user's shard; the leader of meta finishes what was interrupted. So a
-//! room may be told twice, and late.
+//! The user's shard numbers each revocation, and keeps a `Revocation` row until all the user's rooms have a new epoch.
+//! The node that handles a revocation writes `EpochBumps` into each shard's log, and then `RevocationSettled` into the
+//! log of the user's shard. If that node is interrupted, the leader of meta finishes the work. A room may therefore
+//! learn of a revocation twice, or late.
 
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::EPOCH_BUMPS_MAX;
@@ -21,20 +21,20 @@ use crate::step::{CommandReply, Step, done};
 
 /// Notes that a user of this shard, or one of their devices, was revoked, so that their rooms begin a new
 /// epoch.
-pub(crate) fn revoked<R: Rows>(step: &mut Step<'_, R>, user: &str) {
-    mark(step, user, false);
+pub(crate) fn note_revocation<R: Rows>(step: &mut Step<'_, R>, user: &str) {
+    record_pending(step, user, false);
 }
 
-/// Notes that the readers of a user of this shard changed in another way, so that their stored rooms and those with
-/// keyrings begin a new epoch.
+/// Records that the devices or the status of a user of this shard changed without a revocation, so that the user's
+/// stored rooms and rooms with keyrings start a new epoch.
 pub(crate) fn readers_changed<R: Rows>(step: &mut Step<'_, R>, user: &str) {
-    if step.knows_keyrings() {
+    if step.has_keyrings_level() {
         let pending: Option<RevocationRow> = rows::get(step.rows, &Key::Revocation(user));
-        mark(step, user, pending.is_none_or(|pending| pending.only_keyrings));
+        record_pending(step, user, pending.is_none_or(|pending| pending.only_keyrings));
     }
 }
 
-fn mark<R: Rows>(step: &mut Step<'_, R>, user: &str, only_keyrings: bool) {
+fn record_pending<R: Rows>(step: &mut Step<'_, R>, user: &str, only_keyrings: bool) {
     step.group.revocations += 1;
     rows::put(step.rows, &Key::Revocation(user), &RevocationRow { number: step.group.revocations, only_keyrings });
 }
@@ -44,14 +44,14 @@ pub(crate) fn bump<R: Rows>(step: &mut Step<'_, R>, bumps: &EpochBumps) -> Resul
     at_most(bumps.room_ids.len(), EPOCH_BUMPS_MAX, "rooms of a revocation")?;
     let rooms = bumps.room_ids.iter().map(|id| RoomId::from_bytes(id).map_err(invalid));
     for room in rooms.collect::<Result<Vec<_>, _>>()? {
-        follow(step.rows, room, &user, bumps.revocation);
+        apply_revocation(step.rows, room, &user, bumps.revocation);
     }
     Ok(done())
 }
 
-/// Begins a new epoch in one room. Does nothing if the user is no longer a member: their leaving has already
-/// begun one.
-fn follow<R: Rows>(rows: &mut R, id: RoomId, user: &Handle, revocation: u64) {
+/// Starts a new epoch in one room for a revocation, unless the room has already done so. Does nothing if the user is no
+/// longer a member, because leaving has started a new epoch.
+fn apply_revocation<R: Rows>(rows: &mut R, id: RoomId, user: &Handle, revocation: u64) {
     let place = Key::Member(id, user.as_str());
     let Some(member) = rows::get::<MemberRow>(rows, &place).filter(|member| member.revocation < revocation) else {
         return;
@@ -72,7 +72,8 @@ pub(crate) fn begin<R: Rows>(rows: &mut R, id: RoomId, mut room: RoomRow, user: 
     rows::put(rows, &Key::Room(id), &room);
 }
 
-/// Removes the mark of a revocation that all rooms have followed. A later revocation keeps its own.
+/// Deletes a user's pending revocation once all the user's rooms have started a new epoch. If a later revocation has
+/// replaced it, that one stays.
 pub(crate) fn settle<R: Rows>(step: &mut Step<'_, R>, settled: &RevocationSettled) -> Result<CommandReply, Reject> {
     let place = Key::Revocation(&settled.user);
     if rows::get::<RevocationRow>(step.rows, &place).is_some_and(|row| row.number == settled.revocation) {

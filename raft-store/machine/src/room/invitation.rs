@@ -1,7 +1,8 @@
 //! Roster events by which invited users add themselves to a room.
 //!
-//! Members run the same checks on the roster that nodes show them, so every check rests on signed facts: a check of log
-//! time could accept an event here that members refuse. Meta decides whether an invitation has expired or was withdrawn.
+//! Members run the same checks on the roster that they get from the nodes, so every check uses only signed data. A
+//! check against log time could accept an event here that members would refuse. Meta decides whether an invitation has
+//! expired or was withdrawn.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::INVITATIONS_LEVEL;
@@ -13,15 +14,16 @@ use unibus_proto::v1::{
     ActorProof, Reject, RoomInvitation, RoomInvitationProof, RoomRole, RosterEvent, RosterOp, Signed,
 };
 
-use crate::fields::{hash, invalid, parse, reject, require, room_not_found};
+use crate::fields::{invalid, parse, parse_hash, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::device::verify_bundle;
 use crate::room::{access, closing, roster};
 use crate::rows::{self, Rows};
 use crate::signatures;
 
-/// True if this shard knows invitations. Below their level, it ignores them as older nodes do.
-pub(super) fn is_known<R: Rows>(rows: &R) -> bool {
+/// Returns whether this shard's feature level supports invitations. Below that level, the shard ignores them, as older
+/// nodes do.
+pub(super) fn is_supported<R: Rows>(rows: &R) -> bool {
     rows::get::<GroupRow>(rows, &Key::Group).is_some_and(|group| group.feature_level >= INVITATIONS_LEVEL)
 }
 
@@ -47,7 +49,8 @@ pub(super) fn check<R: Rows>(
     check_open(rows, (id, room), proof, &invitation, event.created_ms)
 }
 
-/// Checks that an invitation is signed, and made for a state of this room's roster.
+/// Verifies an invitation's signature, and that it refers to an event in this room's roster. Returns the decoded
+/// invitation.
 pub(crate) fn verify_for_room<R: Rows>(
     rows: &R,
     cluster: ClusterId,
@@ -55,15 +58,16 @@ pub(crate) fn verify_for_room<R: Rows>(
     proof: &RoomInvitationProof,
 ) -> Result<RoomInvitation, Reject> {
     let invitation = verify(cluster, proof)?;
-    let head = hash(&invitation.roster_hash, "roster hash of the invitation")?;
+    let head = parse_hash(&invitation.roster_hash, "roster hash of the invitation")?;
     let is_of_room =
-        invitation.room_id == id.0[..] && roster::known(rows, id, invitation.roster_height, &head).is_some();
+        invitation.room_id == id.0[..] && roster::find_event(rows, id, invitation.roster_height, &head).is_some();
     require(is_of_room, || room_not_found(id))?;
     require(!closing::is_closed(room), || closing::room_closed(room))?;
     Ok(invitation)
 }
 
-/// Checks that a verified invitation lets its user join at a time.
+/// Checks that a verified invitation is still valid at `at_ms`: it is unexpired and unused, its author is still an
+/// admin, and the roster has not changed too often.
 pub(crate) fn check_open<R: Rows>(
     rows: &R,
     (id, room): (RoomId, &RoomRow),
@@ -96,7 +100,7 @@ fn verify(cluster: ClusterId, proof: &RoomInvitationProof) -> Result<RoomInvitat
     signatures::verify(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)
 }
 
-/// The user whom the event at a height concerns.
+/// Returns the user whom the roster event at `height` adds, removes or changes.
 fn subject_user<R: Rows>(rows: &R, room: RoomId, height: u64) -> Option<String> {
     let event = rows::get::<RosterRow>(rows, &Key::Roster(room, height))?.entry?.event?;
     Some(event.decode_unverified::<RosterEvent>().ok()?.subject_user)

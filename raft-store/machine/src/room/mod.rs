@@ -1,4 +1,5 @@
-//! Rooms in their shard. Signed events create and change them, and each event takes a sequence.
+//! Creates and changes rooms in their shard. Each change is a signed roster event, which gets a sequence number like a
+//! message.
 
 pub(crate) mod abandoned;
 pub(crate) mod access;
@@ -43,11 +44,11 @@ pub(crate) fn create<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Res
             reject(ErrorCode::AlreadyExists, format!("room id {room} belongs to another room; mint a new id"))
         })?;
         require(!closing::is_closed(&row), || closing::room_closed(&row))?;
-        return Ok(answer(room, false));
+        return Ok(room_reply(room, false));
     }
     creation.check_level(step.group.feature_level)?;
     let mut row = new_room(&creation, step.now());
-    // An older node that proposed the event does not know the wish, and neither do its replicas.
+    // An older node that proposed the event does not know this setting, and replicas of its version would ignore it.
     row.until_acked = creation.until_acked && create.until_acked;
     row.keyrings = keyrings_of(step, &event).unwrap_or_default();
     row.guests = guests_of(step, &event).unwrap_or_default();
@@ -55,17 +56,19 @@ pub(crate) fn create<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Res
     step.events.push(Event::RoomCreated { room });
     let sequence = append_event(step, room, &mut row, 0, event, actor);
     put_member(step, room, creation.creator, RoomRole::Admin, &creation.fingerprint, sequence);
-    filter::admit(step, (room, &mut row), None);
+    filter::create_matching(step, (room, &mut row), None);
     put(step, room, row);
-    Ok(answer(room, true))
+    Ok(room_reply(room, true))
 }
 
-/// The choice of an event between keyrings and letters, if it makes one and this shard follows it.
+/// Returns whether a roster event turns keyrings on or off. Returns `None` if the event does not set this, or if the
+/// shard's feature level lacks keyrings.
 fn keyrings_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
-    event.decode_unverified::<RosterEvent>().ok()?.keyrings.filter(|_| step.knows_keyrings())
+    event.decode_unverified::<RosterEvent>().ok()?.keyrings.filter(|_| step.has_keyrings_level())
 }
 
-/// The choice of an event about guests, if it makes one and this shard follows it.
+/// Returns whether a roster event allows or forbids guests. Returns `None` if the event does not set this, or if the
+/// shard's feature level lacks guests.
 fn guests_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
     event.decode_unverified::<RosterEvent>().ok()?.guests.filter(|_| step.group.feature_level >= GUESTS_LEVEL)
 }
@@ -87,7 +90,7 @@ fn new_room(creation: &Creation, now_ms: u64) -> RoomRow {
     }
 }
 
-fn answer(room: RoomId, created: bool) -> CommandReply {
+fn room_reply(room: RoomId, created: bool) -> CommandReply {
     CommandReply::Room(RoomReply { room_id: room.to_bytes(), created, shard: 0 })
 }
 
@@ -101,13 +104,13 @@ pub(crate) fn append_roster<R: Rows>(step: &mut Step<'_, R>, append: RosterAppen
             {
                 *until_acked = None;
             }
-            advance(step, change, event, actor)
+            apply_change(step, change, event, actor)
         }
     };
     Ok(CommandReply::Roster(RosterReply { sequence: sequence.0 }))
 }
 
-fn advance<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed, actor: ActorProof) -> Sequence {
+fn apply_change<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed, actor: ActorProof) -> Sequence {
     let RosterChange { room, effect, height, hash } = change;
     let mut row: RoomRow = rows::get(step.rows, &Key::Room(room)).expect("a checked event's room exists");
     row.roster_height = height;
@@ -122,7 +125,7 @@ fn advance<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed,
             row.admins += u32::from(role == RoomRole::Admin);
             put_member(step, room, user.clone(), role, &fingerprint, sequence);
             invitees::forget(step.rows, room, &user);
-            filter::admit(step, (room, &mut row), Some(&user));
+            filter::create_matching(step, (room, &mut row), Some(&user));
             filter::join_queue(step, (room, &mut row), Some(&user));
         }
         RosterEffect::End { user, was } => {
@@ -153,7 +156,7 @@ fn advance<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed,
         RosterEffect::Close => closing::close(step, room, &mut row),
     }
     // The event may have ended a member whose consumer was behind the others.
-    retention::remind_of_work(step, (room, &mut row));
+    retention::schedule_queue_check(step, (room, &mut row));
     put(step, room, row);
     if may_give_access {
         state::suspension::review_room(step, room);
@@ -180,10 +183,10 @@ fn append_event<R: Rows>(
 
 /// Applies retention to the room and writes its row.
 pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut row: RoomRow) {
-    let mut work = retention::Work::default();
-    retention::enforce_and_settle(step, (room, &mut row), &mut work);
+    let mut budget = retention::DeletionBudget::default();
+    retention::enforce_and_settle(step, (room, &mut row), &mut budget);
     rows::put(step.rows, &Key::Room(room), &row);
-    work.finish(step);
+    budget.finish(step);
 }
 
 fn put_member<R: Rows>(

@@ -1,19 +1,19 @@
-//! Retention: the entries of a timeline that are kept (by age, bytes and count), and the segments that are no
-//! longer needed.
+//! Retention: decides which entries of a room are kept, by age, size and count, and which segments are no longer
+//! needed.
 //!
-//! Entries are counted in spans: consecutive entries of a room in one segment. A span is closed when the
-//! segment is cut or when it reaches a sixteenth of what the room's policy keeps, so a room has a bounded
-//! number of spans beside those at segment boundaries, and there is never a row per message. The floor rises
-//! by count to the exact entry; by bytes also to an entry, each of which counts with the mean size of the
-//! oldest span; by age a span at a time, once its newest entry is too old. Log time decides, so all replicas
-//! drop the same entries; while log time is in doubt, the time that ticks report from most clocks decides
-//! ([`Step::aged_ms`]).
+//! Entries are counted in *spans*: consecutive entries of a room in one segment. A span is closed when its segment is
+//! complete, or when it reaches a sixteenth of what the room's policy keeps. A room therefore has a bounded number of
+//! spans, apart from those at segment boundaries, and there is never a row per message.
 //!
-//! A span also goes once the time to live of all its messages is over. Roster events stay as long as the messages around
-//! them.
+//! A limit on the count raises the floor to the exact entry. A limit on the size also raises it to an entry, but counts
+//! each entry with the mean size of the oldest span. A limit on the age deletes a whole span once its newest entry is
+//! too old. Ages are measured in log time, so all replicas drop the same entries. While log time is in doubt, they are
+//! measured in the time on which most clocks agree, which ticks report ([`Step::expiry_clock_ms`]).
 //!
-//! In a room that keeps entries until they are acknowledged, the next tick after an acknowledgement looks at all
-//! consumers and purges the entries that they have finished.
+//! A span is also deleted once all its messages have expired. Roster events stay as long as the messages around them.
+//!
+//! In a work queue, the next tick after an acknowledgement examines all consumers, and purges the entries that they
+//! have finished.
 
 use std::collections::BTreeMap;
 
@@ -30,40 +30,42 @@ use crate::room::closing;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Spans, and rows of removed rooms, that one log entry deletes at most; the rest is due at once, in the next tick.
+/// Maximum number of spans and rows of removed rooms that one log entry deletes. The next tick continues with the rest.
 const SPANS_DROPPED_MAX: usize = 1_000;
-/// Spans per bound of a policy, which sets the precision of retention by age.
+/// Number of spans into which a retention policy's age or size limit is divided. It sets the precision of retention by
+/// age.
 const SPANS_PER_BOUND: u64 = 16;
-/// Size at which a span is closed under any policy, so that a later policy finds spans that are fine enough.
+/// Size in bytes at which a span is closed even without a retention policy, so that a policy that is set later finds
+/// small enough spans.
 const SPAN_BYTES_MAX: u64 = 1 << 20;
-/// Range of a span's duration in ms: at least the interval of ticks, at most a day.
-const SPAN_MS: (u64, u64) = (1_000, 24 * 3_600 * 1_000);
+/// Minimum and maximum of the time after which a span is closed, in milliseconds: the interval of ticks, and one day.
+const SPAN_MS_RANGE: (u64, u64) = (1_000, 24 * 3_600 * 1_000);
 
-/// The work of one log entry: the number of spans and rows that it may still delete, and the entries that it dropped, by
-/// segment.
-pub(crate) struct Work {
+/// Limits how many spans and rows one log entry may delete, and counts per segment the room entries that it has
+/// dropped.
+pub(crate) struct DeletionBudget {
     left: usize,
-    released: BTreeMap<u64, u64>,
+    dropped_by_segment: BTreeMap<u64, u64>,
 }
 
-impl Default for Work {
+impl Default for DeletionBudget {
     fn default() -> Self {
-        Self { left: SPANS_DROPPED_MAX, released: BTreeMap::new() }
+        Self { left: SPANS_DROPPED_MAX, dropped_by_segment: BTreeMap::new() }
     }
 }
 
-impl Work {
-    /// The number of rows that this entry may still delete.
+impl DeletionBudget {
+    /// Returns the number of rows that the current log entry may still delete.
     pub(crate) fn left(&self) -> usize {
         self.left
     }
 
-    /// Counts rows that the caller has deleted.
+    /// Subtracts rows that the caller has deleted from the budget.
     pub(crate) fn spend(&mut self, rows: usize) {
         self.left = self.left.saturating_sub(rows);
     }
 
-    /// Deletes the rows of a range as far as this entry may, and returns true if none is left.
+    /// Deletes the rows in a key range, as far as the budget allows. Returns whether the range is now empty.
     pub(crate) fn delete<R: Rows>(&mut self, rows: &mut R, (from, to): (Vec<u8>, Vec<u8>)) -> bool {
         let found = rows.scan(&from, &to, self.left.saturating_add(1));
         let is_all = found.len() <= self.left;
@@ -76,15 +78,15 @@ impl Work {
 
     /// Subtracts the dropped entries from their segments, and drops segments that have none left.
     pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>) {
-        if !self.released.is_empty() {
+        if !self.dropped_by_segment.is_empty() {
             wipe::note_deletion(step, step.now());
         }
-        for (segment, count) in self.released {
+        for (segment, count) in self.dropped_by_segment {
             if segment == step.group.segment {
                 step.group.segment_live = step.group.segment_live.saturating_sub(count);
                 continue;
             }
-            // Without a row, the segment was complete before entries were counted.
+            // A segment without a row was completed by a version that did not count entries.
             let Some((last, mut row)) = rewrite::file_with(step.rows, segment) else { continue };
             row.live = row.live.saturating_sub(count);
             put_segment(step, last, &row);
@@ -102,7 +104,7 @@ pub(crate) fn put_segment<R: Rows>(step: &mut Step<'_, R>, segment: u64, row: &S
     }
 }
 
-/// True if the log knows the file's hash.
+/// Returns whether a segment is sealed, which means that its file's hash has been committed to the log.
 pub(crate) fn is_sealed(row: &SegmentRow) -> bool {
     !row.hash.is_empty()
 }
@@ -118,8 +120,8 @@ pub(crate) fn bytes_below(span: &SpanRow, floor: u64) -> u64 {
     (u128::from(span.bytes) * u128::from(below) / u128::from(span.count.max(1))) as u64
 }
 
-/// The oldest span with entries.
-pub(crate) fn oldest(room: &RoomRow) -> Option<SpanRow> {
+/// Returns the room's oldest span, or `None` if the room stores no entries.
+pub(crate) fn oldest_span(room: &RoomRow) -> Option<SpanRow> {
     room.oldest.or(room.newest)
 }
 
@@ -133,9 +135,9 @@ pub(crate) fn expires_ms(at_ms: u64, ttl_ms: u64) -> u64 {
     if ttl_ms == 0 { 0 } else { at_ms.saturating_add(ttl_ms) }
 }
 
-/// Counts new entries of a room in their spans and their segment. Their time to live in ms is 0 if it has no limit, and
-/// `None` for roster events.
-pub(crate) fn count<R: Rows>(
+/// Adds a room's new entries to its spans and to the count of the open segment. `ttl_ms` is their time to live: 0 for
+/// no limit, and `None` for roster events.
+pub(crate) fn add_to_spans<R: Rows>(
     step: &mut Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
     segment: u64,
@@ -153,12 +155,12 @@ pub(crate) fn count<R: Rows>(
         expire_all(step.rows, id, room, expires_ms);
     }
     let policy = policy(room);
-    // Behind an entry that stays, more and shorter spans would free nothing.
-    let stays = oldest(room).is_some_and(|span| span.expires_ms == 0);
+    // Behind an entry that never expires, more and shorter spans would free nothing.
+    let stays = oldest_span(room).is_some_and(|span| span.expires_ms == 0);
     let ttl_ms = if stays { 0 } else { room.ttl_ms };
-    let policy = RoomRetention { max_age_ms: shorter(policy.max_age_ms, ttl_ms), ..policy };
+    let policy = RoomRetention { max_age_ms: min_nonzero(policy.max_age_ms, ttl_ms), ..policy };
     for StoredDelivery { sequence, at_ms, bytes } in deliveries {
-        // A span that the floor cuts does not grow, since the mean size of its entries must not change.
+        // A span that contains the floor must not grow, because the mean size of its entries must not change.
         let is_full = |span: SpanRow| span.first_sequence < room.floor || is_full(&span, &policy, segment, *at_ms);
         if room.newest.is_some_and(is_full) {
             close_newest(step.rows, id, room);
@@ -174,7 +176,7 @@ pub(crate) fn count<R: Rows>(
     step.group.segment_live += deliveries.len() as u64;
 }
 
-/// Sets the time at which all entries of a room are over.
+/// Sets the expiry time of all spans of a room to `expires_ms`.
 fn expire_all<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow, expires_ms: u64) {
     for span in room.oldest.iter_mut().chain(&mut room.newest) {
         span.expires_ms = expires_ms;
@@ -186,8 +188,8 @@ fn expire_all<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow, expires_ms:
     }
 }
 
-/// The shorter of two times, where 0 is no limit.
-pub(crate) fn shorter(one_ms: u64, other_ms: u64) -> u64 {
+/// Returns the smaller of two times, where 0 means no limit.
+pub(crate) fn min_nonzero(one_ms: u64, other_ms: u64) -> u64 {
     if one_ms == 0 || other_ms == 0 { one_ms.max(other_ms) } else { one_ms.min(other_ms) }
 }
 
@@ -197,7 +199,7 @@ fn is_full(span: &SpanRow, policy: &RoomRetention, segment: u64, now_ms: u64) ->
         bound => (bound / SPANS_PER_BOUND).clamp(least, most),
     };
     let bytes_max = part(policy.max_bytes, 1, SPAN_BYTES_MAX);
-    let ms_max = part(policy.max_age_ms, SPAN_MS.0, SPAN_MS.1);
+    let ms_max = part(policy.max_age_ms, SPAN_MS_RANGE.0, SPAN_MS_RANGE.1);
     span.segment != segment || span.bytes >= bytes_max || now_ms.saturating_sub(span.first_ms) >= ms_max
 }
 
@@ -209,66 +211,75 @@ fn close_newest<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow) {
     }
 }
 
-/// Raises a room's floor as far as its policy demands, and schedules the next check.
-pub(crate) fn enforce<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) {
-    raise_floor(step, (id, room), work);
-    remind_if_unsettled(step, (id, room));
+/// Raises a room's floor as far as its retention policy demands, and schedules the next check. The next tick removes
+/// the deleted jobs from the room's consumers.
+pub(crate) fn enforce<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    budget: &mut DeletionBudget,
+) {
+    raise_floor(step, (id, room), budget);
+    schedule_if_unsettled(step, (id, room));
 }
 
-/// Like [`enforce`], but does not leave the room's consumers to the next tick.
-pub(crate) fn enforce_and_settle<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) {
-    raise_floor(step, (id, room), work);
-    consumer::deleted::settle_floor(step, (id, room), work);
-    remind_if_unsettled(step, (id, room));
+/// Like [`enforce`], but removes the deleted jobs from the room's consumers now instead of in the next tick.
+pub(crate) fn enforce_and_settle<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    budget: &mut DeletionBudget,
+) {
+    raise_floor(step, (id, room), budget);
+    consumer::deleted::settle_floor(step, (id, room), budget);
+    schedule_if_unsettled(step, (id, room));
 }
 
-fn remind_if_unsettled<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
+fn schedule_if_unsettled<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
     if room.unsettled.is_some() {
-        remind(step, (id, room), step.aged_ms());
+        schedule_check(step, (id, room), step.expiry_clock_ms());
     }
 }
 
-fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), work: &mut Work) {
+fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), budget: &mut DeletionBudget) {
     let policy = policy(room);
-    let keeps_all = policy == RoomRetention::default() && oldest(room).is_none_or(|span| span.expires_ms == 0);
+    let keeps_all = policy == RoomRetention::default() && oldest_span(room).is_none_or(|span| span.expires_ms == 0);
     if keeps_all && room.purged_below <= room.floor && !closing::is_closed(room) {
         return;
     }
-    while let Some(span) = oldest(room) {
-        let is_expired = span.expires_ms > 0 && span.expires_ms <= step.aged_ms();
-        let floor = if is_expired { end(&span) } else { floor_in(&span, room, &policy, step.aged_ms()) };
+    while let Some(span) = oldest_span(room) {
+        let is_expired = span.expires_ms > 0 && span.expires_ms <= step.expiry_clock_ms();
+        let floor = if is_expired { end(&span) } else { required_floor(&span, room, &policy, step.expiry_clock_ms()) };
         if floor <= room.floor {
             break;
         }
-        if work.left == 0 {
-            return remind(step, (id, room), step.aged_ms());
+        if budget.left == 0 {
+            return schedule_check(step, (id, room), step.expiry_clock_ms());
         }
-        *work.released.entry(span.segment).or_default() += floor - room.floor;
+        *budget.dropped_by_segment.entry(span.segment).or_default() += floor - room.floor;
         room.size_bytes = room.size_bytes.saturating_sub(bytes_below(&span, floor) - bytes_below(&span, room.floor));
         room.expired = if is_expired { room.expired + floor - room.floor } else { 0 };
-        consumer::deleted::note_floor(step, (id, room), floor, is_expired);
-        let pages = backlog::forget(step.rows, (id, room), floor);
+        consumer::deleted::record_floor_rise(step, (id, room), floor, is_expired);
+        let pages = backlog::delete_pages_below(step.rows, (id, room), floor);
         room.floor = floor;
         if floor == end(&span) {
-            work.left -= 1;
+            budget.left -= 1;
             forget_oldest(step.rows, id, room);
         }
-        work.left = work.left.saturating_sub(pages);
+        budget.left = budget.left.saturating_sub(pages);
     }
     if closing::is_closed(room) {
-        return closing::tidy(step, (id, room), work);
+        return closing::delete_contents(step, (id, room), budget);
     }
-    let Some(span) = oldest(room) else { return };
+    let Some(span) = oldest_span(room) else { return };
     if policy.max_age_ms > 0 {
-        remind(step, (id, room), span.last_ms.saturating_add(policy.max_age_ms));
+        schedule_check(step, (id, room), span.last_ms.saturating_add(policy.max_age_ms));
     }
     if span.expires_ms > 0 {
-        remind(step, (id, room), span.expires_ms);
+        schedule_check(step, (id, room), span.expires_ms);
     }
 }
 
-/// The floor that the policy, or a purge, demands within the oldest span.
-fn floor_in(span: &SpanRow, room: &RoomRow, policy: &RoomRetention, now_ms: u64) -> u64 {
+/// Returns the floor that the retention policy or a purge requires, limited to the end of the oldest span.
+fn required_floor(span: &SpanRow, room: &RoomRow, policy: &RoomRetention, now_ms: u64) -> u64 {
     let (mut floor, end) = (room.floor.max(room.purged_below), end(span));
     if policy.max_age_ms > 0 && span.last_ms.saturating_add(policy.max_age_ms) <= now_ms {
         return end;
@@ -299,8 +310,8 @@ fn forget_oldest<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow) {
     }
 }
 
-/// Schedules the next check of the room at `due_ms`, unless an earlier one is set.
-pub(crate) fn remind<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), due_ms: u64) {
+/// Schedules the room's next retention check for `due_ms`, unless an earlier check is scheduled.
+pub(crate) fn schedule_check<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), due_ms: u64) {
     let (due_ms, known) = (due_ms.max(1), room.retention_due_ms);
     if known != 0 && known <= due_ms {
         return;
@@ -312,28 +323,29 @@ pub(crate) fn remind<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut 
     room.retention_due_ms = due_ms;
 }
 
-/// Schedules a look at the consumers of a room that keeps its entries until they are acknowledged.
-pub(crate) fn remind_of_work<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
+/// If the room is a work queue, schedules an immediate retention check, which deletes the jobs that all consumers have
+/// finished.
+pub(crate) fn schedule_queue_check<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
     if room.until_acked {
-        remind(step, (id, room), step.aged_ms());
+        schedule_check(step, (id, room), step.expiry_clock_ms());
     }
 }
 
-/// Checks the rooms that are due.
+/// Applies retention to the rooms whose check is due, and deletes the remaining rows of removed rooms.
 pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
-    let mut work = Work { left: step.limits.tick_rows, ..Work::default() };
+    let mut budget = DeletionBudget { left: step.limits.tick_rows, ..DeletionBudget::default() };
     let (from, _) = range_of_kind(ordinal::RETENTION_DUE);
-    let to = [&[ordinal::RETENTION_DUE], &step.aged_ms().saturating_add(1).to_be_bytes()[..]].concat();
+    let to = [&[ordinal::RETENTION_DUE], &step.expiry_clock_ms().saturating_add(1).to_be_bytes()[..]].concat();
     for (key, _) in step.rows.scan(&from, &to, step.limits.tick_rows) {
-        if work.left == 0 {
+        if budget.left == 0 {
             break;
         }
         let Some(Key::RetentionDue(_, id)) = Key::parse(&key) else { continue };
         step.rows.delete(&key);
         let mut room: RoomRow = rows::get(step.rows, &Key::Room(id)).expect("a deadline has its room");
         room.retention_due_ms = 0;
-        if closing::is_over(&room, step.aged_ms()) {
-            if !closing::forget(step, (id, &mut room), &mut work) {
+        if closing::is_ready_to_forget(&room, step.expiry_clock_ms()) {
+            if !closing::delete_last_rows(step, (id, &mut room), &mut budget) {
                 rows::put(step.rows, &Key::Room(id), &room);
             }
             continue;
@@ -342,8 +354,8 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
             let finished = consumer::finished_by_all(step, (id, &mut room)).unwrap_or_default();
             room.purged_below = room.purged_below.max(finished);
         }
-        enforce_and_settle(step, (id, &mut room), &mut work);
+        enforce_and_settle(step, (id, &mut room), &mut budget);
         rows::put(step.rows, &Key::Room(id), &room);
     }
-    work.finish(step);
+    budget.finish(step);
 }

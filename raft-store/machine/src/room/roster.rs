@@ -1,7 +1,7 @@
-//! The checks of signed roster events: whether the chain continues, and whether the actor may make the
-//! change. Nothing is written here.
+//! Verifies signed roster events: that each continues the room's hash chain, and that its signer may make the change.
+//! This module writes nothing.
 //!
-//! The checks are public, so that admission runs the same ones on the rows of its own replica.
+//! The checks are public, so that a node can run them on its own replica before it proposes an event.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
@@ -15,7 +15,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ActorProof, Reject, RoomPolicy, RoomRetention, RoomRole, RosterEvent, RosterOp, Signed};
 
 use crate::e2e::keyring::uses_keyrings;
-use crate::fields::{at_most, hash, invalid, parse, public_key, reject, require, room_not_found};
+use crate::fields::{at_most, invalid, parse, parse_hash, parse_public_key, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::device::{VerifiedDevice, verify_bundle};
 use crate::room::access;
@@ -25,16 +25,16 @@ use crate::rows::{self, Rows};
 use crate::signatures;
 use crate::state;
 
-/// A valid event of height 0.
+/// The content of a verified roster event that creates a room.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Creation {
-    /// The room.
+    /// The new room's id.
     pub room: RoomId,
-    /// Its subject.
+    /// The new room's subject.
     pub subject: Subject,
-    /// Its policy.
+    /// The new room's policy, such as its encryption and retention.
     pub policy: RoomPolicy,
-    /// True if messages go once every consumer has acknowledged them.
+    /// Whether the room is a work queue, which deletes a message once every consumer has acknowledged it.
     pub until_acked: bool,
     /// The creator, who is the first admin.
     pub creator: Handle,
@@ -47,7 +47,7 @@ pub struct Creation {
 }
 
 impl Creation {
-    /// Refuses a room that some replica at this feature level does not know.
+    /// Refuses a signed room if the feature level is too low, because some replicas would not know signed rooms.
     pub(crate) fn check_level(&self, level: u32) -> Result<(), Reject> {
         require(!self.policy.sign || level >= SIGNED_ROOMS_LEVEL, || {
             reject(
@@ -58,14 +58,14 @@ impl Creation {
     }
 }
 
-/// A valid event of a later height.
+/// A verified roster event that changes an existing room.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RosterChange {
-    /// The room.
+    /// The room that the event changes.
     pub room: RoomId,
     /// The change that the event makes.
     pub effect: RosterEffect,
-    /// The event's height.
+    /// The event's index in the room's roster, where the room's creation has height 0.
     pub height: u64,
     /// SHA-256 of the event's payload.
     pub hash: [u8; 32],
@@ -83,16 +83,16 @@ pub enum RosterEffect {
         /// SHA-256 of the member's user key.
         fingerprint: [u8; 32],
     },
-    /// Ends a membership, by an admin or by the member.
+    /// Ends a membership: an admin removes the member, or the member leaves.
     End {
-        /// The member.
+        /// The member who leaves or is removed.
         user: Handle,
         /// The member's last role.
         was: RoomRole,
     },
     /// Changes a role.
     Role {
-        /// The member.
+        /// The member whose role changes.
         user: Handle,
         /// The previous role.
         was: RoomRole,
@@ -103,7 +103,8 @@ pub enum RosterEffect {
     Policy {
         /// The new policy.
         policy: RoomPolicy,
-        /// Whether messages go once every consumer has acknowledged them; `None` if that stays as it is.
+        /// Whether the room becomes a work queue, which deletes acknowledged messages. `None` leaves this setting
+        /// unchanged.
         until_acked: Option<bool>,
     },
     /// Removes the room.
@@ -113,9 +114,9 @@ pub enum RosterEffect {
 /// The result of checking a roster event.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RosterCheck {
-    /// The same event is stored already, at this sequence: a retry.
+    /// The event is a retry: it is already stored at this sequence.
     Known(Sequence),
-    /// The event is valid and the next one.
+    /// The event is valid, and continues the roster.
     Next(RosterChange),
 }
 
@@ -124,7 +125,7 @@ pub enum RosterCheck {
 pub fn verify_create(cluster: ClusterId, event: &Signed, actor: &ActorProof) -> Result<Creation, Reject> {
     let document = decode(event, actor)?;
     let creator: Handle = parse(&document.actor_user)?;
-    let user_key = public_key(&actor.user_key, "actor's user key")?;
+    let user_key = parse_public_key(&actor.user_key, "actor's user key")?;
     let device = verify_device(cluster, event, actor, &document)?;
     let fingerprint = sha256(&user_key);
     let is_create = document.op() == RosterOp::Create && document.height == 0 && document.previous_hash.is_empty();
@@ -154,10 +155,10 @@ pub fn verify_roster<R: Rows>(
     let user: Handle = parse(&document.actor_user)?;
     let room: RoomRow = rows::get(rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
     let hash = event.payload_hash();
-    if let Some(sequence) = known(rows, id, document.height, &hash) {
+    if let Some(sequence) = find_event(rows, id, document.height, &hash) {
         return Ok(RosterCheck::Known(sequence));
     }
-    if let Some(proof) = document.invitation.as_deref().filter(|_| invitation::is_known(rows)) {
+    if let Some(proof) = document.invitation.as_deref().filter(|_| invitation::is_supported(rows)) {
         invitation::check(rows, cluster, (id, &room), proof, (event, &document), actor)?;
         check_chain(&room, &document)?;
         verify_device(cluster, event, actor, &document)?.check_live(now_ms)?;
@@ -168,7 +169,7 @@ pub fn verify_roster<R: Rows>(
     require(access.any(), || room_not_found(id))?;
     require(!closing::is_closed(&room), || closing::room_closed(&room))?;
     check_chain(&room, &document)?;
-    // The room has no key of a user who is not a member; the shard was told their key with their grants.
+    // The roster has no key for a user who is not a member, but the shard received that key with the user's grants.
     let told = || access::row(rows, false, user.as_str()).key_fingerprint;
     let pinned = access.member.as_ref().map_or_else(told, |member| member.key_fingerprint.clone());
     require(pinned == sha256(&actor.user_key)[..], || {
@@ -222,8 +223,8 @@ fn verify_device(
     Ok(device)
 }
 
-/// The sequence of the event with this hash, if it stands at this height.
-pub(super) fn known<R: Rows>(rows: &R, room: RoomId, height: u64, hash: &[u8; 32]) -> Option<Sequence> {
+/// Returns the sequence of the roster event at `height`, if that event has this hash.
+pub(super) fn find_event<R: Rows>(rows: &R, room: RoomId, height: u64, hash: &[u8; 32]) -> Option<Sequence> {
     let entry = rows::get::<RosterRow>(rows, &Key::Roster(room, height))?.entry?;
     (entry.event?.payload_hash() == *hash).then_some(Sequence(entry.sequence))
 }
@@ -263,13 +264,13 @@ fn effect<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) ->
             }
             Ok(RosterEffect::Policy { policy, until_acked: event.until_acked })
         }
-        RosterOp::Add => add(rows, id, room, event),
-        RosterOp::Remove => end(rows, id, room, event),
+        RosterOp::Add => add_member(rows, id, room, event),
+        RosterOp::Remove => end_membership(rows, id, room, event),
         RosterOp::Leave => {
             require(event.subject_user == event.actor_user, || {
                 invalid("leave: users can only leave by themselves; an admin removes others")
             })?;
-            end(rows, id, room, event)
+            end_membership(rows, id, room, event)
         }
         RosterOp::Role => change_role(rows, id, room, event),
         RosterOp::Close => {
@@ -280,10 +281,10 @@ fn effect<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) ->
     }
 }
 
-fn add<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Result<RosterEffect, Reject> {
+fn add_member<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Result<RosterEffect, Reject> {
     let user: Handle = parse(&event.subject_user)?;
     let role = role_of(event)?;
-    let fingerprint = hash(&event.subject_key_fingerprint, "fingerprint of the added user's key")?;
+    let fingerprint = parse_hash(&event.subject_key_fingerprint, "fingerprint of the added user's key")?;
     require(!rows::exists(rows, &Key::Member(id, user.as_str())), || {
         reject(ErrorCode::AlreadyExists, format!("{user} is a member of room {id} already; change their role instead"))
     })?;
@@ -299,24 +300,25 @@ fn add<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Re
     Ok(RosterEffect::Add { user, role, fingerprint })
 }
 
-fn end<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Result<RosterEffect, Reject> {
-    let (user, was) = existing(rows, id, event)?;
+fn end_membership<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Result<RosterEffect, Reject> {
+    let (user, was) = existing_member(rows, id, event)?;
     require(event.role() == RoomRole::Unspecified, || {
         invalid("roster event: a member who leaves or is removed gets no role")
     })?;
-    keep_admin(id, room, &user, was, RoomRole::Unspecified)?;
+    check_not_last_admin(id, room, &user, was, RoomRole::Unspecified)?;
     Ok(RosterEffect::End { user, was })
 }
 
 fn change_role<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Result<RosterEffect, Reject> {
-    let (user, was) = existing(rows, id, event)?;
+    let (user, was) = existing_member(rows, id, event)?;
     let role = role_of(event)?;
-    keep_admin(id, room, &user, was, role)?;
+    check_not_last_admin(id, room, &user, was, role)?;
     Ok(RosterEffect::Role { user, was, role })
 }
 
-/// The member that an event changes. If the event names a key, it must be the pinned one.
-fn existing<R: Rows>(rows: &R, id: RoomId, event: &RosterEvent) -> Result<(Handle, RoomRole), Reject> {
+/// Returns the member whom an event changes, and that member's current role. If the event names a key fingerprint, it
+/// must match the one in the roster.
+fn existing_member<R: Rows>(rows: &R, id: RoomId, event: &RosterEvent) -> Result<(Handle, RoomRole), Reject> {
     let user: Handle = parse(&event.subject_user)?;
     let member: MemberRow = rows::get(rows, &Key::Member(id, user.as_str()))
         .ok_or_else(|| reject(ErrorCode::UserNotFound, format!("{user} is not a member of room {id}")))?;
@@ -337,7 +339,13 @@ fn role_of(event: &RosterEvent) -> Result<RoomRole, Reject> {
     }
 }
 
-fn keep_admin(id: RoomId, room: &RoomRow, user: &Handle, was: RoomRole, role: RoomRole) -> Result<(), Reject> {
+fn check_not_last_admin(
+    id: RoomId,
+    room: &RoomRow,
+    user: &Handle,
+    was: RoomRole,
+    role: RoomRole,
+) -> Result<(), Reject> {
     let is_last = was == RoomRole::Admin && role != RoomRole::Admin && room.admins <= 1;
     require(!is_last, || {
         let message = format!("{user} is the last admin of room {id}; make another member admin first");
@@ -345,7 +353,7 @@ fn keep_admin(id: RoomId, room: &RoomRow, user: &Handle, was: RoomRole, role: Ro
     })
 }
 
-/// Checks that this version can keep the policy.
+/// Checks that a room policy is consistent, and that the change from `before` is allowed. Returns the policy.
 fn check_policy(policy: Option<&RoomPolicy>, before: Option<&RoomPolicy>) -> Result<RoomPolicy, Reject> {
     let policy = *policy.ok_or_else(|| invalid("roster event: no policy"))?;
     let unseals = before.is_some_and(|before| before.encrypt) && !policy.encrypt;

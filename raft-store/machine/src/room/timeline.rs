@@ -1,4 +1,5 @@
-//! The history of a room: its sequences, deliveries and segments.
+//! Appends entries to a room's timeline: assigns their sequences, encodes them, and completes and seals the segments
+//! that store them.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -12,7 +13,7 @@ use unibus_proto::row::{GroupRow, RoomRow, SegmentRow};
 use unibus_proto::v1::{Delivery, OutgoingMessage, Reject, StoredMessage, delivery};
 
 use crate::event::{Event, StoredDelivery};
-use crate::fields::{hash, invalid, reject, require};
+use crate::fields::{invalid, parse_hash, reject, require};
 use crate::key::Key;
 use crate::meta::recovery;
 use crate::mutants;
@@ -20,15 +21,16 @@ use crate::room::retention;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Field numbers of a message, and of a part of a blob, in a delivery.
+/// Protobuf field number of a message in a `Delivery`.
 const MESSAGE_IN_DELIVERY: u32 = 3;
+/// Protobuf field number of a part of a blob in a `Delivery`.
 const PART_IN_DELIVERY: u32 = 5;
-/// Field number of the body, which is the last field of a message.
+/// Protobuf field number of the body, which is the last field of a `StoredMessage`.
 const BODY_IN_MESSAGE: u32 = 6;
 /// Size of an encoded delivery without its sender, headers and body, in bytes, rounded up.
 const DELIVERY_OVERHEAD_BYTES: usize = 64;
 
-/// Consecutive new entries of one room.
+/// Collects and encodes consecutive new entries of one room, until they are passed to the open segment.
 #[derive(Default)]
 pub(crate) struct Appender {
     deliveries: Vec<StoredDelivery>,
@@ -51,7 +53,7 @@ impl Sender {
 }
 
 impl Appender {
-    /// Allocates for these messages of a sender, which have a time to live in ms; 0 = no limit.
+    /// Creates an appender with enough capacity for `messages`. `ttl_ms` is their time to live, or 0 for no limit.
     pub(crate) fn for_messages(sender: &Sender, messages: &[OutgoingMessage], ttl_ms: u64) -> Self {
         let each = |message: &OutgoingMessage| message.encoded_len() + sender.0.len() + DELIVERY_OVERHEAD_BYTES;
         let buffer = BytesMut::with_capacity(messages.iter().map(each).sum());
@@ -65,7 +67,8 @@ impl Appender {
         self.take(room, at_ms)
     }
 
-    /// Does the same for a message: writes the bytes that `push` would, without building the delivery first.
+    /// Gives a message the room's next sequence and encodes it. The bytes are the same as from [`push`](Self::push),
+    /// but no `Delivery` is built first.
     pub(crate) fn push_message(
         &mut self,
         room: &mut RoomRow,
@@ -97,7 +100,7 @@ impl Appender {
         self.take(room, at_ms)
     }
 
-    /// Counts the encoded bytes as the room's next entry.
+    /// Takes the encoded bytes from the buffer as the room's next entry, and returns its sequence.
     fn take(&mut self, room: &mut RoomRow, at_ms: u64) -> Sequence {
         let (sequence, bytes) = (Sequence(room.next_sequence), self.buffer.split().freeze());
         room.next_sequence += 1;
@@ -113,28 +116,29 @@ impl Appender {
         self.deliveries.is_empty()
     }
 
-    /// The sequence of the first entry that is not passed to a segment yet.
+    /// Returns the sequence of the first entry that this appender has collected, or the room's next sequence if it is
+    /// empty.
     pub(crate) fn first_sequence(&self, room: &RoomRow) -> u64 {
         room.next_sequence - self.deliveries.len() as u64
     }
 
-    /// Passes the entries to the open segment, and cuts it when it is full.
+    /// Passes the collected entries to the open segment, and completes the segment if it is full.
     pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
         let segment = step.group.segment;
         if let Some(first) = self.deliveries.first() {
             recovery::note_cut(&step.group, room, first.sequence.0);
         }
-        retention::count(step, (id, room), segment, &self.deliveries, self.ttl_ms);
+        retention::add_to_spans(step, (id, room), segment, &self.deliveries, self.ttl_ms);
         step.events.push(Event::Appended { segment, room: id, deliveries: self.deliveries });
         step.group.segment_bytes += self.bytes;
         if step.group.segment_bytes >= step.segment_bytes_max {
-            cut(step);
+            cut_segment(step);
         }
     }
 }
 
 /// Completes the open segment; later entries go into a new one.
-pub(crate) fn cut<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn cut_segment<R: Rows>(step: &mut Step<'_, R>) {
     let segment = step.group.segment;
     step.events.push(Event::SegmentCut { segment });
     let expires_ms = std::mem::take(&mut step.group.segment_expires_ms);
@@ -146,26 +150,27 @@ pub(crate) fn cut<R: Rows>(step: &mut Step<'_, R>) {
 }
 
 /// True if the open segment has entries, and all of them are below the floors of their rooms.
-pub(crate) fn is_spent(group: &GroupRow) -> bool {
+pub(crate) fn is_open_segment_deleted(group: &GroupRow) -> bool {
     group.segment_bytes > 0 && group.segment_live == 0
 }
 
-/// Records length and hash of a complete segment. The first record stands, and each replica compares its file
-/// with it.
+/// Records the length and hash of a complete segment. The first recorded values are final, and each replica compares
+/// its file with them. A command without length and hash instead completes the open segment, if all its entries are
+/// deleted.
 pub(crate) fn seal<R: Rows>(step: &mut Step<'_, R>, sealed: SegmentSealed) -> Result<CommandReply, Reject> {
     let SegmentSealed { segment, length, .. } = sealed;
     if length == 0 && sealed.hash.is_empty() {
-        // A message may have come in the meantime, or another such command.
-        if segment == step.group.segment && is_spent(&step.group) {
-            cut(step);
+        // A message may have arrived since the command was proposed, or another such command.
+        if segment == step.group.segment && is_open_segment_deleted(&step.group) {
+            cut_segment(step);
         }
         return Ok(done());
     }
-    let hash = hash(&sealed.hash, "segment hash")?;
+    let hash = parse_hash(&sealed.hash, "segment hash")?;
     require(segment < step.group.segment, || {
         invalid(format!("segment {segment} is not complete; the open one is {}", step.group.segment))
     })?;
-    // Otherwise it was sealed, and then dropped or rewritten.
+    // A missing or rewritten row means that the segment was already sealed, and then dropped or rewritten.
     let row = rows::get::<SegmentRow>(step.rows, &Key::Segment(segment));
     let Some(row) = row.filter(|row| row.rewrite == 0) else { return Ok(done()) };
     if retention::is_sealed(&row) {

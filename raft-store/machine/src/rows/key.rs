@@ -79,21 +79,21 @@ use unibus_proto::id::{DeviceId, NodeId, ProducerId, RequestId, RoomId};
 /// The key of a row; see the table in the [module documentation](self).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key<'a> {
-    /// The group's own state: log time, counts, open segment.
+    /// The Raft group's own state: log time, counters, and the open segment.
     Group,
-    /// The cluster.
+    /// The cluster's id, number of shards, feature level and policy.
     Cluster,
-    /// A node.
+    /// A node in the registry, by its id.
     Node(NodeId),
     /// A user by handle.
     User(&'a str),
-    /// A room of the directory.
+    /// A room's entry in meta's room directory, by room id.
     Directory(RoomId),
-    /// The room of a subject.
+    /// Maps a subject to the id of its room.
     Subject(&'a str),
     /// The remembered answer to a request.
     Request(RequestId),
-    /// The deadline of a remembered answer.
+    /// The time at which the remembered answer to a request is deleted.
     RequestExpiry(u64, RequestId),
     /// A room of the directory that its shard has not confirmed.
     PendingRoom(RoomId),
@@ -109,35 +109,36 @@ pub enum Key<'a> {
     Quotas,
     /// The number of rooms that a user has created.
     RoomCount(&'a str),
-    /// A room.
+    /// A room's main row in its shard, by room id.
     Room(RoomId),
     /// A member of a room.
     Member(RoomId, &'a str),
-    /// A roster event by height.
+    /// A roster event of a room, by its height (its index in the roster).
     Roster(RoomId, u64),
     /// A producer of a room.
     Producer(RoomId, ProducerId),
     /// The number of live producers of a user in a room.
     ProducerCount(RoomId, &'a str),
-    /// The time of a producer's next check: it is retired then, or gets a later check if it was used since.
+    /// The time of a producer's next expiry check. The check deletes the producer, or schedules a later check if it was
+    /// used in the meantime.
     ProducerExpiry(u64, RoomId, ProducerId),
     /// A user's key and newest device list.
     DeviceList(&'a str),
     /// The bundle of a live device.
     Device(&'a str, DeviceId),
-    /// A sealed segment.
+    /// A complete segment file that has not been dropped, by the number of its last segment.
     Segment(u64),
-    /// A page of a producer's answers.
+    /// A page of the remembered answers to a producer's messages.
     Answers(RoomId, ProducerId, u64),
-    /// A complete span of a timeline.
+    /// A span (consecutive entries of a room in one segment, as retention counts them), by its first sequence.
     Span(RoomId, u64),
     /// The time of the next retention check of a room.
     RetentionDue(u64, RoomId),
-    /// The access of a user or cluster role, as the shard was told.
+    /// A shard's copy of the grants, status and role of a user or cluster role.
     AccessCopy(&'a str),
     /// A device's pool of one-time keys.
     KeyPool(&'a str, DeviceId),
-    /// A one-time key.
+    /// An unclaimed one-time key, by its user, device and key id.
     OneTimeKey(&'a str, DeviceId, u64),
     /// A device's mailbox.
     Mailbox(&'a str, DeviceId),
@@ -149,7 +150,7 @@ pub enum Key<'a> {
     BackedUpKey(&'a str, u64, [u8; 32]),
     /// An epoch of a room that began without a roster event.
     EpochBump(RoomId, u64),
-    /// A revocation that not all rooms of the user have followed.
+    /// A user's revocation for which some of the user's rooms have not yet started a new epoch.
     Revocation(&'a str),
     /// A consumer of a room, by its user and its name.
     Consumer(RoomId, &'a str, &'a str),
@@ -157,13 +158,13 @@ pub enum Key<'a> {
     PendingRemoval(RoomId),
     /// A keyring of a room.
     Keyring(RoomId, [u8; 32]),
-    /// A wrap of a keyring, by its reader and its giver.
+    /// A keyring's secret encrypted for one device, by room, keyring id, receiving device and sending device.
     Wrap(RoomId, [u8; 32], DeviceId, DeviceId),
-    /// The ticket of a session under a keyring.
+    /// A session key encrypted under a keyring, by room, keyring id and session id.
     Ticket(RoomId, [u8; 32], [u8; 32]),
     /// The keyrings that a user writes with in a room.
     Writer(RoomId, &'a str),
-    /// An open invitation, for whose key a room's keyrings are wrapped.
+    /// An open invitation to a room, by the invited handle. Writers wrap the room's keyrings for its key.
     Invitee(RoomId, &'a str),
     /// The time of the next check whether a keyring is still needed.
     KeyringDue(u64, RoomId, [u8; 32]),
@@ -173,43 +174,49 @@ pub enum Key<'a> {
     MessageId(RoomId, [u8; 16]),
     /// A page of a room's message ids, in the order of their arrival.
     IdPage(RoomId, u64),
-    /// The state of a room's message ids.
+    /// The count, oldest page and next expiry check of a room's message ids.
     RoomIds(RoomId),
     /// The time of the next check for message ids to forget.
     IdsDue(u64, RoomId),
-    /// An entry that a consumer has set aside, by the consumer's user and name, the shelf and the sequence.
+    /// A consumer's dead letter, queued retry of a dead letter, or failure reason. The fields are the room, the
+    /// consumer's user and name, the list (*shelf*), and the sequence.
     SetAside(RoomId, &'a str, &'a str, u8, u64),
     /// A consumer over a filter, by its user, its name and the filter.
     Filter(&'a str, &'a str, &'a str),
     /// A change of a consumer over a filter that has not reached all rooms.
     Sweep(&'a str, &'a str, &'a str),
-    /// The time from which on a room has work for a consumer over a filter.
+    /// An index row: a room has work for a consumer over a filter from this time on. The fields are the user, the
+    /// consumer's name, the time and the room.
     WorkDue(&'a str, &'a str, u64, RoomId),
     /// A consumer that was removed from a room although a filter selects the room.
     LeftOut(RoomId, &'a str, &'a str),
     /// An erased message whose content may still be in its segment.
     Erasing(RoomId, u64),
-    /// A page of a consumer's waiting entries or an index of those pages, by the table, the indexed value and the page.
+    /// A page of the waiting entries that do not fit into a consumer's main row, or an index row for such a page. The
+    /// fields are the room, the consumer's user and name, the table, the indexed value and the page number.
     Overflow(RoomId, &'a str, &'a str, u8, u64, u64),
-    /// A page of the entries that consumers skip.
+    /// A page of the bitmap that marks which entries of a room consumers skip.
     SkipPage(RoomId, u64),
-    /// The messages of a page that have a time to live, by the time at which the first one expires.
+    /// The messages with a time to live in one page of a room's entries, by their earliest expiry time, the room and
+    /// the page number.
     Expiring(u64, RoomId, u64),
-    /// The totals of a room's state.
+    /// The counts and sizes of a room's keys, locks and schedules.
     RoomState(RoomId),
     /// A key, a lock or a schedule, by its kind and name.
     Entry(RoomId, u8, &'a str),
-    /// Changes of a room's state, from this revision on.
+    /// Recent changes of a room's keys, locks and schedules, kept for watchers. The row starts at this revision.
     Change(RoomId, u64),
-    /// The last write of a writer.
+    /// The last write of one writer of a room's state, with its answer, by which a retry is recognised.
     StateWriter(RoomId, &'a str),
-    /// A deadline of a room's state, by its clock and time, and by the kind and name of the thing that is due.
+    /// A deadline for a room's state, such as the expiry of a key. The fields are the clock, the time, the room, and
+    /// the kind and name of what is due.
     StateDue(u8, u64, RoomId, u8, &'a str),
-    /// The paused locks of a subject.
+    /// The locks of a subject that cannot be acquired yet, because they were held when an earlier room with that
+    /// subject was removed.
     LockPauses(&'a str),
     /// The occurrences that a repeating schedule has fired.
     Fired(RoomId, &'a str),
-    /// The cluster's root.
+    /// The cluster's root of trust.
     Root,
     /// The certificates of a key under a root, by their fingerprints.
     Certificates([u8; 32], [u8; 32]),
@@ -565,7 +572,7 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// The bounds of a scan over the keys that start with `prefix`.
+/// Returns the start (inclusive) and end (exclusive) of a scan over the keys that start with `prefix`.
 pub fn range_of(prefix: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let mut to = prefix.to_vec();
     while let Some(last) = to.pop() {
@@ -577,63 +584,63 @@ pub fn range_of(prefix: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (prefix.to_vec(), to)
 }
 
-/// The keys of a kind.
+/// Returns the scan bounds for all rows of the kind `ordinal`.
 pub fn range_of_kind(ordinal: u8) -> (Vec<u8>, Vec<u8>) {
     range_of(&[ordinal])
 }
 
-/// The keys of a producer's answers.
+/// Returns the scan bounds for the pages of a producer's answers.
 pub fn range_of_answers(room: RoomId, producer: ProducerId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::ANSWERS], &room.0[..], &producer.0].concat())
 }
 
-/// The keys of one kind that belong to a room.
+/// Returns the scan bounds for a room's rows of the kind `ordinal`.
 pub fn range_of_room(ordinal: u8, room: RoomId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal], &room.0[..]].concat())
 }
 
-/// The keys of one kind that belong to a keyring.
+/// Returns the scan bounds for a keyring's rows of the kind `ordinal`.
 pub(crate) fn range_of_keyring(ordinal: u8, room: RoomId, keyring: &[u8; 32]) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal], &room.0[..], keyring].concat())
 }
 
-/// The keys of a keyring's wraps for one reader.
+/// Returns the scan bounds for a keyring's wraps for one device.
 pub(crate) fn range_of_wraps(room: RoomId, keyring: &[u8; 32], reader: DeviceId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::WRAP], &room.0[..], keyring, &reader.0].concat())
 }
 
-/// The keys of a room's producers.
+/// Returns the scan bounds for a room's producers.
 pub fn range_of_producers(room: RoomId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::PRODUCER], &room.0[..]].concat())
 }
 
-/// The keys of a room's complete spans, without the oldest one.
+/// Returns the scan bounds for a room's complete spans, except the oldest, which is in the room's own row.
 pub fn range_of_spans(room: RoomId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::SPAN], &room.0[..]].concat())
 }
 
-/// The keys of a user's consumers of a room.
+/// Returns the scan bounds for a user's consumers in a room.
 pub fn range_of_consumers(room: RoomId, user: &str) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::CONSUMER], &room.0[..], user.as_bytes(), &[0]].concat())
 }
 
-/// The keys of a user's live devices.
+/// Returns the scan bounds for a user's active devices.
 pub fn range_of_devices(user: &str) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::DEVICE], user.as_bytes(), &[0]].concat())
 }
 
-/// The keys of one kind that belong to a device, ascending by number.
+/// Returns the scan bounds for a device's rows of the kind `ordinal`, which sort by their number.
 pub fn range_of_device(ordinal: u8, user: &str, device: DeviceId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal], user.as_bytes(), &[0], &device.0[..]].concat())
 }
 
-/// The keys in a user's backups of versions `from..to`.
+/// Returns the scan bounds for the backed-up keys in versions `from..to` of a user's key backup.
 pub fn range_of_backups(user: &str, from: u64, to: u64) -> (Vec<u8>, Vec<u8>) {
     let place = |version| Key::BackedUpKey(user, version, [0; 32]).encode();
     (place(from), place(to))
 }
 
-/// The smallest key above `key`.
+/// Returns the smallest byte string that sorts after `key`, to continue a scan behind that key.
 pub fn after(key: &Key<'_>) -> Vec<u8> {
     let mut key = key.encode();
     key.push(0);

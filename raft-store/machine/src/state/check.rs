@@ -1,4 +1,4 @@
-//! The invariants of state.
+//! Checks the invariants of keys, locks and schedules.
 
 use std::collections::BTreeMap;
 
@@ -7,23 +7,23 @@ use unibus_proto::id::RoomId;
 use unibus_proto::row::{ChangesRow, FiredRow, KeyringRow, LockPausesRow, RoomRow, RoomStateRow, StateSize};
 use unibus_proto::v1::{StateEntry, StateKind, Timetable};
 
-use super::{RoomState, due, history, keyring_of, orphans, place, position, tally};
+use super::{RoomState, current_revision, due, entry_key, history, keyring_of, orphans, tally};
 use crate::apply::Machine;
 use crate::invariants::{Result, count, each_row, ensure};
 use crate::key::{Key, ordinal};
 use crate::room::closing;
 use crate::rows::{self, Rows};
 
-/// The rows of a shard, counted.
+/// Totals that are recomputed from a shard's state rows, to be compared with the stored totals.
 #[derive(Default)]
-struct Found {
+struct Totals {
     shard: StateSize,
     rooms: BTreeMap<RoomId, StateSize>,
     keyrings: BTreeMap<(RoomId, Vec<u8>), u64>,
     deadlines: u64,
 }
 
-impl Found {
+impl Totals {
     fn add(&mut self, room: RoomId, change: impl Fn(&mut StateSize)) {
         change(&mut self.shard);
         change(self.rooms.entry(room).or_default());
@@ -33,12 +33,12 @@ impl Found {
 pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
     let rows = &machine.rows;
     let group = machine.group_row();
-    let deadlines = count(rows, &[ordinal::STATE_WRITER]) + count(rows, &due::REVIEWS);
-    let mut found = Found { deadlines, ..Found::default() };
+    let deadlines = count(rows, &[ordinal::STATE_WRITER]) + count(rows, &due::REVIEW_KEY_PREFIX);
+    let mut found = Totals { deadlines, ..Totals::default() };
     each_row::<_, StateEntry>(rows, &[ordinal::ENTRY], |key, entry| {
         let Key::Entry(room, ..) = key else { return Ok(()) };
-        ensure(key == place(room, entry.kind(), &entry.name), || "it stands under another name".into())?;
-        ensure(entry.revision <= position(&group), || "its revision is in the future".into())?;
+        ensure(key == entry_key(room, entry.kind(), &entry.name), || "it stands under another name".into())?;
+        ensure(entry.revision <= current_revision(&group), || "its revision is in the future".into())?;
         found.add(room, |size| tally(size, &entry, 1));
         *found.keyrings.entry((room, keyring_of(Some(&entry)).to_vec())).or_default() += 1;
         let Some(due) = due::of_entry(room, &entry) else { return Ok(()) };
@@ -47,7 +47,7 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
     })?;
     each_row::<_, FiredRow>(rows, &[ordinal::FIRED], |key, fired| {
         let Key::Fired(room, name) = key else { return Ok(()) };
-        let entry: StateEntry = rows::get(rows, &place(room, StateKind::Schedule, name)).unwrap_or_default();
+        let entry: StateEntry = rows::get(rows, &entry_key(room, StateKind::Schedule, name)).unwrap_or_default();
         ensure(entry.timetable().is_some_and(Timetable::repeats), || "it has no repeating schedule".into())?;
         ensure(fired.runs.is_sorted_by(|one, next| one.last_ms < next.first_ms), || "its runs overlap".into())?;
         found.deadlines += 1;
@@ -56,7 +56,9 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
     each_row::<_, LockPausesRow>(rows, &[ordinal::LOCK_PAUSES], |key, row| {
         let Key::LockPauses(subject) = key else { return Ok(()) };
         found.deadlines += 1;
-        ensure(rows::exists(rows, &due::of_pauses(subject, orphans::end_of(&row))), || "it would stay for ever".into())
+        ensure(rows::exists(rows, &due::of_pauses(subject, orphans::last_pause_end_ms(&row))), || {
+            "it would stay for ever".into()
+        })
     })?;
 
     let mut newest = BTreeMap::new();
@@ -67,9 +69,9 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
         for change in &row.changes {
             found.add(room, |size| size.history_bytes += change.encoded_len() as u64);
             let revision = change.revision;
-            ensure(from <= revision && history::run_of(revision) <= from, || format!("{revision} is misplaced"))?;
+            ensure(from <= revision && history::run_start(revision) <= from, || format!("{revision} is misplaced"))?;
             ensure(*previous < revision, || format!("{revision} is out of order, or below the floor"))?;
-            ensure(revision <= position(&group), || format!("{revision} is in the future"))?;
+            ensure(revision <= current_revision(&group), || format!("{revision} is in the future"))?;
             *previous = revision;
         }
         ensure(!row.changes.is_empty(), || "it has no changes".into())?;

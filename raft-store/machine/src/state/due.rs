@@ -1,8 +1,8 @@
-//! The deadlines of state, which the leader's `StateTick` handles.
+//! The deadlines of keys, locks and schedules, which the leader's `StateTick` command handles.
 //!
-//! There are two clocks. Durations run on log time, which goes on while it is in doubt. Times of day run on the time that
-//! most clocks agree on, which each tick states. A third list has the times at which repeating schedules were planned, so
-//! that a tick finds those that are ahead of corrected clocks.
+//! Deadlines use one of two clocks. Durations use log time, which continues even while it is in doubt. Times of day use
+//! the time on which most clocks agree, which each tick states. A third list records when each repeating schedule chose
+//! its next due time, so that a tick can find the schedules that are ahead after the clocks were set back.
 
 use std::collections::BTreeSet;
 
@@ -23,60 +23,64 @@ use crate::step::{CommandReply, Step, done};
 
 const LOG_CLOCK: u8 = 0;
 const AGREED_CLOCK: u8 = 1;
-const PLANNED: u8 = 2;
-/// Kinds of deadlines beside the kinds of entries.
-const HISTORY: u8 = 128;
-const WRITER: u8 = 129;
-const PAUSES: u8 = 130;
-const REVIEW: u8 = 131;
-const SCHEDULE: u8 = StateKind::Schedule as u8;
+const PLANNED_LIST: u8 = 2;
+/// The kind byte of the deadline that trims a room's change history. This and the following kinds start at 128, above
+/// the values of `StateKind`.
+const HISTORY_KIND: u8 = 128;
+const WRITER_KIND: u8 = 129;
+const PAUSES_KIND: u8 = 130;
+const REVIEW_KIND: u8 = 131;
+const SCHEDULE_KIND: u8 = StateKind::Schedule as u8;
 
-/// The deadline of an entry.
+/// Returns the row key of the deadline at which an entry expires or fires, or `None` if it has no deadline.
 pub(super) fn of_entry(room: RoomId, entry: &StateEntry) -> Option<Key<'_>> {
     let is_duration = entry.timetable().is_none_or(|timetable| matches!(timetable.times, Some(Times::AfterMs(_))));
     let clock = if is_duration { LOG_CLOCK } else { AGREED_CLOCK };
     (entry.due_ms > 0).then_some(Key::StateDue(clock, entry.due_ms, room, entry.kind as u8, &entry.name))
 }
 
-/// The deadline of a room's oldest changes.
+/// Returns the row key of the deadline at which a room's oldest state changes are trimmed.
 pub(super) fn of_history(room: RoomId, due_ms: u64) -> Key<'static> {
-    Key::StateDue(LOG_CLOCK, due_ms, room, HISTORY, "")
+    Key::StateDue(LOG_CLOCK, due_ms, room, HISTORY_KIND, "")
 }
 
-/// The deadline of a writer.
+/// Returns the row key of the deadline at which a writer is checked for being idle.
 pub(super) fn of_writer(room: RoomId, writer: &str, due_ms: u64) -> Key<'_> {
-    Key::StateDue(LOG_CLOCK, due_ms, room, WRITER, writer)
+    Key::StateDue(LOG_CLOCK, due_ms, room, WRITER_KIND, writer)
 }
 
-/// The deadline of a subject's paused locks, which belong to no room.
+/// Returns the row key of the deadline at which a subject's lock pauses are deleted. It belongs to no room, so its room
+/// id is zero.
 pub(super) fn of_pauses(subject: &str, due_ms: u64) -> Key<'_> {
-    Key::StateDue(LOG_CLOCK, due_ms, RoomId([0; 16]), PAUSES, subject)
+    Key::StateDue(LOG_CLOCK, due_ms, RoomId([0; 16]), PAUSES_KIND, subject)
 }
 
-/// The beginning of the keys of all reviews, which are the only deadlines with the time 0.
-pub(super) const REVIEWS: [u8; 10] = [ordinal::STATE_DUE, LOG_CLOCK, 0, 0, 0, 0, 0, 0, 0, 0];
+/// Key prefix of the rows that continue a review of suspended schedules. They are the only deadlines with the time 0.
+pub(super) const REVIEW_KEY_PREFIX: [u8; 10] = [ordinal::STATE_DUE, LOG_CLOCK, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// The place after which the next tick continues a review of suspended schedules.
+/// Returns the row key that makes the next tick continue a review of suspended schedules after the schedule `after` in
+/// `room`.
 pub(super) fn of_review(room: RoomId, after: &str) -> Key<'_> {
-    Key::StateDue(LOG_CLOCK, 0, room, REVIEW, after)
+    Key::StateDue(LOG_CLOCK, 0, room, REVIEW_KIND, after)
 }
 
-/// The note that the due time of a repeating schedule was chosen at `planned_ms`.
+/// Returns the row key that records that a repeating schedule chose its next due time at `planned_ms`.
 pub(super) fn of_rewind(room: RoomId, name: &str, planned_ms: u64) -> Key<'_> {
-    Key::StateDue(PLANNED, planned_ms, room, SCHEDULE, name)
+    Key::StateDue(PLANNED_LIST, planned_ms, room, SCHEDULE_KIND, name)
 }
 
-/// The notes of the schedules that were planned well after a time that most clocks have not passed.
-fn ahead<R: Rows>(rows: &R, ceiling_ms: u64, rows_max: usize) -> Vec<Bytes> {
-    let (list, to) = range_of(&[ordinal::STATE_DUE, PLANNED]);
+/// Returns the row keys of up to `rows_max` repeating schedules that were planned more than [`REWIND_MIN_MS`] after
+/// `ceiling_ms`. That is a time which most clocks have not reached, so the clocks must have been set back.
+fn planned_ahead<R: Rows>(rows: &R, ceiling_ms: u64, rows_max: usize) -> Vec<Bytes> {
+    let (list, to) = range_of(&[ordinal::STATE_DUE, PLANNED_LIST]);
     let from = [&list[..], &ceiling_ms.saturating_add(REWIND_MIN_MS + 1).to_be_bytes()].concat();
     rows.scan(&from, &to, rows_max).into_iter().map(|(key, _)| key).collect()
 }
 
-/// Rewinds the schedules that are ahead of the clocks, as many as one tick handles.
+/// Moves back the repeating schedules that are ahead because the clocks were set back, up to the limit for one tick.
 fn rewind<R: Rows>(step: &mut Step<'_, R>, ceiling_ms: u64) {
     let mut bytes = 0;
-    for key in ahead(step.rows, ceiling_ms, step.limits.tick_rows) {
+    for key in planned_ahead(step.rows, ceiling_ms, step.limits.tick_rows) {
         if bytes >= ENTRY_BYTES_TARGET as u64 {
             break;
         }
@@ -90,8 +94,8 @@ fn rewind<R: Rows>(step: &mut Step<'_, R>, ceiling_ms: u64) {
     }
 }
 
-/// The keys of the deadlines that have come on a clock, as many as one tick handles.
-fn due<R: Rows>(rows: &R, clock: u8, now_ms: u64, rows_max: usize) -> Vec<Bytes> {
+/// Returns the row keys of up to `rows_max` deadlines on `clock` that are due at `now_ms`.
+fn due_keys<R: Rows>(rows: &R, clock: u8, now_ms: u64, rows_max: usize) -> Vec<Bytes> {
     let from = [ordinal::STATE_DUE, clock];
     let to = [&from[..], &now_ms.saturating_add(1).to_be_bytes()].concat();
     rows.scan(&from, &to, rows_max).into_iter().map(|(key, _)| key).collect()
@@ -106,7 +110,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<
     for (clock, now_ms) in [(LOG_CLOCK, tick.log_ms.min(step.now())), (AGREED_CLOCK, tick.agreed_ms)] {
         let mut handled = 0;
         let mut bytes = 0;
-        for key in due(step.rows, clock, now_ms, rows_max) {
+        for key in due_keys(step.rows, clock, now_ms, rows_max) {
             if handled >= rows_max || bytes >= ENTRY_BYTES_TARGET as u64 {
                 break;
             }
@@ -115,20 +119,20 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<
 
             let mut state = RoomState::load(step.rows, room);
             match kind {
-                HISTORY => handled += history::trim(step, &mut state, rows_max - handled),
-                WRITER => writers::review(step, &mut state, name),
-                REVIEW => {
+                HISTORY_KIND => handled += history::trim(step, &mut state, rows_max - handled),
+                WRITER_KIND => writers::check_idle(step, &mut state, name),
+                REVIEW_KIND => {
                     suspension::review(step, room, name);
                     handled += rows_max;
                 }
-                PAUSES => rows::delete(step.rows, &Key::LockPauses(name)),
+                PAUSES_KIND => rows::delete(step.rows, &Key::LockPauses(name)),
                 _ => {
                     let entry: StateEntry =
                         rows::get(step.rows, &Key::Entry(room, kind, name)).expect("a deadline has its entry");
                     bytes += bytes_of(&entry);
                     match kind {
-                        SCHEDULE if is_unchecked(step, tick, &entry) => step.rows.put(key.to_vec(), Bytes::new()),
-                        SCHEDULE => schedule::fire(step, &mut state, &entry, now_ms, tick),
+                        SCHEDULE_KIND if is_unchecked(step, tick, &entry) => step.rows.put(key.to_vec(), Bytes::new()),
+                        SCHEDULE_KIND => schedule::fire(step, &mut state, &entry, now_ms, tick),
                         _ => state.expire(step, &entry),
                     }
                 }
@@ -140,8 +144,8 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<
     Ok(done())
 }
 
-/// True if the proposer of a tick has not cleared the device of a schedule. The schedule may have resumed since, or its
-/// message could expire early.
+/// Returns whether the node that proposed a tick has not checked the device of this schedule, which must then wait for
+/// the next tick. The schedule may have resumed after the proposal, or its message could expire early.
 fn is_unchecked<R: Rows>(step: &Step<'_, R>, tick: &StateTick, entry: &StateEntry) -> bool {
     let is_listed = tick.valid_devices.contains(&entry.device_id) || tick.revoked_devices.contains(&entry.device_id);
     step.group.feature_level >= SUCCESSION_LEVEL && tick.lists_all_devices && !is_listed
@@ -150,14 +154,14 @@ fn is_unchecked<R: Rows>(step: &Step<'_, R>, tick: &StateTick, entry: &StateEntr
 /// The earliest deadlines of a shard's state, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateDeadlines {
-    /// In log time.
+    /// The earliest deadline that is measured in log time.
     pub log_ms: Option<u64>,
-    /// In the time that most clocks agree on.
+    /// The earliest deadline that is measured in the time on which most clocks agree.
     pub agreed_ms: Option<u64>,
 }
 
 impl<R: Rows> Machine<R> {
-    /// The times from which on a `StateTick` has something to do (shard).
+    /// Returns the earliest times at which a `StateTick` has work to do. Shards only.
     pub fn state_deadlines(&self) -> StateDeadlines {
         let first = |clock| {
             let (from, to) = range_of(&[ordinal::STATE_DUE, clock]);
@@ -170,18 +174,18 @@ impl<R: Rows> Machine<R> {
         StateDeadlines { log_ms: first(LOG_CLOCK), agreed_ms: first(AGREED_CLOCK) }
     }
 
-    /// True if a `StateTick` with this `ceiling_ms` has schedules to rewind (shard).
+    /// True if a `StateTick` with this `ceiling_ms` has schedules to rewind. Shards only.
     pub fn has_schedules_ahead(&self, ceiling_ms: u64) -> bool {
-        !ahead(&self.rows, ceiling_ms, 1).is_empty()
+        !planned_ahead(&self.rows, ceiling_ms, 1).is_empty()
     }
 
-    /// The users and devices whose schedules a tick with these times would fire (shard).
+    /// The users and devices whose schedules a tick with these times would fire. Shards only.
     pub fn due_authors(&self, log_ms: u64, agreed_ms: u64) -> BTreeSet<(String, Bytes)> {
         self.due_schedules(log_ms, agreed_ms).map(|(_, entry)| (entry.user, entry.device_id)).collect()
     }
 
-    /// The devices whose schedules a tick with these times would fire, each with the age limits of their rooms in
-    /// milliseconds (shard).
+    /// Returns the devices whose schedules a tick with these times would fire. Each comes with the retention age limit
+    /// of the schedule's room, in milliseconds. Shards only.
     pub fn due_lifetimes(&self, log_ms: u64, agreed_ms: u64) -> BTreeSet<(Bytes, u64)> {
         self.due_schedules(log_ms, agreed_ms)
             .filter_map(|(room, entry)| Some((entry.device_id, self.room(room)?.policy?.retention?.max_age_ms)))
@@ -190,12 +194,12 @@ impl<R: Rows> Machine<R> {
 
     fn due_schedules(&self, log_ms: u64, agreed_ms: u64) -> impl Iterator<Item = (RoomId, StateEntry)> {
         let schedule = |key: Bytes| match Key::parse(&key)? {
-            Key::StateDue(_, _, room, SCHEDULE, name) => {
-                Some((room, rows::get(&self.rows, &Key::Entry(room, SCHEDULE, name))?))
+            Key::StateDue(_, _, room, SCHEDULE_KIND, name) => {
+                Some((room, rows::get(&self.rows, &Key::Entry(room, SCHEDULE_KIND, name))?))
             }
             _ => None,
         };
-        let due = |clock, now_ms| due(&self.rows, clock, now_ms, self.limits.tick_rows);
+        let due = |clock, now_ms| due_keys(&self.rows, clock, now_ms, self.limits.tick_rows);
         let keys = due(LOG_CLOCK, log_ms).into_iter().chain(due(AGREED_CLOCK, agreed_ms));
         keys.filter_map(schedule)
     }

@@ -1,5 +1,6 @@
-//! The occurrences that a repeating schedule has fired. When clocks that were ahead are corrected, the schedule goes back
-//! to the present and later passes over these, because readers refuse a second firing of an occurrence as a replay.
+//! Records which occurrences a repeating schedule has fired. If clocks that were ahead are corrected, the schedule
+//! moves back to the present, and later skips the recorded occurrences. Readers would refuse a second firing of an
+//! occurrence as a replay.
 
 use unibus_proto::feature::REWINDS_LEVEL;
 use unibus_proto::id::RoomId;
@@ -13,22 +14,24 @@ use crate::rows::{self, Rows};
 use crate::step::Step;
 
 pub(super) const REWIND_MIN_MS: u64 = SCHEDULE_REWIND_MIN.as_millis() as u64;
-/// Maximum number of runs per schedule. Only a long outage or a jump of the clocks begins a new one.
+/// Maximum number of runs of fired occurrences that a schedule keeps. Only a long outage or a jump of the clocks starts
+/// a new run.
 const RUNS_MAX: usize = 8;
 
-/// The record of one schedule while a command changes it.
-pub(super) struct Fired {
+/// The working copy of the record of which occurrences one schedule has fired.
+pub(super) struct FiredOccurrences {
     timetable: Timetable,
     row: FiredRow,
 }
 
-impl Fired {
+impl FiredOccurrences {
     /// The record of a schedule that has never fired.
     pub(super) fn empty(entry: &StateEntry) -> Self {
         Self { timetable: entry.timetable().cloned().unwrap_or_default(), row: FiredRow::default() }
     }
 
-    /// Reads the record of a schedule. Without one, all times before the due time count as fired.
+    /// Reads which occurrences a schedule has fired. If it has no record, all occurrences before its due time count as
+    /// fired.
     pub(super) fn load<R: Rows>(rows: &R, room: RoomId, entry: &StateEntry) -> Self {
         let row = rows::get(rows, &Key::Fired(room, &entry.name)).unwrap_or_else(|| FiredRow {
             runs: vec![FiredRun { first_ms: 0, last_ms: entry.due_ms.saturating_sub(1) }],
@@ -46,12 +49,12 @@ impl Fired {
         }
     }
 
-    /// The time at which the due time was chosen.
+    /// Returns the time at which the schedule last chose its next due time.
     pub(super) fn planned_ms(&self) -> u64 {
         self.row.planned_ms
     }
 
-    /// The first occurrence after a time that has not fired.
+    /// Returns the first occurrence after `time_ms` that has not fired yet.
     pub(super) fn next_after(&self, time_ms: u64) -> Option<u64> {
         self.row.runs.iter().try_fold(self.timetable.next_after(time_ms)?, |next_ms, run| {
             let has_fired = (run.first_ms..=run.last_ms).contains(&next_ms);
@@ -59,8 +62,8 @@ impl Fired {
         })
     }
 
-    /// Records and returns the occurrence that fires at `now_ms`, with the number of missed ones that it stands for.
-    /// Returns `None` if the latest occurrence has already fired.
+    /// Records that the latest occurrence up to `now_ms` fires. Returns its time and the number of missed occurrences
+    /// that it replaces, or `None` if it has already fired.
     pub(super) fn catch_up(&mut self, due_ms: u64, now_ms: u64) -> Option<(u64, u64)> {
         let begun = self.row.runs.partition_point(|run| run.first_ms <= now_ms);
         let open_ms = match self.row.runs[..begun].last().filter(|run| run.last_ms >= due_ms) {
@@ -69,14 +72,14 @@ impl Fired {
         };
         let (last_ms, missed) = self.timetable.catch_up(open_ms, now_ms);
 
-        // A long gap stays open, since the clocks may have jumped over it.
+        // A long gap is not recorded as fired, because the clocks may have jumped over it.
         let first_ms = if last_ms - open_ms > REWIND_MIN_MS { last_ms } else { open_ms };
         self.row.runs.insert(begun, FiredRun { first_ms, last_ms });
         self.join_runs();
         Some((last_ms, missed))
     }
 
-    /// Joins the runs that have no occurrence between them, and the two oldest if there are too many.
+    /// Merges runs that have no occurrence between them. If there are still too many runs, merges the two oldest.
     fn join_runs(&mut self) {
         let runs = &mut self.row.runs;
         runs.dedup_by(|later, earlier| {
@@ -93,7 +96,7 @@ impl Fired {
     }
 }
 
-/// Deletes the record of a schedule, if it has one.
+/// Deletes the record of a schedule's fired occurrences, if it has one.
 pub(super) fn forget<R: Rows>(rows: &mut R, room: RoomId, name: &str) {
     if let Some(row) = rows::get::<FiredRow>(rows, &Key::Fired(room, name)) {
         rows::delete(rows, &due::of_rewind(room, name, row.planned_ms));

@@ -1,8 +1,9 @@
 //! The recent changes of a room's state, which watchers read. They are not on the room's timeline, so subscribers and
 //! consumers never meet them, and a key that is written all day does not make its room grow.
 //!
-//! A checkpoint pays for each row, so small changes share rows. Revisions are divided into *runs* of [`RUN_REVISIONS`].
-//! The changes of a run go into the row at its start, and once that is large, each into a row at its own revision.
+//! Each row adds to the cost of a checkpoint, so small changes share rows. Revisions are divided into *runs* of
+//! [`RUN_REVISIONS`]. The changes of a run go into the row at the run's first revision. Once that row is large, each
+//! further change gets a row at its own revision.
 
 use bytes::Bytes;
 use prost::Message;
@@ -18,51 +19,53 @@ use crate::rows::{self, Rows};
 use crate::step::Step;
 
 const LIFETIME_MS: u64 = STATE_HISTORY_LIFETIME.as_millis() as u64;
-/// Least time between two looks at a room's old changes.
+/// Minimum time between two trims of a room's expired changes, in milliseconds.
 const TRIM_INTERVAL_MS: u64 = 60_000;
-/// Bytes of changes that a room may keep while its shard has too many.
-const CROWDED_BYTES_MAX: u64 = 256 << 10;
-/// Changes that a write drops at once, so that most writes need no scan.
-const DROPPED_AT_ONCE: usize = 256;
-/// Length of a run. Only changes of the same millisecond have adjacent revisions, and a busy log entry has about as many.
+/// Maximum size of a room's change history, in bytes, while the shard's total history exceeds its limit.
+const FULL_SHARD_ROOM_BYTES_MAX: u64 = 256 << 10;
+/// Maximum number of old changes that one write drops. Dropping many at once saves most writes a scan.
+const DROP_BATCH_SIZE: usize = 256;
+/// Number of consecutive revisions whose changes can share a row. Only changes in the same millisecond have adjacent
+/// revisions, and a busy log entry has about this many.
 const RUN_REVISIONS: u64 = 8;
-/// Size from which a row takes no further change, because each one copies the row.
+/// Size in bytes at which a shared row accepts no further changes, because each addition copies the row.
 const SHARED_ROW_BYTES: usize = 4 << 10;
 
-/// The first revision of the run that has `revision`.
-pub(super) fn run_of(revision: u64) -> u64 {
+/// Rounds `revision` down to the first revision of its run, which is the key of the run's shared row.
+pub(super) fn run_start(revision: u64) -> u64 {
     revision - revision % RUN_REVISIONS
 }
 
-/// The keys of the rows that have the changes above `revision`. The first rows may also have earlier changes.
+/// Returns the scan bounds for the rows with the changes after `revision`. The first rows may also contain earlier
+/// changes.
 pub(super) fn range_after(room: RoomId, revision: u64) -> (Vec<u8>, Vec<u8>) {
     let (_, to) = range_of_room(ordinal::CHANGE, room);
-    (Key::Change(room, run_of(revision.saturating_add(1))).encode(), to)
+    (Key::Change(room, run_start(revision.saturating_add(1))).encode(), to)
 }
 
 fn kept_bytes(state: &RoomState) -> u64 {
     state.row.size.map_or(0, |size| size.history_bytes)
 }
 
-/// Keeps a change, and drops the oldest ones if there are too many.
+/// Adds a change to the room's history, and drops the oldest changes if the history is too large.
 pub(super) fn append<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, change: &StateEntry) {
     store(step.rows, state, change);
     state.resize(step, |size| size.history_bytes += change.encoded_len() as u64);
     if state.row.trim_due_ms == 0 {
-        remind(step, state, step.now().saturating_add(LIFETIME_MS));
+        schedule_trim(step, state, step.now().saturating_add(LIFETIME_MS));
     }
 
     let in_shard = step.group.state.and_then(|shard| shard.size).map_or(0, |size| size.history_bytes);
     let bytes_max =
-        if in_shard > SHARD_STATE_HISTORY_BYTES_MAX { CROWDED_BYTES_MAX } else { ROOM_STATE_HISTORY_BYTES_MAX };
+        if in_shard > SHARD_STATE_HISTORY_BYTES_MAX { FULL_SHARD_ROOM_BYTES_MAX } else { ROOM_STATE_HISTORY_BYTES_MAX };
     if kept_bytes(state) > bytes_max {
         let target = bytes_max - bytes_max / 64;
-        drop_oldest(step, state, DROPPED_AT_ONCE, |_, kept| kept > target);
+        drop_oldest(step, state, DROP_BATCH_SIZE, |_, kept| kept > target);
     }
 }
 
 fn store<R: Rows>(rows: &mut R, state: &RoomState, change: &StateEntry) {
-    let run = run_of(change.revision);
+    let run = run_start(change.revision);
     let shared = rows.get(&Key::Change(state.id, run).encode()).unwrap_or_default();
     // A shared row that has lost changes may be small again, although later rows of its run exist.
     let is_shared = shared.len() < SHARED_ROW_BYTES && state.row.floor < run;
@@ -75,7 +78,8 @@ fn store<R: Rows>(rows: &mut R, state: &RoomState, change: &StateEntry) {
     rows.put(Key::Change(state.id, revision).encode(), row.into());
 }
 
-/// Drops up to `limit` changes while `is_due` holds for the oldest one and the bytes that are kept. Returns their number.
+/// Drops the oldest changes, at most `limit`, as long as `is_due` returns true. `is_due` gets the oldest change and the
+/// history's current size in bytes. Returns the number of dropped changes.
 pub(super) fn drop_oldest<R: Rows>(
     step: &mut Step<'_, R>,
     state: &mut RoomState,
@@ -110,7 +114,8 @@ pub(super) fn drop_oldest<R: Rows>(
     dropped
 }
 
-/// The oldest rows with their keys. The scan begins at the floor, because deleted rows would slow it down.
+/// Reads the `limit` oldest rows of a room's change history, with their keys. The scan starts at the history's floor,
+/// because deleted rows would slow it down.
 fn oldest_rows<R: Rows>(
     rows: &R,
     state: &RoomState,
@@ -120,14 +125,15 @@ fn oldest_rows<R: Rows>(
     rows.scan(&from, &to, limit).into_iter().map(|(key, row)| (key.clone(), rows::decode(&key, row)))
 }
 
-/// Drops up to `limit` changes that are too old, and returns their number.
+/// Drops up to `limit` changes that have exceeded their lifetime, and schedules the next trim. Returns the number of
+/// dropped changes.
 pub(super) fn trim<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, limit: usize) -> usize {
     let now_ms = step.now();
     let dropped = drop_oldest(step, state, limit, |change, _| change.time_ms.saturating_add(LIFETIME_MS) <= now_ms);
     state.row.trim_due_ms = 0;
     if let Some(oldest) = oldest_rows(step.rows, state, 1).flat_map(|(_, row)| row.changes).next() {
         let due_ms = oldest.time_ms.saturating_add(LIFETIME_MS);
-        remind(
+        schedule_trim(
             step,
             state,
             if due_ms <= now_ms { now_ms } else { due_ms.max(now_ms.saturating_add(TRIM_INTERVAL_MS)) },
@@ -136,7 +142,7 @@ pub(super) fn trim<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, limit
     dropped
 }
 
-fn remind<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, due_ms: u64) {
+fn schedule_trim<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, due_ms: u64) {
     state.row.trim_due_ms = due_ms;
     rows::put(step.rows, &due::of_history(state.id, due_ms), &());
 }

@@ -37,41 +37,42 @@ use crate::event::Event;
 use crate::fields::{invalid, require};
 use crate::key::{Key, ordinal, range_of_room};
 use crate::mutants;
-use crate::room::retention::Work;
+use crate::room::retention::DeletionBudget;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Revisions per millisecond of log time. A shard makes fewer changes than that, so revisions do not run ahead of the
-/// clock, and those after a restore are above the lost ones.
+/// Number of revisions per millisecond of log time. A shard makes fewer changes than that, so revisions never run ahead
+/// of the clock, and the revisions after a restore are higher than the lost ones.
 const REVISIONS_PER_MS: u64 = 1_000;
 
 fn revision_at(time_ms: u64) -> u64 {
     if mutants::is(mutants::REVISIONS_COUNTED) { 0 } else { time_ms.saturating_mul(REVISIONS_PER_MS) }
 }
 
-/// A revision that is above all from before the last restore, and below all after it; 0 before the first restore.
+/// Returns a revision that separates all revisions before the last restore from all later ones, or 0 if there was no
+/// restore.
 fn restored_revision(group: &GroupRow) -> u64 {
     let by_time = group.restores.last().map_or(0, |restore| revision_at(restore.at_ms));
     by_time.max(group.state.map_or(0, |state| state.restored_revision))
 }
 
-/// The revision up to which the shard has made its changes.
-fn position(group: &GroupRow) -> u64 {
+/// Returns the shard's current revision. All its changes so far have this revision or a lower one.
+fn current_revision(group: &GroupRow) -> u64 {
     group.state.map_or(0, |state| state.revision).max(restored_revision(group))
 }
 
-/// Moves the revisions above those that a restore may have lost.
+/// After a restore, raises the shard's revision above any revision that the restore may have lost.
 pub(crate) fn note_restore<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
     if step.group.feature_level >= STATE_LEVEL || recovery.history > 0 || recovery.revisions_from > 0 {
-        let above = position(&step.group).max(recovery.revisions_from).saturating_add(1);
+        let above = current_revision(&step.group).max(recovery.revisions_from).saturating_add(1);
         let state = step.group.state.get_or_insert_default();
         state.restored_revision = above;
         state.awaits_start = true;
     }
 }
 
-/// Moves the revisions on once more with the first entry after a restore. The old cluster may have gone on between the
-/// restore command and the start of the new nodes.
+/// Raises the shard's revision once more at the first log entry after a restore, because the old cluster may have kept
+/// running between the restore command and the start of the new nodes.
 pub(crate) fn note_start(group: &mut GroupRow) {
     if let Some(state) = group.state.as_mut().filter(|state| state.awaits_start) {
         state.awaits_start = false;
@@ -80,8 +81,8 @@ pub(crate) fn note_start(group: &mut GroupRow) {
     }
 }
 
-/// Refuses forward secrecy for a room with keys or schedules. Its schedules would go on publishing under their
-/// keyrings, and its keys could no longer be sealed anew.
+/// Fails if a room has keys or schedules, which prevent a switch to forward secrecy. The schedules would keep
+/// publishing under their keyrings, and the keys could no longer be re-encrypted.
 pub(crate) fn require_no_values<R: Rows>(rows: &R, room: RoomId, subject: &str) -> Result<(), Reject> {
     let StateSize { keys, schedules, .. } = RoomState::load(rows, room).row.size.unwrap_or_default();
     require(keys == 0 && schedules == 0, || {
@@ -92,12 +93,13 @@ pub(crate) fn require_no_values<R: Rows>(rows: &R, room: RoomId, subject: &str) 
     })
 }
 
-fn place(room: RoomId, kind: StateKind, name: &str) -> Key<'_> {
+fn entry_key(room: RoomId, kind: StateKind, name: &str) -> Key<'_> {
     Key::Entry(room, kind as u8, name)
 }
 
-/// True if the time to live of a key or lock is over, whether or not a tick has removed it.
-fn is_over(entry: &StateEntry, group: &GroupRow) -> bool {
+/// Returns whether a key or lock has expired, even if no tick has removed it yet. A lock from before the last restore
+/// also counts as expired.
+fn is_expired(entry: &StateEntry, group: &GroupRow) -> bool {
     let has_expired = entry.due_ms > 0 && entry.due_ms <= group.at_ms;
     match entry.kind() {
         StateKind::Key => has_expired,
@@ -111,12 +113,12 @@ fn keyring_of(entry: Option<&StateEntry>) -> &[u8] {
     entry.and_then(StateEntry::terms).map_or(&[], |terms| &terms.keyring_id)
 }
 
-/// The bytes that an entry counts against the limits.
+/// Returns the size in bytes with which a state entry counts against the limits.
 fn bytes_of(entry: &StateEntry) -> u64 {
     (entry.name.len() + entry.content.as_ref().map_or(0, Message::encoded_len)) as u64
 }
 
-/// Adds an entry to a size, or takes it off with a `sign` of -1.
+/// Adds an entry to the totals in `size` if `sign` is 1, or subtracts it if `sign` is -1.
 fn tally(size: &mut StateSize, entry: &StateEntry, sign: i64) {
     let count = match entry.kind() {
         StateKind::Lock => &mut size.locks,
@@ -128,7 +130,7 @@ fn tally(size: &mut StateSize, entry: &StateEntry, sign: i64) {
     size.suspended = size.suspended.saturating_add_signed(sign * i64::from(!entry.suspended.is_empty()));
 }
 
-/// The state of one room while a command changes it.
+/// The working copy of one room's state totals, through which a command changes the room's keys, locks and schedules.
 struct RoomState {
     id: RoomId,
     row: RoomStateRow,
@@ -147,23 +149,23 @@ impl RoomState {
         }
     }
 
-    /// Changes the size of the room's state, and that of the shard's.
+    /// Applies `change` to the size totals of both the room and the shard.
     fn resize<R: Rows>(&mut self, step: &mut Step<'_, R>, change: impl Fn(&mut StateSize)) {
         change(self.row.size.get_or_insert_default());
         change(step.group.state.get_or_insert_default().size.get_or_insert_default());
     }
 
-    /// Returns an entry. One whose time to live is over is removed instead.
+    /// Reads a key, lock or schedule. If it has expired, removes it and returns `None`.
     fn current<R: Rows>(&mut self, step: &mut Step<'_, R>, kind: StateKind, name: &str) -> Option<StateEntry> {
-        let entry = rows::get(step.rows, &place(self.id, kind, name))?;
-        if !is_over(&entry, &step.group) {
+        let entry = rows::get(step.rows, &entry_key(self.id, kind, name))?;
+        if !is_expired(&entry, &step.group) {
             return Some(entry);
         }
         self.expire(step, &entry);
         None
     }
 
-    /// Removes an entry whose time has come.
+    /// Removes an expired key or lock, or a finished schedule, and records the removal for watchers.
     fn expire<R: Rows>(&mut self, step: &mut Step<'_, R>, entry: &StateEntry) {
         if mutants::is(mutants::SILENT_EXPIRY) && entry.kind() == StateKind::Key {
             return self.replace(step, Some(entry), None);
@@ -172,9 +174,10 @@ impl RoomState {
         self.change(step, Some(entry), removal);
     }
 
-    /// Makes a change that watchers see, and returns its revision. An entry without content removes the old one.
+    /// Replaces `old` with `new`, records the change for watchers, and returns its revision. If `new` has no content,
+    /// the entry is removed.
     fn change<R: Rows>(&mut self, step: &mut Step<'_, R>, old: Option<&StateEntry>, mut new: StateEntry) -> u64 {
-        let revision = position(&step.group).saturating_add(1).max(revision_at(step.now()));
+        let revision = current_revision(&step.group).saturating_add(1).max(revision_at(step.now()));
         step.group.state.get_or_insert_default().revision = revision;
         new.revision = revision;
         new.time_ms = step.now();
@@ -188,7 +191,8 @@ impl RoomState {
         revision
     }
 
-    /// Replaces the row of an entry, together with everything that counts or indexes it.
+    /// Replaces or deletes the row of an entry, and updates the totals, the deadline and the keyring's count. Watchers
+    /// are not told.
     fn replace<R: Rows>(&mut self, step: &mut Step<'_, R>, old: Option<&StateEntry>, new: Option<&StateEntry>) {
         keyring::entries::move_entry(step.rows, self.id, keyring_of(old), keyring_of(new));
         if let Some(old) = old {
@@ -199,10 +203,10 @@ impl RoomState {
             (_, Some(new)) => {
                 self.resize(step, |size| tally(size, new, 1));
                 due::of_entry(self.id, new).inspect(|due| rows::put(step.rows, due, &()));
-                rows::put(step.rows, &place(self.id, new.kind(), &new.name), new);
+                rows::put(step.rows, &entry_key(self.id, new.kind(), &new.name), new);
             }
             (Some(old), None) => {
-                rows::delete(step.rows, &place(self.id, old.kind(), &old.name));
+                rows::delete(step.rows, &entry_key(self.id, old.kind(), &old.name));
                 if old.kind() == StateKind::Schedule {
                     fired::forget(step.rows, self.id, &old.name);
                 }
@@ -212,21 +216,25 @@ impl RoomState {
     }
 }
 
-/// Deletes the state of a removed room as far as this log entry may, and returns true if none is left. Writers stay
-/// until their deadlines, so that a retry still gets its first answer.
-pub(crate) fn tidy<R: Rows>(step: &mut Step<'_, R>, id: RoomId, work: &mut Work) -> bool {
+/// Deletes the keys, locks and schedules of a removed room, as far as `budget` allows. Returns whether all
+/// are gone. The rows of writers stay until their deadlines, so that a retry still gets its first answer.
+pub(crate) fn delete_for_removed_room<R: Rows>(
+    step: &mut Step<'_, R>,
+    id: RoomId,
+    budget: &mut DeletionBudget,
+) -> bool {
     if !rows::exists(step.rows, &Key::RoomState(id)) {
         return true;
     }
     wipe::note_deletion(step, step.now());
     let mut state = RoomState::load(step.rows, id);
     let (from, to) = range_of_room(ordinal::ENTRY, id);
-    for (key, row) in step.rows.scan(&from, &to, work.left()) {
+    for (key, row) in step.rows.scan(&from, &to, budget.left()) {
         state.replace(step, Some(&rows::decode(&key, row)), None);
-        work.spend(1);
+        budget.spend(1);
     }
-    work.spend(history::drop_oldest(step, &mut state, work.left(), |_, _| true));
-    if work.left() == 0 {
+    budget.spend(history::drop_oldest(step, &mut state, budget.left(), |_, _| true));
+    if budget.left() == 0 {
         state.save(step);
         return false;
     }

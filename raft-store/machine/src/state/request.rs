@@ -1,4 +1,4 @@
-//! The checks of a write that depend on the request alone.
+//! Validates a write of a key, lock or schedule, as far as that is possible without reading any rows.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::fields::{at_most, invalid, require};
 use crate::publish::bad_size;
 use crate::publish::ids::check_id;
 
-/// Checks the fields of a write. Clients and admission call it too, so that a bad one costs no log entry.
+/// Validates the fields of a write of a key, lock or schedule. Clients and the proposing node call it too, so that an
+/// invalid write costs no log entry.
 pub fn check_write(request: &WriteStateRequest) -> Result<(), Reject> {
     let kind = request.kind();
     require(kind != StateKind::Unspecified, || invalid("kind: not set, expected a key, a lock or a schedule"))?;

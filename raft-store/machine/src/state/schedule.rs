@@ -11,10 +11,10 @@ use unibus_proto::state::firing_headers;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{OutgoingMessage, Reject, SealedBody, StateEntry};
 
-use super::fired::Fired;
-use super::suspension::obstacle;
+use super::fired::FiredOccurrences;
+use super::suspension::suspension_reason;
 use super::{RoomState, keyring_of};
-use crate::backlog::Arrivals;
+use crate::backlog::PendingSkips;
 use crate::consumer;
 use crate::e2e::keyring;
 use crate::fields::invalid;
@@ -25,8 +25,8 @@ use crate::room::timeline::{Appender, Sender};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// The first time at which a new schedule fires. It continues an old one with the same repeating times, so that putting
-/// it again neither repeats nor skips an occurrence.
+/// Returns the time at which a newly put schedule first fires. If it replaces a schedule with the same repeating rule,
+/// it keeps the old due time, so that no occurrence is repeated or skipped.
 pub(super) fn first_due(
     old: Option<&StateEntry>,
     new: &StateEntry,
@@ -50,7 +50,8 @@ pub(super) fn first_due(
     due_ms.map(|due_ms| due_ms.max(1)).ok_or_else(never)
 }
 
-/// Begins the record of a schedule that is put, or continues that of an old one with the same times.
+/// Starts the record of fired occurrences for a schedule that is put. If it replaces a schedule with the same rule, the
+/// old record is continued.
 pub(super) fn note_put<R: Rows>(
     step: &mut Step<'_, R>,
     room: RoomId,
@@ -61,30 +62,33 @@ pub(super) fn note_put<R: Rows>(
     let is_continued =
         |old: &&StateEntry| old.timetable().zip(new.timetable()).is_some_and(|(old, new)| old.has_rule_of(new));
     let Some(old) = old.filter(is_continued) else {
-        return Fired::empty(new).save(step, room, &new.name, agreed_ms);
+        return FiredOccurrences::empty(new).save(step, room, &new.name, agreed_ms);
     };
-    let fired = Fired::load(step.rows, room, new);
-    // If the author's clock was ahead too, the old signing has kept the schedule from going back. The next tick retries.
+    let fired = FiredOccurrences::load(step.rows, room, new);
+    // If the author's clock was ahead too, the old signing has kept the schedule from going back. The next tick
+    // retries.
     let planned_ms = not_before_signing(old, fired.planned_ms().max(agreed_ms));
     fired.save(step, room, &new.name, planned_ms);
 }
 
-/// Moves a repeating schedule back to its first occurrence after `now_ms` that has not fired. A suspended one stays so.
+/// Moves a repeating schedule back to its first unfired occurrence after `now_ms`. A suspended schedule stays
+/// suspended.
 pub(super) fn rewind<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, entry: &StateEntry, now_ms: u64) {
-    let fired = Fired::load(step.rows, state.id, entry);
+    let fired = FiredOccurrences::load(step.rows, state.id, entry);
     if let Some(due_ms) = fired.next_after(not_before_signing(entry, now_ms)).filter(|due_ms| *due_ms < entry.due_ms) {
         state.replace(step, Some(entry), Some(&StateEntry { due_ms, ..entry.clone() }));
     }
     fired.save(step, state.id, &entry.name, now_ms);
 }
 
-/// The later of a time and the signing of a schedule. The agreed time follows one clock that is behind while another
-/// node is down, and readers refuse occurrences from before the signing.
+/// Returns `time_ms`, or the time at which the schedule was signed if that is later. Readers refuse occurrences from
+/// before the signing, and while a node is down, the agreed time can follow a clock that is behind.
 fn not_before_signing(entry: &StateEntry, time_ms: u64) -> u64 {
     time_ms.max(entry.terms().map_or(0, |terms| terms.signed_ms))
 }
 
-/// Publishes the message of a schedule that is due at `now_ms` on its clock, or suspends the schedule.
+/// Publishes the message of a schedule that is due at `now_ms`, and advances the schedule. If the schedule may not
+/// fire, suspends it instead.
 pub(super) fn fire<R: Rows>(
     step: &mut Step<'_, R>,
     state: &mut RoomState,
@@ -93,13 +97,14 @@ pub(super) fn fire<R: Rows>(
     tick: &StateTick,
 ) {
     let mut room: RoomRow = rows::get(step.rows, &Key::Room(state.id)).expect("a schedule has its room");
-    if let Some(suspended) = obstacle(step.rows, (state.id, &room), entry, tick.quotas.as_ref(), &tick.revoked_devices)
+    if let Some(suspended) =
+        suspension_reason(step.rows, (state.id, &room), entry, tick.quotas.as_ref(), &tick.revoked_devices)
     {
         return state.replace(step, Some(entry), Some(&StateEntry { due_ms: 0, suspended, ..entry.clone() }));
     }
 
     let until_ms = not_before_signing(entry, now_ms);
-    let mut fired = Fired::load(step.rows, state.id, entry);
+    let mut fired = FiredOccurrences::load(step.rows, state.id, entry);
     let mut firings = entry.firings;
     if let Some((due_ms, missed)) = fired.catch_up(entry.due_ms, until_ms) {
         let message = message_of(room.epoch, entry, due_ms, missed);
@@ -120,11 +125,11 @@ pub(super) fn fire<R: Rows>(
     }
 }
 
-/// Lets a suspended schedule go on. A single message is due at its original time, and a repeating schedule at its next
+/// Resumes a suspended schedule. A one-time schedule is due at its original time, and a repeating schedule at its next
 /// occurrence.
 pub(super) fn resume<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, entry: &StateEntry) {
     let now_ms = step.now();
-    let fired = Fired::load(step.rows, state.id, entry);
+    let fired = FiredOccurrences::load(step.rows, state.id, entry);
     let due_ms = match entry.timetable().and_then(|timetable| timetable.times.as_ref()) {
         Some(Times::AfterMs(delay_ms)) => Some(entry.time_ms.saturating_add(*delay_ms)),
         Some(Times::AtMs(time_ms)) => Some(*time_ms),
@@ -136,7 +141,8 @@ pub(super) fn resume<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, ent
     fired.save(step, state.id, &entry.name, now_ms);
 }
 
-/// The message of an occurrence. The nodes cannot encrypt or sign, so it carries the content as its author signed it.
+/// Builds the message for one occurrence of a schedule. The nodes cannot encrypt or sign, so the message carries the
+/// content exactly as the author signed it.
 fn message_of(epoch: u64, entry: &StateEntry, due_ms: u64, missed: u64) -> OutgoingMessage {
     let content = entry.content.clone().unwrap_or_default();
     let mut headers = entry.terms().map(|terms| terms.headers.clone()).unwrap_or_default();
@@ -159,7 +165,8 @@ fn message_of(epoch: u64, entry: &StateEntry, due_ms: u64, missed: u64) -> Outgo
     OutgoingMessage { headers, body: sealed.encode_to_vec().into(), ..OutgoingMessage::default() }
 }
 
-/// Appends a message to the timeline. Its producer is the schedule's revision, and its number counts the firings.
+/// Appends a schedule's message to the room. Its producer id is the schedule's revision, and its message number is the
+/// count of firings.
 fn publish<R: Rows>(
     step: &mut Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
@@ -168,16 +175,16 @@ fn publish<R: Rows>(
 ) {
     let sender = Sender::new(&entry.user, &entry.device_id, &Bytes::copy_from_slice(&entry.revision.to_be_bytes()));
     let mut appender = Appender::for_messages(&sender, std::slice::from_ref(&message), 0);
-    let mut arrivals = Arrivals::default();
-    arrivals.note(room.next_sequence, &message, step.now(), 0);
+    let mut pending_skips = PendingSkips::default();
+    pending_skips.note(room.next_sequence, &message, step.now(), 0);
     let sequence = appender.push_message(room, step.now(), &sender, entry.firings + 1, message);
     appender.finish(step, id, room);
     keyring::entries::note_firing(step.rows, id, keyring_of(Some(entry)), sequence);
 
-    let mut work = retention::Work::default();
-    arrivals.flush(step, (id, room));
-    retention::enforce(step, (id, room), &mut work);
+    let mut budget = retention::DeletionBudget::default();
+    pending_skips.flush(step, (id, room));
+    retention::enforce(step, (id, room), &mut budget);
     consumer::wake(step, id, room);
     rows::put(step.rows, &Key::Room(id), room);
-    work.finish(step);
+    budget.finish(step);
 }

@@ -1,7 +1,7 @@
 //! Suspending schedules, and resuming those whose author has regained the right to publish.
 //!
-//! A *review* follows each change that may give access. It goes through the rooms that have suspended schedules, as far as
-//! one log entry may, and leaves its place as a deadline for the next tick.
+//! Each change that may grant access starts a *review*, which goes through the rooms that have suspended schedules. If
+//! one log entry cannot finish the review, it stores its position as a deadline, and the next tick continues.
 
 use bytes::Bytes;
 use unibus_proto::feature::SUCCESSION_LEVEL;
@@ -10,23 +10,24 @@ use unibus_proto::limits::ENTRY_BYTES_TARGET;
 use unibus_proto::row::{RoomRow, RoomStateRow, StateSize};
 use unibus_proto::v1::{Quotas, StateEntry, StateKind};
 
-use super::{RoomState, due, keyring_of, place, schedule};
+use super::{RoomState, due, entry_key, keyring_of, schedule};
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
 use crate::room::{access, closing};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// A firing cannot wait for space, and a bounded queue is often full. So schedules go on until a room has twice its quota
-/// and these bytes more, which leaves a small quota space for the messages that publishers have in flight.
+/// A schedule is suspended only once its room exceeds twice its quota plus this many bytes. A firing cannot wait for
+/// space, and a queue with a quota is often full. This margin leaves a small quota enough space for the messages that
+/// publishers have in flight.
 const QUOTA_MARGIN_BYTES: u64 = 16 << 20;
 
-fn lost_access(user: &str) -> String {
+fn lost_access_reason(user: &str) -> String {
     format!("{user} may no longer publish in the room")
 }
 
-/// The reason why a schedule may not fire.
-pub(super) fn obstacle<R: Rows>(
+/// Returns the reason why a schedule must be suspended, or `None` if it may fire.
+pub(super) fn suspension_reason<R: Rows>(
     rows: &R,
     (id, room): (RoomId, &RoomRow),
     entry: &StateEntry,
@@ -40,7 +41,7 @@ pub(super) fn obstacle<R: Rows>(
     if closing::is_closed(room) {
         Some("the room was removed".into())
     } else if !access.writes_state(room) {
-        Some(lost_access(user))
+        Some(lost_access_reason(user))
     } else if revoked_devices.contains(&entry.device_id) {
         Some(format!("the device of {user} that put it was revoked"))
     } else if is_encrypted && keyring_of(Some(entry)).is_empty() {
@@ -56,19 +57,22 @@ fn has_suspended(size: Option<StateSize>) -> bool {
     size.is_some_and(|size| size.suspended > 0)
 }
 
-/// Begins a review after a change of a user's status, role or grants.
+/// Starts a review that resumes the shard's suspended schedules where possible. Call it after a user's status, role or
+/// grants have changed.
 pub(crate) fn review_shard<R: Rows>(step: &mut Step<'_, R>) {
     review(step, RoomId([0; 16]), "");
 }
 
-/// Begins a review after a change of a room's members.
+/// Starts a review that resumes a room's suspended schedules where possible. Call it after the room's members have
+/// changed.
 pub(crate) fn review_room<R: Rows>(step: &mut Step<'_, R>, room: RoomId) {
     if has_suspended(RoomState::load(step.rows, room).row.size) {
         review(step, room, "");
     }
 }
 
-/// Reviews the schedules after a name in a room, and those of all later rooms.
+/// Resumes the suspended schedules whose authors have regained access. Starts after the schedule `after` in the room
+/// `first`, and continues with all later rooms, up to the limit for one log entry.
 pub(super) fn review<R: Rows>(step: &mut Step<'_, R>, first: RoomId, after: &str) {
     if step.group.feature_level < SUCCESSION_LEVEL || !has_suspended(step.group.state.and_then(|state| state.size)) {
         return;
@@ -80,14 +84,14 @@ pub(super) fn review<R: Rows>(step: &mut Step<'_, R>, first: RoomId, after: &str
     for (key, row) in step.rows.scan(&Key::RoomState(first).encode(), &end, rows_max + 1) {
         let Some(Key::RoomState(room)) = Key::parse(&key) else { continue };
         let is_affected = has_suspended(rows::decode::<RoomStateRow>(&key, row).size);
-        let (_, to) = key::range_of(&place(room, StateKind::Schedule, "").encode());
+        let (_, to) = key::range_of(&entry_key(room, StateKind::Schedule, "").encode());
         let mut last = if room == first { after.to_owned() } else { String::new() };
         loop {
             if handled >= rows_max || bytes >= ENTRY_BYTES_TARGET {
                 return rows::put(step.rows, &due::of_review(room, &last), &());
             }
             handled += 1;
-            let from = key::after(&place(room, StateKind::Schedule, &last));
+            let from = key::after(&entry_key(room, StateKind::Schedule, &last));
             let Some((key, row)) = is_affected.then(|| step.rows.scan(&from, &to, 1).pop()).flatten() else { break };
             bytes += row.len();
             let entry: StateEntry = rows::decode(&key, row);
@@ -97,13 +101,14 @@ pub(super) fn review<R: Rows>(step: &mut Step<'_, R>, first: RoomId, after: &str
     }
 }
 
-/// The shard knows neither quotas nor revoked devices. The tick checks them before a resumed schedule fires.
+/// Resumes a schedule that was suspended for lost access, if its author may publish again. Quotas and revoked devices
+/// are unknown to the shard, so the tick checks them before the schedule fires.
 fn review_schedule<R: Rows>(step: &mut Step<'_, R>, id: RoomId, entry: &StateEntry) {
-    if entry.suspended != lost_access(&entry.user) {
+    if entry.suspended != lost_access_reason(&entry.user) {
         return;
     }
     let room: RoomRow = rows::get(step.rows, &Key::Room(id)).expect("a schedule has its room");
-    if obstacle(step.rows, (id, &room), entry, None, &[]).is_none() {
+    if suspension_reason(step.rows, (id, &room), entry, None, &[]).is_none() {
         let mut state = RoomState::load(step.rows, id);
         schedule::resume(step, &mut state, entry);
         state.save(step);
@@ -111,7 +116,7 @@ fn review_schedule<R: Rows>(step: &mut Step<'_, R>, id: RoomId, entry: &StateEnt
 }
 
 impl<R: Rows> Machine<R> {
-    /// The reason why a schedule is suspended, or would be if it were due now (shard).
+    /// The reason why a schedule is suspended, or would be if it were due now. Shards only.
     pub fn suspension(
         &self,
         room: RoomId,
@@ -122,6 +127,6 @@ impl<R: Rows> Machine<R> {
         if !entry.suspended.is_empty() {
             return Some(entry.suspended.clone());
         }
-        obstacle(&self.rows, (room, &self.room(room)?), entry, Some(quotas), revoked_devices)
+        suspension_reason(&self.rows, (room, &self.room(room)?), entry, Some(quotas), revoked_devices)
     }
 }

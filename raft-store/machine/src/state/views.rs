@@ -1,4 +1,5 @@
-//! Queries about state. An entry whose time to live is over by log time is absent, as it is for a write.
+//! Queries about keys, locks and schedules. An entry that has expired by log time is treated as absent, as it is in a
+//! write.
 
 use std::ops::ControlFlow;
 
@@ -8,40 +9,41 @@ use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::row::ChangesRow;
 use unibus_proto::v1::{GetStateResponse, ListStateResponse, StateEntry, StateKind, WatchStateResponse};
 
-use super::{RoomState, history, is_over, place, position, restored_revision, revision_at};
+use super::{RoomState, current_revision, entry_key, history, is_expired, restored_revision, revision_at};
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
 use crate::rows::{self, Rows};
 
-/// Rows of one scan. That many of the largest values fill a page.
+/// Number of rows that one scan reads. This many values of the maximum size fill a page of results.
 const SCAN_ROWS: usize = 32;
 
 impl<R: Rows> Machine<R> {
-    /// The revision up to which the state of all rooms has been changed (shard).
+    /// Returns the shard's current revision. All state changes in its rooms so far have this revision or a lower one.
+    /// Shards only.
     pub fn state_position(&self) -> u64 {
-        position(&self.group_row())
+        current_revision(&self.group_row())
     }
 
-    /// True if a room has ever had keys, locks or schedules (shard).
+    /// True if a room has ever had keys, locks or schedules. Shards only.
     pub fn has_state(&self, room: RoomId) -> bool {
         rows::exists(&self.rows, &Key::RoomState(room))
     }
 
-    /// An entry of a room's state (shard).
+    /// Returns a key, lock or schedule, together with the shard's current revision. Shards only.
     pub fn state_entry(&self, room: RoomId, kind: StateKind, name: &str) -> GetStateResponse {
         let group = self.group_row();
-        let entry = rows::get(&self.rows, &place(room, kind, name)).filter(|entry| !is_over(entry, &group));
-        GetStateResponse { entry, position: position(&group) }
+        let entry = rows::get(&self.rows, &entry_key(room, kind, name)).filter(|entry| !is_expired(entry, &group));
+        GetStateResponse { entry, position: current_revision(&group) }
     }
 
-    /// A page of the entries whose names begin with `prefix` and follow `after` (shard).
+    /// A page of the entries whose names begin with `prefix` and follow `after`. Shards only.
     pub fn state_page(&self, room: RoomId, kind: StateKind, prefix: &str, after: &str) -> ListStateResponse {
         let group = self.group_row();
-        let (first, to) = key::range_of(&place(room, kind, prefix).encode());
+        let (first, to) = key::range_of(&entry_key(room, kind, prefix).encode());
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let end = self.walk(first.max(key::after(&place(room, kind, after))), &to, |entry: StateEntry| {
-            if !is_over(&entry, &group) {
+        let end = self.walk(first.max(key::after(&entry_key(room, kind, after))), &to, |entry: StateEntry| {
+            if !is_expired(&entry, &group) {
                 bytes += entry.encoded_len();
                 entries.push(entry);
             }
@@ -49,18 +51,19 @@ impl<R: Rows> Machine<R> {
         });
         ListStateResponse {
             entries,
-            position: position(&group).max(self.before_creation(room)),
+            position: current_revision(&group).max(self.revision_before_creation(room)),
             has_more: end.is_break(),
         }
     }
 
-    /// A page of the changes after a position, to the entries whose names begin with `prefix` (shard).
+    /// Returns a page of the changes after the revision `after`, for the entries whose names begin with `prefix`.
+    /// Shards only.
     pub fn state_changes(&self, room: RoomId, kind: StateKind, prefix: &str, after: u64) -> WatchStateResponse {
         let group = self.group_row();
-        let created = self.before_creation(room);
+        let created = self.revision_before_creation(room);
         let floor = RoomState::load(&self.rows, room).row.floor.max(restored_revision(&group));
         let mut answer =
-            WatchStateResponse { position: position(&group).max(created), ..WatchStateResponse::default() };
+            WatchStateResponse { position: current_revision(&group).max(created), ..WatchStateResponse::default() };
         // A position from before the room's creation is that of an earlier room with the same subject.
         if after < floor || after > answer.position || (1..created).contains(&after) {
             return WatchStateResponse { is_reset: true, ..answer };
@@ -85,15 +88,15 @@ impl<R: Rows> Machine<R> {
         answer
     }
 
-    /// All entries of a room, as they are stored (shard).
+    /// Lists all keys, locks and schedules of a room, including expired ones that are still stored. Shards only.
     pub fn state_entries(&self, room: RoomId) -> Vec<StateEntry> {
         let (from, to) = key::range_of_room(ordinal::ENTRY, room);
         self.rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, row)| rows::decode(&key, row)).collect()
     }
 
-    /// All schedules of a room, without their bodies (shard).
+    /// All schedules of a room, without their bodies. Shards only.
     pub fn schedules(&self, room: RoomId) -> Vec<StateEntry> {
-        let (from, to) = key::range_of(&place(room, StateKind::Schedule, "").encode());
+        let (from, to) = key::range_of(&entry_key(room, StateKind::Schedule, "").encode());
         let mut schedules = Vec::new();
         let _ = self.walk(from, &to, |mut entry: StateEntry| {
             entry.content.iter_mut().for_each(|content| content.body.clear());
@@ -103,12 +106,14 @@ impl<R: Rows> Machine<R> {
         schedules
     }
 
-    /// A revision that is below all of a room's changes, and above those that were made before its creation.
-    fn before_creation(&self, room: RoomId) -> u64 {
+    /// Returns a revision that is lower than all of the room's changes, and higher than the changes from before the
+    /// room was created.
+    fn revision_before_creation(&self, room: RoomId) -> u64 {
         self.room(room).map_or(0, |row| revision_at(row.created_ms).saturating_sub(1))
     }
 
-    /// Visits the rows of a range until `goes_on` returns false.
+    /// Decodes the rows in `from..to` in order, and passes each to `goes_on` until that returns false. Returns `Break`
+    /// if it stopped early.
     fn walk<M: Message + Default>(
         &self,
         mut from: Vec<u8>,

@@ -1,6 +1,6 @@
-//! Deciding a write. The checks come in this order: a repeated request gets its first answer; the user must have access;
-//! a known id gets its first answer; the fence and the condition must hold; the content must suit the room; the room must
-//! have space.
+//! Applies a write of a key, lock or schedule. The checks come in this order: a retried request gets its first answer;
+//! the user must have access; a known id gets its first answer; the fence and the condition must hold; the content must
+//! be encrypted or signed as the room requires; the room must have space.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::STATE_LEVEL;
@@ -17,20 +17,20 @@ use unibus_proto::v1::{
 };
 
 use super::writers::{Answer, Writer};
-use super::{RoomState, bytes_of, check_write, keyring_of, orphans, position, restored_revision, schedule};
+use super::{RoomState, bytes_of, check_write, current_revision, keyring_of, orphans, restored_revision, schedule};
 use crate::e2e::keyring;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::mutants;
 use crate::publish::id_reused;
-use crate::publish::ids::{Id, Kind};
+use crate::publish::ids::{IdKind, ScopedId};
 use crate::room::access::{self, RoomAccess};
 use crate::room::{closing, is_ephemeral};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};
 
-/// A write whose user may change the room's state.
-struct Write {
+/// A write request whose user has been authorized to change the room's state.
+struct AuthorizedWrite {
     request: WriteStateRequest,
     room: RoomRow,
     access: RoomAccess,
@@ -48,14 +48,14 @@ pub(crate) fn write<R: Rows>(step: &mut Step<'_, R>, command: StateWrite) -> Res
 
     let mut state = RoomState::load(step.rows, id);
     let writer = Writer::of(step.rows, &state, user.as_str(), &request);
-    if let Some(answer) = writer.as_ref().and_then(Writer::known) {
+    if let Some(answer) = writer.as_ref().and_then(Writer::prior_answer) {
         return answer.map(CommandReply::State);
     }
-    let (room, access) = open_room(step, id, &user)?;
-    writer.as_ref().map_or(Ok(()), |writer| writer.admit(&state))?;
+    let (room, access) = authorize_room(step, id, &user)?;
+    writer.as_ref().map_or(Ok(()), |writer| writer.check_capacity(&state))?;
 
-    let answer =
-        Write { request, room, access, user, device, agreed_ms: command.agreed_ms }.decide_once(step, &mut state);
+    let answer = AuthorizedWrite { request, room, access, user, device, agreed_ms: command.agreed_ms }
+        .decide_once(step, &mut state);
     if let Some(writer) = writer {
         writer.remember(step, &mut state, answer.clone());
     }
@@ -63,8 +63,8 @@ pub(crate) fn write<R: Rows>(step: &mut Step<'_, R>, command: StateWrite) -> Res
     answer.map(CommandReply::State)
 }
 
-/// A room whose state the user may change.
-fn open_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Result<(RoomRow, RoomAccess), Reject> {
+/// Reads a room and the user's rights in it. Fails unless the user may change the room's keys, locks and schedules.
+fn authorize_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Result<(RoomRow, RoomAccess), Reject> {
     require(step.group.feature_level >= STATE_LEVEL, || {
         reject(ErrorCode::VersionSkew, "keys, locks and schedules are not enabled yet; upgrade all nodes")
     })?;
@@ -88,17 +88,17 @@ fn open_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Result<(
     Ok((room, access))
 }
 
-/// The lock of a fence, if it is still held with that token.
-fn held<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, fence: &Fence) -> Option<StateEntry> {
+/// Returns the lock that `fence` names, if it is still held with the fence's token.
+fn held_lock<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, fence: &Fence) -> Option<StateEntry> {
     state.current(step, StateKind::Lock, &fence.lock).filter(|lock| lock.revision == fence.token)
 }
 
-impl Write {
-    /// Decides the write, unless the room knows its id.
+impl AuthorizedWrite {
+    /// Applies the write. If the room already knows the write's id, returns the first answer instead.
     fn decide_once<R: Rows>(mut self, step: &mut Step<'_, R>, state: &mut RoomState) -> Answer {
         let Some(sent) = self.request.id.take() else { return self.decide(step, state) };
         let user = self.user.clone();
-        let id = Id { room: state.id, user: user.as_str(), kind: Kind::Schedule, sent: &sent };
+        let id = ScopedId { room: state.id, user: user.as_str(), kind: IdKind::Schedule, sent: &sent };
         if let Some(first) = id.find(step.rows) {
             let content = id.compare(&first, None);
             let is_encrypted = self.room.policy.is_some_and(|policy| policy.encrypt);
@@ -107,7 +107,7 @@ impl Write {
                 outcome: WriteOutcome::Done.into(),
                 revision: first.revision,
                 due_ms: first.due_ms,
-                position: position(&step.group),
+                position: current_revision(&step.group),
                 duplicate: Some(content.into()),
                 ..WriteStateResponse::default()
             });
@@ -128,11 +128,11 @@ impl Write {
         let answer = |step: &Step<'_, R>, outcome: WriteOutcome| WriteStateResponse {
             outcome: outcome.into(),
             revision,
-            position: position(&step.group),
+            position: current_revision(&step.group),
             ..WriteStateResponse::default()
         };
 
-        let is_lost = self.request.fence.as_ref().is_some_and(|fence| held(step, state, fence).is_none());
+        let is_lost = self.request.fence.as_ref().is_some_and(|fence| held_lock(step, state, fence).is_none());
         if is_lost && !mutants::is(mutants::FENCE_UNCHECKED) {
             return Ok(answer(step, WriteOutcome::LockLost));
         }
@@ -233,7 +233,8 @@ impl Write {
         })
     }
 
-    /// Refuses content that no reader would accept, also if the shard has not yet been told that the key was replaced.
+    /// Checks that content is signed with the user key in the room's roster, because readers would refuse any other.
+    /// This works even before the shard learns that the user's key was replaced.
     fn check_user_key(&self, user_key: &[u8]) -> Result<(), Reject> {
         let is_pinned =
             self.access.member.as_ref().is_some_and(|member| member.key_fingerprint == sha256(user_key)[..]);
@@ -272,16 +273,18 @@ impl Write {
     }
 }
 
-/// True if the basis of a signed key is not between the key's last change and this one. The bases of a key therefore
-/// rise, and a reader recognises an old value.
+/// Returns whether a signed key's *basis*, the revision that its writer last saw, is older than the key's last change
+/// or newer than the shard's revision. Refusing such writes makes a key's bases increase, so that a reader can
+/// recognise an old value.
 fn is_basis_stale<R: Rows>(step: &Step<'_, R>, state: &RoomState, old: Option<&StateEntry>, new: &StateEntry) -> bool {
     let is_signed = new.content.as_ref().is_some_and(|content| !content.signature.is_empty());
     let least = old.map_or(state.row.removed_revision, |old| old.revision).max(restored_revision(&step.group));
     let basis = new.terms().map_or(0, |terms| terms.basis);
-    is_signed && new.kind() == StateKind::Key && !(least..=position(&step.group)).contains(&basis)
+    is_signed && new.kind() == StateKind::Key && !(least..=current_revision(&step.group)).contains(&basis)
 }
 
-/// Milliseconds for which the holder of a lock that the last restore has lost may still be running.
+/// Returns for how many more milliseconds no lock is granted, because the holder of a lock that the last restore lost
+/// may still be running.
 fn locks_paused_ms<R: Rows>(step: &Step<'_, R>) -> u64 {
     let Some(restore) = step.group.restores.last() else { return 0 };
     let started_ms = step.group.state.map_or(0, |state| state.started_ms).max(restore.at_ms);
@@ -294,10 +297,10 @@ pub(crate) fn renew<R: Rows>(step: &mut Step<'_, R>, command: LockRenew) -> Resu
     let user: Handle = parse(&command.user)?;
     let fence = request.fence.unwrap_or_default();
     StateKind::Lock.check_name(&fence.lock).map_err(invalid)?;
-    open_room(step, id, &user)?;
+    authorize_room(step, id, &user)?;
 
     let mut state = RoomState::load(step.rows, id);
-    let lock = held(step, &mut state, &fence).filter(|lock| lock.user == user.as_str());
+    let lock = held_lock(step, &mut state, &fence).filter(|lock| lock.user == user.as_str());
     if let Some(lock) = &lock {
         let due_ms = step.now().saturating_add(lock.terms().map_or(0, |terms| terms.ttl_ms));
         state.replace(step, Some(lock), Some(&StateEntry { due_ms, ..lock.clone() }));

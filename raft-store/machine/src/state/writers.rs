@@ -1,5 +1,6 @@
-//! Remembered answers. A writer sends one write at a time, so one row for each writer gives every retry its first answer,
-//! and keeps a delayed copy of an earlier write from being applied.
+//! Deduplicates retried writes of keys, locks and schedules. A *writer* is a client's numbered series of writes, sent
+//! one at a time. One row per writer is therefore enough to give every retry its first answer, and to refuse a delayed
+//! copy of an earlier write.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
@@ -19,7 +20,8 @@ const LIFETIME_MS: u64 = STATE_WRITER_LIFETIME.as_millis() as u64;
 
 pub(super) type Answer = Result<WriteStateResponse, Reject>;
 
-/// The writer of a request.
+/// The writer id and write number of a state request, together with the last write that the room remembers from that
+/// writer.
 pub(super) struct Writer {
     name: String,
     number: u64,
@@ -28,7 +30,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// `None` if the request names no writer.
+    /// Looks up the writer of `request`. Returns `None` if the request has no writer id.
     pub(super) fn of<R: Rows>(rows: &R, state: &RoomState, user: &str, request: &WriteStateRequest) -> Option<Self> {
         let id =
             ProducerId::from_bytes(&request.writer_id).ok().filter(|_| !mutants::is(mutants::WRITE_JUDGED_AGAIN))?;
@@ -37,8 +39,8 @@ impl Writer {
         Some(Self { name, number: request.number, digest: crc32c::crc32c(&request.encode_to_vec()), last })
     }
 
-    /// The answer to a request that is not new.
-    pub(super) fn known(&self) -> Option<Answer> {
+    /// Returns the answer to a retried or outdated write, or `None` if the write is new.
+    pub(super) fn prior_answer(&self) -> Option<Answer> {
         let number = self.number;
         let last = self.last.as_ref().filter(|last| number <= last.number)?;
         if number < last.number {
@@ -55,8 +57,8 @@ impl Writer {
         Some(last.answer.ok_or_else(|| last.reject.clone().unwrap_or_default()))
     }
 
-    /// Refuses a new writer if the room remembers too many.
-    pub(super) fn admit(&self, state: &RoomState) -> Result<(), Reject> {
+    /// Refuses a new writer if the room has reached its limit of remembered writers.
+    pub(super) fn check_capacity(&self, state: &RoomState) -> Result<(), Reject> {
         require(self.last.is_some() || state.row.writers < ROOM_STATE_WRITERS_MAX, || {
             let message = format!(
                 "write: the room remembers {ROOM_STATE_WRITERS_MAX} writers of the last ten minutes, which is the limit; \
@@ -69,7 +71,7 @@ impl Writer {
     pub(super) fn remember<R: Rows>(self, step: &mut Step<'_, R>, state: &mut RoomState, answer: Answer) {
         if self.last.is_none() {
             state.row.writers += 1;
-            remind(step, state, &self.name);
+            schedule_idle_check(step, state, &self.name);
         }
         let row = StateWriterRow {
             number: self.number,
@@ -82,14 +84,14 @@ impl Writer {
     }
 }
 
-fn remind<R: Rows>(step: &mut Step<'_, R>, state: &RoomState, name: &str) {
+fn schedule_idle_check<R: Rows>(step: &mut Step<'_, R>, state: &RoomState, name: &str) {
     let due_ms = step.now().saturating_add(LIFETIME_MS);
     rows::put(step.rows, &due::of_writer(state.id, name, due_ms), &());
 }
 
-/// Forgets a writer that was idle from one check to the next. A single jump of the clocks therefore forgets none that is
-/// in use.
-pub(super) fn review<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, name: &str) {
+/// Runs a writer's idle check: forgets the writer if it has not written since the previous check. Two checks are
+/// needed, so that a single jump of the clocks cannot remove an active writer.
+pub(super) fn check_idle<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, name: &str) {
     let place = Key::StateWriter(state.id, name);
     let row: StateWriterRow = rows::get(step.rows, &place).expect("a deadline has its writer");
     if row.is_idle {
@@ -98,6 +100,6 @@ pub(super) fn review<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, nam
         state.row.writers = state.row.writers.saturating_sub(1);
     } else {
         rows::put(step.rows, &place, &StateWriterRow { is_idle: true, ..row });
-        remind(step, state, name);
+        schedule_idle_check(step, state, name);
     }
 }

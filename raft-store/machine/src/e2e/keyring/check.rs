@@ -10,8 +10,8 @@ use crate::key::{Key, ordinal};
 use crate::rows::{self, Rows};
 
 pub(crate) fn check<R: Rows>(rows: &R) -> Result {
-    keyrings_are_watched(rows)?;
-    tickets_are_watched(rows)?;
+    keyrings_have_deadlines(rows)?;
+    tickets_have_deadlines(rows)?;
     each_row::<_, WrapRow>(rows, &[ordinal::WRAP], |key, _| {
         let Key::Wrap(room, keyring, ..) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::Keyring(room, keyring)), || "its keyring is gone".into())
@@ -31,8 +31,8 @@ pub(crate) fn check<R: Rows>(rows: &R) -> Result {
     })
 }
 
-/// Each keyring stands under its id, and has exactly one deadline.
-fn keyrings_are_watched<R: Rows>(rows: &R) -> Result {
+/// Checks that each keyring is stored under its own id, and has exactly one scheduled garbage collection check.
+fn keyrings_have_deadlines<R: Rows>(rows: &R) -> Result {
     let mut watched = BTreeSet::new();
     each_row::<_, ()>(rows, &[ordinal::KEYRING_DUE], |key, ()| {
         let Key::KeyringDue(_, room, id) = key else { return Ok(()) };
@@ -43,8 +43,9 @@ fn keyrings_are_watched<R: Rows>(rows: &R) -> Result {
     ensure(watched.len() as u64 == count(rows, &[ordinal::KEYRING]), || "keyrings without a deadline".into())
 }
 
-/// Each ticket has a deadline, and a keyring that stays at least as long.
-fn tickets_are_watched<R: Rows>(rows: &R) -> Result {
+/// Checks that each ticket has a scheduled garbage collection check, and a keyring that is kept at least as long as the
+/// ticket.
+fn tickets_have_deadlines<R: Rows>(rows: &R) -> Result {
     let mut watched = BTreeSet::new();
     each_row::<_, ()>(rows, &[ordinal::TICKET_DUE], |key, ()| {
         if let Key::TicketDue(_, room, keyring, session) = key {

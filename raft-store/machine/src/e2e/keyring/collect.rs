@@ -1,7 +1,7 @@
-//! Deletes keyrings and tickets that nothing needs any more. Each is checked an hour after it was stored, and then once
-//! a day. It is deleted if it was not needed at two checks, an hour apart, and no message used it in between. So a
-//! running writer keeps its keys in a room that deletes each message at once, and readers can still fetch the keys of
-//! messages that are on their way.
+//! Garbage collection of keyrings and tickets. Each is checked an hour after it was stored, and then once a day. It is
+//! deleted if it was not needed at two checks an hour apart, and no message used it in between. A running writer
+//! therefore keeps its keys even in a room that deletes each message at once, and readers can still fetch the keys of
+//! messages in transit.
 
 use unibus_proto::id::RoomId;
 use unibus_proto::row::{KeyringRow, RoomRow, TicketRow, WriterRow};
@@ -9,13 +9,13 @@ use unibus_proto::row::{KeyringRow, RoomRow, TicketRow, WriterRow};
 use super::{DAY_MS, is_current, terms_of};
 use crate::key::{Key, ordinal, range_of_keyring};
 use crate::room::closing;
-use crate::room::retention::Work;
+use crate::room::retention::DeletionBudget;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
 const HOUR_MS: u64 = 3_600 * 1_000;
 
-/// The first full hour after a delay, so that one tick checks many keys.
+/// Returns the current log time plus `delay_ms`, rounded up to a full hour so that one tick checks many keys.
 fn due_after<R: Rows>(step: &Step<'_, R>, delay_ms: u64) -> u64 {
     step.now().saturating_add(delay_ms).div_ceil(HOUR_MS).saturating_mul(HOUR_MS)
 }
@@ -24,23 +24,29 @@ fn schedule<R: Rows>(step: &mut Step<'_, R>, due: &Key<'_>) {
     step.rows.put(due.encode(), Default::default());
 }
 
-/// Schedules the first check of a new keyring.
-pub(super) fn watch<R: Rows>(step: &mut Step<'_, R>, room: RoomId, keyring: [u8; 32]) {
+/// Schedules the first garbage collection check of a new keyring.
+pub(super) fn schedule_keyring_check<R: Rows>(step: &mut Step<'_, R>, room: RoomId, keyring: [u8; 32]) {
     schedule(step, &Key::KeyringDue(due_after(step, HOUR_MS), room, keyring));
 }
 
-/// Schedules the first check of a new ticket.
-pub(super) fn watch_ticket<R: Rows>(step: &mut Step<'_, R>, room: RoomId, keyring: [u8; 32], session: [u8; 32]) {
+/// Schedules the first garbage collection check of a new ticket.
+pub(super) fn schedule_ticket_check<R: Rows>(
+    step: &mut Step<'_, R>,
+    room: RoomId,
+    keyring: [u8; 32],
+    session: [u8; 32],
+) {
     schedule(step, &Key::TicketDue(due_after(step, HOUR_MS), room, keyring, session));
 }
 
-/// A room that was not removed.
+/// Reads a room's row, unless the room was removed.
 fn live_room<R: Rows>(rows: &R, room: RoomId) -> Option<RoomRow> {
     rows::get(rows, &Key::Room(room)).filter(|row| !closing::is_closed(row))
 }
 
-/// Checks a ticket whose time has come.
-pub(crate) fn review_ticket<R: Rows>(step: &mut Step<'_, R>, room: RoomId, keyring: [u8; 32], session: [u8; 32]) {
+/// Runs the garbage collection check of a ticket: deletes the ticket if it has stayed unused, and otherwise schedules
+/// the next check.
+pub(crate) fn collect_ticket<R: Rows>(step: &mut Step<'_, R>, room: RoomId, keyring: [u8; 32], session: [u8; 32]) {
     let place = Key::Ticket(room, keyring, session);
     let Some(row) = rows::get::<TicketRow>(step.rows, &place) else { return };
     let is_needed = live_room(step.rows, room).is_some_and(|room| row.end_sequence > room.floor);
@@ -52,9 +58,15 @@ pub(crate) fn review_ticket<R: Rows>(step: &mut Step<'_, R>, room: RoomId, keyri
     schedule(step, &Key::TicketDue(due_ms, room, keyring, session));
 }
 
-/// Checks a keyring whose time has come. Without a retained message it is still needed while its device would write
-/// with it: messages of ephemeral rooms leave no trace here.
-pub(crate) fn review<R: Rows>(step: &mut Step<'_, R>, room: RoomId, id: [u8; 32], work: &mut Work) {
+/// Runs the garbage collection check of a keyring: deletes the keyring if it has stayed unused, and otherwise schedules
+/// the next check. A keyring with which its device would still write counts as needed even without a stored message,
+/// because ephemeral rooms store none.
+pub(crate) fn collect_keyring<R: Rows>(
+    step: &mut Step<'_, R>,
+    room: RoomId,
+    id: [u8; 32],
+    budget: &mut DeletionBudget,
+) {
     let place = Key::Keyring(room, id);
     let row: KeyringRow = rows::get(step.rows, &place).expect("a deadline has its keyring");
     let terms = terms_of(&row);
@@ -77,10 +89,10 @@ pub(crate) fn review<R: Rows>(step: &mut Step<'_, R>, room: RoomId, id: [u8; 32]
         rows::put(step.rows, &writer_place, &writer);
     }
     let kinds = [ordinal::WRAP, ordinal::TICKET];
-    if kinds.into_iter().all(|kind| work.delete(step.rows, range_of_keyring(kind, room, &id))) {
+    if kinds.into_iter().all(|kind| budget.delete(step.rows, range_of_keyring(kind, room, &id))) {
         return rows::delete(step.rows, &place);
     }
     // The rest goes in the next tick. Until its writer stores all wraps again, no message may use the keyring.
     rows::put(step.rows, &place, &KeyringRow { is_complete: false, ..row });
-    schedule(step, &Key::KeyringDue(step.aged_ms(), room, id));
+    schedule(step, &Key::KeyringDue(step.expiry_clock_ms(), room, id));
 }

@@ -1,5 +1,5 @@
-//! The keyrings under which keys, locks and schedules are sealed. Each counts its entries, so that it stays as long as
-//! they do.
+//! Tracks the keyrings under which keys, locks and schedules are encrypted. Each keyring counts the entries that use
+//! it, so that it is kept as long as they are.
 
 use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::position::Sequence;
@@ -10,7 +10,8 @@ use crate::key::Key;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// True if a device may seal state under a keyring: every current reader can get that keyring from this shard.
+/// Returns whether `device` may encrypt a key, lock or schedule under `keyring`. That requires that every current
+/// reader can get the keyring from this shard.
 pub(crate) fn is_usable<R: Rows>(
     step: &Step<'_, R>,
     (id, room): (RoomId, &RoomRow),
@@ -24,7 +25,8 @@ pub(crate) fn is_usable<R: Rows>(
     })
 }
 
-/// Moves an entry from one keyring to another. An empty id stands for none.
+/// Updates the keyrings' entry counts when a state entry switches from the keyring `from` to the keyring `to`. An empty
+/// id means no keyring.
 pub(crate) fn move_entry<R: Rows>(rows: &mut R, room: RoomId, from: &[u8], to: &[u8]) {
     if from != to {
         update(rows, room, from, |row| row.entries = row.entries.saturating_sub(1));
@@ -32,12 +34,14 @@ pub(crate) fn move_entry<R: Rows>(rows: &mut R, room: RoomId, from: &[u8], to: &
     }
 }
 
-/// Keeps a keyring for a message that a schedule has published.
+/// Records that a schedule has published the message at `sequence` under `keyring`, so that the keyring is kept as long
+/// as that message.
 pub(crate) fn note_firing<R: Rows>(rows: &mut R, room: RoomId, keyring: &[u8], sequence: Sequence) {
     update(rows, room, keyring, |row| row.end_sequence = sequence.0 + 1);
 }
 
-/// Changes a keyring and marks it as used. The keyrings of a removed room may be gone before its entries.
+/// Applies `change` to a keyring's row, and marks the keyring as used. Does nothing if the keyring is missing, because
+/// a removed room may lose its keyrings before its state.
 fn update<R: Rows>(rows: &mut R, room: RoomId, keyring: &[u8], change: impl FnOnce(&mut KeyringRow)) {
     let Ok(keyring) = keyring.try_into() else { return };
     let place = Key::Keyring(room, keyring);

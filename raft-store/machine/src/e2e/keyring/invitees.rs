@@ -1,5 +1,5 @@
-//! The open invitations of a room with keyrings. Writers wrap keyrings for the key of each, so that its user finds them
-//! when joining.
+//! The open invitations of a room with keyrings. Writers wrap their keyrings for each invitation's key, so that the
+//! invited user can read the messages after joining.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::INVITEES_LEVEL;
@@ -18,7 +18,8 @@ use crate::room::{closing, epoch, invitation};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Records an invitation or its end. The new epoch makes running writers read the audience again.
+/// Stores or deletes a room's open invitation. It also starts a new epoch, which makes running writers fetch the list
+/// of readers again.
 pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: InviteeSet) -> Result<CommandReply, Reject> {
     require(step.group.feature_level >= INVITEES_LEVEL, || {
         reject(ErrorCode::VersionSkew, "invitations get no keys until every node knows that; upgrade the nodes")
@@ -45,7 +46,8 @@ pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: InviteeSet) -> Result<Co
     Ok(done())
 }
 
-/// Deletes a room's expired invitations, unless the open ones of other users reach the limit.
+/// Makes space for the invitation of `user` by deleting the room's expired invitations. Fails if the open invitations
+/// of other users have reached the limit.
 fn make_space<R: Rows>(step: &mut Step<'_, R>, room: RoomId, user: &Handle) -> Result<(), Reject> {
     let others = all(step.rows, room).into_iter().map(|(_, it)| it).filter(|it| it.user != user.as_str());
     let (open, expired): (Vec<_>, Vec<_>) = others.partition(|it| step.now() < it.expires_ms);
@@ -83,31 +85,34 @@ pub(crate) fn forget<R: Rows>(rows: &mut R, room: RoomId, user: &Handle) {
     }
 }
 
-/// The id under which wraps for a user's invitation are stored, until it expires.
-pub(super) fn reader<R: Rows>(step: &Step<'_, R>, room: RoomId, user: &Handle) -> Option<DeviceId> {
+/// Returns the placeholder device id under which wraps for a user's invitation are stored. Returns `None` if the user
+/// has no invitation, or it has expired.
+pub(super) fn placeholder_device<R: Rows>(step: &Step<'_, R>, room: RoomId, user: &Handle) -> Option<DeviceId> {
     let proof: RoomInvitationProof = rows::get(step.rows, &Key::Invitee(room, user.as_str()))?;
-    let invitation = document(&proof);
+    let invitation = decode_invitation(&proof);
     (step.now() < invitation.expires_ms).then(|| stand_in_device(&invitation.invitation_key))
 }
 
-/// The document of a row, which was verified when it was stored.
-fn document(proof: &RoomInvitationProof) -> RoomInvitation {
+/// Decodes the invitation in a stored proof. Its signature was verified when it was stored.
+fn decode_invitation(proof: &RoomInvitationProof) -> RoomInvitation {
     proof.invitation.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default()
 }
 
 fn all<R: Rows>(rows: &R, room: RoomId) -> Vec<(RoomInvitationProof, RoomInvitation)> {
     let (from, to) = key::range_of_room(ordinal::INVITEE, room);
     let proofs = rows.scan(&from, &to, INVITEES_MAX).into_iter().map(|(key, value)| rows::decode(&key, value));
-    proofs.map(|proof: RoomInvitationProof| (proof.clone(), document(&proof))).collect()
+    proofs.map(|proof: RoomInvitationProof| (proof.clone(), decode_invitation(&proof))).collect()
 }
 
 impl<R: Rows> Machine<R> {
-    /// The recorded invitations of a room with their documents, by handle. Some may have expired (shard).
+    /// Lists a room's stored invitations, each as its proof and its decoded content, sorted by handle. Some may have
+    /// expired. Shards only.
     pub fn invitees(&self, room: RoomId) -> Vec<(RoomInvitationProof, RoomInvitation)> {
         all(&self.rows, room)
     }
 
-    /// The document of an invitation, if the signed facts let the holder of its key join the room now (shard).
+    /// Verifies a room invitation, and returns its content if the holder of its key could join the room at `now_ms`.
+    /// Shards only.
     pub fn open_invitation(&self, room: RoomId, proof: &RoomInvitationProof, now_ms: u64) -> Option<RoomInvitation> {
         check(&self.rows, self.cluster, (room, &self.room(room)?), proof, now_ms).ok()
     }

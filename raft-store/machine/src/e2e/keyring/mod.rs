@@ -2,7 +2,8 @@
 //! every reader, for as long as a retained message needs it. The protocol is in `docs/internals/keyrings.md`.
 //!
 //! This file stores keyrings and wraps. `uses.rs` makes sure that a stored message has its keys, and `entries.rs`
-//! does the same for state. `collect.rs` deletes keys that nothing needs, `views.rs` reads them, and `check.rs` has the invariants.
+//! does the same for state. `collect.rs` deletes keys that nothing needs, `views.rs` reads them, and `check.rs` has the
+//! invariants.
 
 mod check;
 mod collect;
@@ -23,11 +24,11 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::{ActorProof, Keyring, KeyringTerms, PutKeyringRequest, Reject, Signed, Wrap};
 
 pub(crate) use check::check;
-pub(crate) use collect::{review, review_ticket};
+pub(crate) use collect::{collect_keyring, collect_ticket};
 pub(crate) use uses::KeyUses;
 
 use crate::e2e::keys;
-use crate::fields::{at_most, hash, invalid, parse, reject, require, room_not_found};
+use crate::fields::{at_most, invalid, parse, parse_hash, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::device::{VerifiedDevice, verify_bundle};
 use crate::mutants;
@@ -39,21 +40,21 @@ use crate::step::{CommandReply, Step, done};
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 
-/// A keyring that its writer's device has signed.
+/// A keyring whose signature by the writing device has been verified.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct VerifiedKeyring {
-    /// SHA-256 of its payload.
+    /// The keyring's id: the SHA-256 of its signed payload.
     pub id: [u8; 32],
-    /// Its room.
+    /// The room for which the keyring was made.
     pub room: RoomId,
-    /// The writing user. Whether the proof has this user's real key is left to the caller.
+    /// The user who made the keyring. The caller must still check that the proof contains this user's real key.
     pub user: Handle,
-    /// The writing device.
+    /// The device that made and signed the keyring.
     pub device: VerifiedDevice,
-    /// Its terms.
+    /// The signed conditions under which the keyring is valid, such as the room's roster and epoch.
     pub terms: KeyringTerms,
-    /// The value by which a reader recognises its secret.
+    /// A check value with which a reader confirms that it has decrypted the right secret.
     pub check: [u8; 32],
 }
 
@@ -72,7 +73,7 @@ pub fn verify_keyring(cluster: ClusterId, signed: &Signed, actor: &ActorProof) -
     Ok(VerifiedKeyring {
         id: signed.payload_hash(),
         room: RoomId::from_bytes(&terms.room_id).map_err(invalid)?,
-        check: hash(&keyring.check, "check of a keyring")?,
+        check: parse_hash(&keyring.check, "check of a keyring")?,
         user,
         device,
         terms,
@@ -84,8 +85,8 @@ pub fn uses_keyrings(room: &RoomRow) -> bool {
     room.keyrings && room.policy.is_some_and(|policy| policy.encrypt)
 }
 
-/// True if users with a publish grant may write to an encrypted room as guests. Writing under a keyring takes only the
-/// members' public keys.
+/// Returns whether users with a publish grant may write to this encrypted room as guests. That requires keyrings,
+/// because writing under a keyring needs only the members' public keys.
 pub fn takes_guests(room: &RoomRow) -> bool {
     room.guests && uses_keyrings(room)
 }
@@ -102,7 +103,8 @@ fn is_current(terms: &KeyringTerms, group: &GroupRow, room: &RoomRow) -> bool {
     uses_keyrings(room) && has_roster && terms.epoch == room.epoch && terms.recovered_ms == group.recovered_ms
 }
 
-/// True if a keyring seals state. Replicas below the level of state ignore that term.
+/// Returns whether a keyring encrypts keys, locks and schedules. Below [`STATE_LEVEL`], replicas ignore that flag of
+/// the terms.
 fn is_for_state(group: &GroupRow, terms: &KeyringTerms) -> bool {
     terms.is_for_state && group.feature_level >= STATE_LEVEL
 }
@@ -121,8 +123,8 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Re
     let mut row = match rows::get(step.rows, &place) {
         Some(row) => row,
         None => {
-            count_new(&mut writer, step.now(), &keyring)?;
-            collect::watch(step, keyring.room, keyring.id);
+            charge_new_keyring(&mut writer, step.now(), &keyring)?;
+            collect::schedule_keyring_check(step, keyring.room, keyring.id);
             KeyringRow { keyring: Some(signed), actor: Some(actor), ..KeyringRow::default() }
         }
     };
@@ -144,7 +146,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Re
 /// Checks that the writer may publish with this user key, and that the keyring is made for the current readers.
 fn check_writer<R: Rows>(step: &Step<'_, R>, keyring: &VerifiedKeyring, actor: &ActorProof) -> Result<(), Reject> {
     let VerifiedKeyring { user, terms, .. } = keyring;
-    let (room, access) = open_room(step.rows, keyring.room, user, true)?;
+    let (room, access) = authorize_room(step.rows, keyring.room, user, true)?;
     let subject = &room.subject;
     require(access.publish, || {
         let message = format!("{user} is a reader of room {subject} and may not publish; ask an admin of the room");
@@ -168,8 +170,9 @@ fn check_writer<R: Rows>(step: &Step<'_, R>, keyring: &VerifiedKeyring, actor: &
     })
 }
 
-/// A room that was not removed, with the rights of a user who may read it, or of a guest if the call `admits_guests`.
-fn open_room<R: Rows>(
+/// Reads a room and the user's rights in it. Fails if the room was removed, or if the user may not read it. With
+/// `admits_guests`, a guest who may only publish is accepted too.
+fn authorize_room<R: Rows>(
     rows: &R,
     id: RoomId,
     user: &Handle,
@@ -183,7 +186,7 @@ fn open_room<R: Rows>(
 }
 
 /// Counts a new keyring against its user's quota.
-fn count_new(writer: &mut WriterRow, now_ms: u64, keyring: &VerifiedKeyring) -> Result<(), Reject> {
+fn charge_new_keyring(writer: &mut WriterRow, now_ms: u64, keyring: &VerifiedKeyring) -> Result<(), Reject> {
     let today = now_ms / DAY_MS;
     if writer.day != today {
         writer.day = today;
@@ -202,15 +205,15 @@ fn count_new(writer: &mut WriterRow, now_ms: u64, keyring: &VerifiedKeyring) -> 
 
 pub(crate) fn add_wraps<R: Rows>(step: &mut Step<'_, R>, add: WrapsAdd) -> Result<CommandReply, Reject> {
     let room = RoomId::from_bytes(&add.room_id).map_err(invalid)?;
-    let (user, giver) = keys::named(add.giver.as_ref())?;
-    open_room(step.rows, room, &user, false)?;
+    let (user, giver) = keys::parse_device(add.giver.as_ref())?;
+    authorize_room(step.rows, room, &user, false)?;
     let mut wraps = parse_wraps(add.wraps)?;
     wraps.retain(|wrap| rows::exists(step.rows, &Key::Keyring(room, wrap.keyring)));
     store_wraps(step, room, giver, wraps);
     Ok(done())
 }
 
-/// A well-formed wrap.
+/// A wrap (a keyring's secret, encrypted for one device) whose fields have been validated.
 struct ParsedWrap {
     keyring: [u8; 32],
     user: Handle,
@@ -222,9 +225,9 @@ fn parse_wraps(wraps: Vec<Wrap>) -> Result<Vec<ParsedWrap>, Reject> {
     at_most(wraps.len(), WRAPS_PER_REQUEST_MAX, "wraps of a request")?;
     let parse_wrap = |wrap: Wrap| {
         at_most(wrap.ciphertext.len(), WRAP_BYTES_MAX, "bytes of a wrap")?;
-        let (user, reader) = keys::named(wrap.to.as_ref())?;
+        let (user, reader) = keys::parse_device(wrap.to.as_ref())?;
         Ok(ParsedWrap {
-            keyring: hash(&wrap.keyring_id, "keyring of a wrap")?,
+            keyring: parse_hash(&wrap.keyring_id, "keyring of a wrap")?,
             user,
             reader,
             ciphertext: wrap.ciphertext,
@@ -233,12 +236,12 @@ fn parse_wraps(wraps: Vec<Wrap>) -> Result<Vec<ParsedWrap>, Reject> {
     wraps.into_iter().map(parse_wrap).collect()
 }
 
-/// Stores the wraps for members and open invitations. Each giver has a row of its own, so that nobody can replace a good
-/// wrap by garbage.
+/// Stores the wraps that are addressed to members or open invitations, and ignores the others. Each sending device
+/// (`giver`) has its own row, so that nobody can overwrite a valid wrap with garbage.
 fn store_wraps<R: Rows>(step: &mut Step<'_, R>, room: RoomId, giver: DeviceId, wraps: Vec<ParsedWrap>) {
     for ParsedWrap { keyring, user, reader, ciphertext } in wraps {
         let is_member = rows::exists(step.rows, &Key::Member(room, user.as_str()));
-        if is_member || invitees::reader(step, room, &user) == Some(reader) {
+        if is_member || invitees::placeholder_device(step, room, &user) == Some(reader) {
             rows::put(step.rows, &Key::Wrap(room, keyring, reader, giver), &WrapRow { ciphertext });
         }
     }

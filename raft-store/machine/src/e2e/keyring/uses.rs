@@ -1,5 +1,5 @@
-//! The keyrings and tickets that the messages of one batch use. A message is stored only if its keys are, and each key
-//! notes its last message, so that it stays as long as that message.
+//! Tracks the keyrings and tickets that the messages of one batch use. A message is stored only if its keyring and
+//! ticket are available. Each of those records its last message, so that it is kept as long as that message.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,7 +15,7 @@ use crate::key::Key;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// The rows of a batch's keys, read once and written once.
+/// A cache of the keyring and ticket rows that a publish batch uses, so that each row is read once and written once.
 #[derive(Default)]
 pub(crate) struct KeyUses {
     keyrings: BTreeMap<(RoomId, [u8; 32]), UsedKeyring>,
@@ -25,7 +25,7 @@ struct UsedKeyring {
     row: KeyringRow,
     terms: KeyringTerms,
     is_changed: bool,
-    /// By session.
+    /// The keyring's tickets that the batch uses, by session id.
     tickets: BTreeMap<[u8; 32], UsedTicket>,
 }
 
@@ -34,14 +34,14 @@ struct UsedTicket {
     is_new: bool,
 }
 
-/// The keyring and the session of a seal; `None` if it names no keyring, or a malformed one.
+/// Returns the keyring id and the session id of an encrypted message, or `None` if either is missing or malformed.
 fn ids_of(sealed: &SealedBody) -> Option<([u8; 32], [u8; 32])> {
     Some((sealed.keyring_id[..].try_into().ok()?, sealed.session_id[..].try_into().ok()?))
 }
 
 impl KeyUses {
-    /// True if every current reader can get the key of a device's message from this shard, or if its key travels only
-    /// in letters.
+    /// Returns whether every current reader can get the key of an encrypted message from this shard. Also returns true
+    /// if the message names no keyring, because its key then travels in letters.
     pub(crate) fn are_stored<R: Rows>(
         &mut self,
         rows: &R,
@@ -76,8 +76,9 @@ impl KeyUses {
         }
     }
 
-    /// Notes a message that [`are_stored`](Self::are_stored) has accepted.
-    pub(crate) fn stored(&mut self, room: RoomId, sealed: &SealedBody, sequence: Sequence) {
+    /// Records that a message was stored at `sequence`, so that its keyring and ticket are kept.
+    /// [`are_stored`](Self::are_stored) must have accepted the message.
+    pub(crate) fn record_stored(&mut self, room: RoomId, sealed: &SealedBody, sequence: Sequence) {
         let Some((keyring_id, session)) = ids_of(sealed) else { return };
         let keyring = self.keyrings.get_mut(&(room, keyring_id)).expect("the message was checked");
         keyring.is_changed = true;
@@ -94,14 +95,14 @@ impl KeyUses {
         }
     }
 
-    /// Writes the rows of the keys that stored messages have used.
+    /// Writes the rows of the keyrings and tickets that stored messages have used.
     pub(crate) fn flush<R: Rows>(self, step: &mut Step<'_, R>) {
         for ((room, id), keyring) in self.keyrings.into_iter().filter(|(_, keyring)| keyring.is_changed) {
             rows::put(step.rows, &Key::Keyring(room, id), &keyring.row);
             for (session, ticket) in keyring.tickets {
                 rows::put(step.rows, &Key::Ticket(room, id, session), &ticket.row);
                 if ticket.is_new {
-                    collect::watch_ticket(step, room, id, session);
+                    collect::schedule_ticket_check(step, room, id, session);
                 }
             }
         }

@@ -15,12 +15,12 @@ use crate::key::{self, Key, ordinal};
 use crate::rows::{self, Rows};
 
 impl<R: Rows> Machine<R> {
-    /// True if the rules of keyrings hold (shard).
+    /// Returns whether the shard's feature level supports keyrings. Shards only.
     pub fn knows_keyrings(&self) -> bool {
         self.group_row().feature_level >= KEYRINGS_LEVEL
     }
 
-    /// A keyring with its wraps for some readers (shard).
+    /// Returns a keyring together with its wraps for the devices in `readers`. Shards only.
     pub fn keyring(&self, room: RoomId, id: &[u8; 32], readers: &[DeviceId]) -> Option<StoredKeyring> {
         let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
         let wraps_for = |reader: &DeviceId| {
@@ -31,7 +31,7 @@ impl<R: Rows> Machine<R> {
         Some(StoredKeyring { keyring: row.keyring, actor: row.actor, wraps: wraps.collect() })
     }
 
-    /// The ids of a room's keyrings, ascending after the given one (shard).
+    /// Lists up to `limit` ids of a room's keyrings in ascending order, starting after `after`. Shards only.
     pub fn keyring_ids(&self, room: RoomId, after: Option<[u8; 32]>, limit: usize) -> Vec<[u8; 32]> {
         let (first, to) = key::range_of_room(ordinal::KEYRING, room);
         let from = after.map_or(first, |id| key::after(&Key::Keyring(room, id)));
@@ -42,8 +42,8 @@ impl<R: Rows> Machine<R> {
         self.rows.scan(&from, &to, limit).iter().filter_map(id_of).collect()
     }
 
-    /// The readers that have been given a keyring, its writer included; `None` unless it seals some state or a retained
-    /// message of a schedule (shard).
+    /// Returns the devices that have been given a keyring, including the device that made it. Returns `None` unless the
+    /// keyring encrypts a current key, lock or schedule, or a stored message of a schedule. Shards only.
     pub fn state_keyring_readers(&self, room: RoomId, id: &[u8; 32]) -> Option<BTreeSet<DeviceId>> {
         let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
         let terms = terms_of(&row);
@@ -59,25 +59,26 @@ impl<R: Rows> Machine<R> {
         Some(wraps.iter().filter_map(reader).chain(DeviceId::from_bytes(&terms.device_id).ok()).collect())
     }
 
-    /// The sequence after the last message of a schedule under a keyring; `None` while some state is sealed under it
-    /// (shard).
+    /// Returns the sequence after the last scheduled message that is encrypted under a keyring. Returns `None` while a
+    /// key, lock or schedule still uses the keyring, or if the keyring does not exist. Shards only.
     pub fn state_keyring_end(&self, room: RoomId, id: &[u8; 32]) -> Option<u64> {
         let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
         (row.entries == 0).then_some(row.end_sequence)
     }
 
-    /// The ticket of a session (shard).
+    /// Returns the ticket of a session: its session key, encrypted under the keyring. Shards only.
     pub fn ticket(&self, room: RoomId, keyring: &[u8; 32], session: &[u8; 32]) -> Option<Bytes> {
         Some(rows::get::<TicketRow>(&self.rows, &Key::Ticket(room, *keyring, *session))?.ticket)
     }
 
-    /// The id of the keyring that a device stored last in a room (shard).
+    /// The id of the keyring that a device stored last in a room. Shards only.
     pub fn newest_keyring(&self, room: RoomId, user: &Handle, device: DeviceId) -> Option<Bytes> {
         let writer: WriterRow = rows::get(&self.rows, &Key::Writer(room, user.as_str()))?;
         Some(writer.newest.into_iter().find(|newest| newest.device_id == device.0[..])?.keyring_id)
     }
 
-    /// The devices of a user that may run a client that cannot read keyrings (shard of the user).
+    /// Lists the devices of a user that still need their keys in letters, because they may run a client that cannot
+    /// read keyrings. Call it on the user's shard.
     pub fn letter_devices(&self, user: &Handle, now_ms: u64) -> Vec<DeviceId> {
         let (from, to) = key::range_of(&[&[ordinal::KEY_POOL], user.as_str().as_bytes(), &[0]].concat());
         let in_need = |(key, row): (Bytes, Bytes)| match Key::parse(&key)? {
@@ -89,7 +90,8 @@ impl<R: Rows> Machine<R> {
         self.rows.scan(&from, &to, usize::MAX).into_iter().filter_map(in_need).collect()
     }
 
-    /// True if the user's pending [revocation](Self::revocation) concerns only rooms with keyrings (shard of the user).
+    /// Returns whether the user's pending [revocation](Self::revocation) affects only rooms with keyrings. Call it on
+    /// the user's shard.
     pub fn concerns_only_keyrings(&self, user: &Handle) -> bool {
         rows::get::<RevocationRow>(&self.rows, &Key::Revocation(user.as_str())).is_some_and(|row| row.only_keyrings)
     }
