@@ -1,4 +1,5 @@
-//! The cause of a transport error in a few words: the layers below repeat it three times, or omit it.
+//! Describes the cause of a transport error in a few words. The messages of tonic, hyper and rustls either repeat the
+//! cause several times or omit it.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -7,42 +8,45 @@ use unibus_proto::reason::phrase::UNKNOWN_AUTHORITY;
 
 use crate::error::Situation;
 
-/// The cause for a certificate that is not valid at this machine's time.
-const WRONG_TIME: &str = "its certificate is expired or not yet valid by this machine's clock";
+/// The description of a node's certificate that is expired or not yet valid by this machine's clock.
+const WRONG_TIME_TEXT: &str = "its certificate is expired or not yet valid by this machine's clock";
 
-const NO_TLS: &str = "the server at this address does not speak TLS; is it the client port of a node?";
+const NO_TLS_TEXT: &str = "the server at this address does not speak TLS; is it the client port of a node?";
 
-/// Messages of the layers below for a closed connection; rustls adds the address of its manual.
-const GONE: [&str; 3] = ["broken pipe", "connection closed", "peer closed connection"];
+/// Parts of the libraries' error messages for a closed connection. Only a part is matched, because rustls appends a
+/// link to its manual.
+const CLOSED_CONNECTION_TEXTS: [&str; 3] = ["broken pipe", "connection closed", "peer closed connection"];
 
-/// The cause at the bottom of an error's chain.
-pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
+/// Returns a short description of the root cause in an error's chain of sources.
+pub(crate) fn describe_cause(error: &(dyn Error + 'static)) -> String {
     let chain = || std::iter::successors(Some(error), |link: &&(dyn Error + 'static)| (*link).source());
-    let known = chain().filter_map(|link| link.downcast_ref::<io::Error>()).find_map(|io| in_words(io.kind()));
+    let known = chain().filter_map(|link| link.downcast_ref::<io::Error>()).find_map(|io| describe_io_error(io.kind()));
     if let Some(words) = known {
         return words.into();
     }
     let deepest = chain().last().map(ToString::to_string).unwrap_or_default();
     match deepest.as_str() {
         text if text.contains("UnknownIssuer") || text.contains("BadSignature") => UNKNOWN_AUTHORITY.into(),
-        text if text.contains("certificate expired") || text.contains("certificate not valid yet") => WRONG_TIME.into(),
-        text if text.contains("InvalidContentType") => NO_TLS.into(),
+        text if text.contains("certificate expired") || text.contains("certificate not valid yet") => {
+            WRONG_TIME_TEXT.into()
+        }
+        text if text.contains("InvalidContentType") => NO_TLS_TEXT.into(),
         text if text.contains("deadline has elapsed") => "no answer in time".into(),
-        text if GONE.iter().any(|gone| text.contains(gone)) => "the node is gone".into(),
-        text => without_number(text).into(),
+        text if CLOSED_CONNECTION_TEXTS.iter().any(|gone| text.contains(gone)) => "the node is gone".into(),
+        text => without_os_error_number(text).into(),
     }
 }
 
-/// The situation that belongs to a cause.
-pub(crate) fn situation(cause: &str) -> Situation {
+/// Returns the [`Situation`] for a description that [`describe_cause`] has returned.
+pub(crate) fn situation_of_cause(cause: &str) -> Situation {
     match cause {
-        WRONG_TIME => Situation::WrongTime,
-        UNKNOWN_AUTHORITY | NO_TLS => Situation::OtherServer,
+        WRONG_TIME_TEXT => Situation::WrongTime,
+        UNKNOWN_AUTHORITY | NO_TLS_TEXT => Situation::OtherServer,
         _ => Situation::Plain,
     }
 }
 
-fn in_words(kind: ErrorKind) -> Option<&'static str> {
+fn describe_io_error(kind: ErrorKind) -> Option<&'static str> {
     Some(match kind {
         ErrorKind::ConnectionRefused => "connection refused",
         ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted => "connection reset",
@@ -54,8 +58,8 @@ fn in_words(kind: ErrorKind) -> Option<&'static str> {
     })
 }
 
-/// Cuts off the operating system's error number, which adds nothing.
-fn without_number(text: &str) -> &str {
+/// Removes the suffix `(os error N)` from an error message.
+fn without_os_error_number(text: &str) -> &str {
     text.find(" (os error ").map_or(text, |at| &text[..at])
 }
 
@@ -79,7 +83,7 @@ mod tests {
     }
 
     fn of(inner: impl Into<Box<dyn Error + Send + Sync>>) -> String {
-        cause(&Outer(Box::new(Outer(inner.into()))))
+        describe_cause(&Outer(Box::new(Outer(inner.into()))))
     }
 
     #[test]
@@ -103,9 +107,9 @@ mod tests {
         let early = "invalid peer certificate: certificate not valid yet: verification time 0 (UNIX), but certificate is not valid before 1";
         for text in [expired, early] {
             assert!(of(text).contains("clock"), "{}", of(text));
-            assert_eq!(situation(&of(text)), Situation::WrongTime);
+            assert_eq!(situation_of_cause(&of(text)), Situation::WrongTime);
         }
-        assert_eq!(situation(&of("invalid peer certificate: UnknownIssuer")), Situation::OtherServer);
-        assert_eq!(situation(&of("connection refused")), Situation::Plain);
+        assert_eq!(situation_of_cause(&of("invalid peer certificate: UnknownIssuer")), Situation::OtherServer);
+        assert_eq!(situation_of_cause(&of("connection refused")), Situation::Plain);
     }
 }

@@ -1,44 +1,47 @@
-//! Errors of calls that may have had an effect. Only this module makes the outcome of an error unknown, so that the
-//! code, the outcome and the text agree.
+//! Errors of calls that may have had an effect. Only this module marks the outcome of an error as unknown, so that the
+//! error's code, outcome and text agree.
 //!
-//! Such an error has the code `OUTCOME_UNKNOWN`, and its text names the code of the last failure. The exception is a
-//! refusal, whose cause the caller needs to know and waiting does not remove.
+//! Such an error has the code `OUTCOME_UNKNOWN`, and its text names the code of the last failure. An error that a plain
+//! retry does not cure keeps its own code, because the caller needs to know the cause.
 
 use unibus_proto::code::{Outcome, Retry};
 
 use super::reason::lost_answer_prefix;
 use super::{Error, ErrorCode};
 
-/// Returns whether an error with this code can have an unknown outcome. A code that invites a plain retry cannot,
-/// except that a batch or a file can run out of space midway.
+/// Returns whether an error with this code can have an unknown outcome. Codes that are safe to retry cannot, except
+/// `DISK_FULL`: a batch or a file can run out of space midway.
 pub fn allows_unknown_outcome(code: ErrorCode) -> bool {
     code.retry() != Retry::Safe || code == ErrorCode::DiskFull
 }
 
 impl Error {
-    /// The error of a request that was sent and never answered. `self` is the failure that has ended the wait.
+    /// Converts the failure that ended the wait for an answer into the error of the request. The request was sent, so
+    /// its outcome is unknown.
     pub(crate) fn unanswered(self) -> Self {
-        self.with_lost_answer().in_doubt(false)
+        self.with_lost_answer().with_unknown_outcome(false)
     }
 
-    /// The error of a call whose last attempt has failed with `self`, after an earlier one got no answer.
+    /// Converts the failure of a call's last attempt into the error of the whole call, if an earlier attempt got no
+    /// answer. The outcome is unknown.
     pub(crate) fn after_lost_attempt(self) -> Self {
         let is_refusal = self.code.retry() != Retry::Safe;
-        self.with_lost_answer().in_doubt(is_refusal)
+        self.with_lost_answer().with_unknown_outcome(is_refusal)
     }
 
-    /// The error of a call that has failed with `self` after its first steps may have taken effect.
+    /// Marks the outcome as unknown, for a call that failed after its first steps may have taken effect.
     pub(crate) fn after_partial_effect(self) -> Self {
         let keeps_code = allows_unknown_outcome(self.code);
-        self.in_doubt(keeps_code)
+        self.with_unknown_outcome(keeps_code)
     }
 
-    /// The error of a step that changes nothing for the caller, whatever became of its attempts.
+    /// Marks the error as having had no effect, for a step such as a read, which changes nothing even if an answer was
+    /// lost.
     pub(crate) fn without_effect(self) -> Self {
         Self { outcome: Outcome::None, ..self.into_last_failure() }
     }
 
-    /// Takes over the outcome that a node has stated.
+    /// Sets the outcome to the one that a node has reported.
     pub(super) fn with_outcome(self, outcome: Outcome) -> Self {
         match outcome {
             Outcome::None => Self { outcome, ..self },
@@ -53,8 +56,8 @@ impl Error {
         }
     }
 
-    fn in_doubt(self, keeps_code: bool) -> Self {
-        let error = Self { outcome: Outcome::Unknown, ..self.without_denials() };
+    fn with_unknown_outcome(self, keeps_code: bool) -> Self {
+        let error = Self { outcome: Outcome::Unknown, ..self.without_no_effect_claims() };
         if keeps_code || error.code.outcome() == Outcome::Unknown { error } else { error.into_unknown_code() }
     }
 }

@@ -18,29 +18,29 @@ use unibus_proto::v1;
 
 pub use unibus_proto::code::ErrorCode;
 
-use crate::error::cause::situation;
+use crate::error::cause::situation_of_cause;
 use crate::error::reason::Reason;
 
-/// The domain of the details that nodes attach to a status.
-const DOMAIN: &str = "unibus";
+/// The `domain` of the gRPC `ErrorInfo` that nodes attach to a status.
+const ERROR_INFO_DOMAIN: &str = "unibus";
 
-/// A circumstance that a remedy depends on beyond the error's code.
+/// A special circumstance of an error. Together with the error's code, it determines the remedy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Situation {
-    /// None.
+    /// No special circumstance applies.
     #[default]
     Plain,
-    /// A node's certificate is not valid at the time of this machine's clock.
+    /// A node's certificate is expired or not yet valid by this machine's clock.
     WrongTime,
-    /// The server at the address is no node of the cluster.
+    /// The server at the address is not a node of the cluster.
     OtherServer,
     /// The file with the keys of this device cannot be read or written.
     KeyStore,
 }
 
 impl Situation {
-    /// Situations that nodes forward, with their names in the details of a status.
-    const NAMED: [(Self, &str); 3] =
+    /// The name that stands for each situation in the metadata of a gRPC status.
+    const WIRE_NAMES: [(Self, &str); 3] =
         [(Self::WrongTime, "wrong-time"), (Self::OtherServer, "other-server"), (Self::KeyStore, "key-store")];
 }
 
@@ -49,24 +49,24 @@ impl Situation {
 pub struct Error {
     /// The kind of error, which says whether to repeat the call.
     pub code: ErrorCode,
-    /// Found and expected values, and a remedy.
+    /// A description for people, with the found and the expected values and often a remedy.
     pub message: String,
-    /// The least pause before a retry, if the node asks for one.
+    /// The minimum time to wait before a retry, if the node asks for one.
     pub retry_after: Option<Duration>,
-    /// The leader of the group, as far as the answering node knows.
+    /// The leader of the Raft group that the call needed, if the answering node knows that leader.
     pub leader: Option<NodeId>,
-    /// The effect that the call may have had.
+    /// Whether the call certainly had no effect, or may have had one.
     pub outcome: Outcome,
-    /// For `SEQUENCE_MISMATCH` and `OUT_OF_ORDER`: the next expected number.
+    /// For `SEQUENCE_MISMATCH` and `OUT_OF_ORDER`: the number that the node expected next.
     pub expected: Option<u64>,
     /// For `OUT_OF_RANGE`: the lowest and the highest sequence that can be read.
     pub range: Option<(u64, u64)>,
-    /// A circumstance that the remedy depends on.
+    /// A special circumstance that affects the [remedy](Self::remedy), such as a wrong clock.
     pub situation: Situation,
 }
 
 impl Error {
-    /// An error without hints; the outcome is that of the code.
+    /// Creates an error with the code's default outcome, and without optional details.
     #[doc(hidden)]
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
@@ -86,25 +86,27 @@ impl Error {
         matches!(self.code.retry(), Retry::Safe | Retry::SameId) && !self.has(Reason::SourceConsumed)
     }
 
-    /// The error for a node that could not be reached; nothing was sent.
+    /// Creates the `UNREACHABLE` error for a node to which nothing could be sent.
     pub(crate) fn unreachable(address: &str, cause: &dyn fmt::Display) -> Self {
         let cause = cause.to_string();
-        let situation = situation(&cause);
+        let situation = situation_of_cause(&cause);
         Self { situation, ..Self::new(ErrorCode::Unreachable, format!("node {address} cannot be reached: {cause}")) }
     }
 
-    /// The error for a call without an answer: its outcome is that it may have been carried out.
+    /// Creates the `OUTCOME_UNKNOWN` error for a call that got no answer, and so may have been carried out.
     pub(crate) fn lost(what: impl fmt::Display) -> Self {
         Self::new(ErrorCode::OutcomeUnknown, what.to_string())
     }
 
-    /// Prefers an earlier answer of a node over the news that another one cannot be reached.
+    /// Chooses the more informative of two errors: `before` if it is a node's answer and `self` is only `UNREACHABLE`,
+    /// and otherwise `self`.
     pub(crate) fn or_said(self, before: Option<Self>) -> Self {
         let was_said = |error: &Self| !matches!(error.code, ErrorCode::Unreachable | ErrorCode::OutcomeUnknown);
         before.filter(|before| self.code == ErrorCode::Unreachable && was_said(before)).unwrap_or(self)
     }
 
-    /// Adds the time of all attempts to the error for a missing answer, which names only the wait of the last one.
+    /// Appends the total time of all attempts to an `OUTCOME_UNKNOWN` error, whose text names only the wait of the last
+    /// attempt. Other errors stay unchanged.
     pub(crate) fn after_retries(self, waited: Duration) -> Self {
         if self.code != ErrorCode::OutcomeUnknown {
             return self;
@@ -112,18 +114,18 @@ impl Error {
         Self { message: format!("{}; gave up after {:.1} s of attempts", self.message, waited.as_secs_f64()), ..self }
     }
 
-    /// Parses a node's status. One without unibus details (from a proxy, a broken stream or a deadline) does not say
-    /// whether the call was carried out.
+    /// Converts a gRPC status into an error. A status without unibus details (from a proxy, a broken stream or a
+    /// deadline) becomes `OUTCOME_UNKNOWN`, because it does not say whether the call was carried out.
     pub(crate) fn from_status(status: &Status) -> Self {
         let details = status.get_error_details();
-        let info = details.error_info().filter(|info| info.domain == DOMAIN);
+        let info = details.error_info().filter(|info| info.domain == ERROR_INFO_DOMAIN);
         let Some(info) = info else {
             let why = status.message();
             let why = if why.is_empty() { status.code().description() } else { why };
             return Self::lost(format_args!("the answer was lost: {why}"));
         };
         let number = |name: &str| info.metadata.get(name).and_then(|text| text.parse::<u64>().ok());
-        let code = info.reason.parse().unwrap_or_else(|()| unknown_reason(status.code()));
+        let code = info.reason.parse().unwrap_or_else(|()| closest_known_code(status.code()));
         let outcome = match info.metadata.get("outcome").map(String::as_str) {
             Some("none") => Outcome::None,
             Some(_) => Outcome::Unknown,
@@ -135,7 +137,7 @@ impl Error {
             expected: number("expected"),
             range: number("floor").zip(number("head")),
             situation: info.metadata.get("situation").map_or(Situation::Plain, |found| {
-                let named = Situation::NAMED.into_iter().find(|(_, name)| name == found);
+                let named = Situation::WIRE_NAMES.into_iter().find(|(_, name)| name == found);
                 named.map_or(Situation::Plain, |(situation, _)| situation)
             }),
             ..Self::new(code, status.message())
@@ -155,7 +157,7 @@ impl Error {
         error.with_cause(&failure.cause).with_outcome(outcome)
     }
 
-    /// Parses a deterministic refusal.
+    /// Converts the state machine's rejection of a command into an error. A rejected command has had no effect.
     pub(crate) fn from_reject(reject: &v1::Reject) -> Self {
         Self {
             outcome: Outcome::None,
@@ -165,23 +167,23 @@ impl Error {
         }
     }
 
-    /// The status that a node would send for this error.
+    /// Converts the error into the gRPC status that a node would send for it.
     pub(crate) fn into_status(self) -> Status {
         let mut details = ErrorDetails::new();
         let outcome = ("outcome".to_owned(), self.outcome.as_str().to_owned());
-        match Situation::NAMED.into_iter().find(|(situation, _)| *situation == self.situation) {
-            None => details.set_error_info(self.code.as_str(), DOMAIN, [outcome]),
+        match Situation::WIRE_NAMES.into_iter().find(|(situation, _)| *situation == self.situation) {
+            None => details.set_error_info(self.code.as_str(), ERROR_INFO_DOMAIN, [outcome]),
             Some((_, name)) => {
                 let situation = ("situation".to_owned(), name.to_owned());
-                details.set_error_info(self.code.as_str(), DOMAIN, [outcome, situation])
+                details.set_error_info(self.code.as_str(), ERROR_INFO_DOMAIN, [outcome, situation])
             }
         };
         Status::with_error_details(Code::from_i32(self.code.grpc() as i32), self.message, details)
     }
 }
 
-/// The closest code for a reason that this version does not know: one with the same gRPC status.
-fn unknown_reason(code: Code) -> ErrorCode {
+/// Chooses the closest error code from the gRPC status, for a node that sent a code that this version does not know.
+fn closest_known_code(code: Code) -> ErrorCode {
     let same = |known: &&ErrorCode| known.grpc() as i32 == code as i32;
     match code {
         Code::Unknown | Code::Internal => ErrorCode::OutcomeUnknown,
@@ -276,7 +278,7 @@ mod tests {
             let error = Error::new(code, "why");
             assert_eq!(Error::from_status(&error.clone().into_status()), error);
         }
-        for (situation, _) in Situation::NAMED {
+        for (situation, _) in Situation::WIRE_NAMES {
             let error = Error { situation, ..Error::new(ErrorCode::Unreachable, "why") };
             assert_eq!(Error::from_status(&error.clone().into_status()), error);
         }

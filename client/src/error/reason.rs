@@ -1,8 +1,8 @@
 //! The causes of errors that share a code. This is the only module of the SDK that reads the text of an error.
 //!
-//! `Error` cannot gain a field without breaking programs that build one, so it carries a cause as the phrase that
-//! [`Reason`] has for it. A node names the cause, and the decoder makes sure that the message has the phrase. Older
-//! nodes send only the phrase.
+//! `Error` cannot gain a field without breaking programs that construct one. It therefore carries a cause in its
+//! message, as the fixed phrase of that [`Reason`]. A node sends the name of the cause, and the decoder makes sure that
+//! the message contains the phrase. Older nodes send only the phrase.
 
 use std::path::Path;
 
@@ -15,10 +15,11 @@ use unibus_proto::reason::without_quotes;
 use super::refusal::{Outlook, Refusal};
 use super::{Error, ErrorCode, Situation};
 
-/// The beginning of a message about the key store, whose path follows.
-pub(crate) const KEY_STORE: &str = "keys of this device in ";
+/// The prefix of an error message about the key store. The path of the store follows it.
+pub(crate) const KEY_STORE_PREFIX: &str = "keys of this device in ";
 
-/// The beginning of the error for a message that was given to a failed publisher, whose own error follows.
+/// The prefix of the error for a message that was given to a stopped publisher. The error that stopped the publisher
+/// follows it.
 pub(crate) const PUBLISHER_STOPPED: &str =
     "this publisher has stopped after an error, so open a new publisher to continue; the error was: ";
 
@@ -36,21 +37,22 @@ pub(super) const REFUSALS: [Refusal; 11] = [
     Refusal::Stale,
 ];
 
-/// Precedes the code that `OUTCOME_UNKNOWN` has replaced. A closing parenthesis follows that code.
-const LAST_CODE: &str = " (last error: ";
+/// The text before the original code in the message of an `OUTCOME_UNKNOWN` error. A closing parenthesis follows that
+/// code.
+const LAST_CODE_PREFIX: &str = " (last error: ";
 
-/// Returns the beginning of the error of a call with a lost answer, whose last failure follows.
+/// Returns the prefix of the error message for a call whose answer was lost. The text of the last failure follows it.
 pub(super) fn lost_answer_prefix() -> String {
     format!("the request may have been carried out, because {ANSWER_LOST}; the last failure was: ")
 }
 
-/// Returns the end of the error message for an unreadable message.
-fn ending(refusal: Refusal) -> String {
+/// Returns the suffix of the error text for a message that cannot be decrypted or verified.
+fn refusal_suffix(refusal: Refusal) -> String {
     format!("cannot be decrypted or verified: {refusal} [{}]", refusal.as_str())
 }
 
-/// Returns the error code for an unreadable message. A missing key is no damage.
-fn code_of(refusal: Refusal) -> ErrorCode {
+/// Returns the error code for an unreadable message: `FORBIDDEN` if only the key is missing, and otherwise `CORRUPT`.
+fn code_of_refusal(refusal: Refusal) -> ErrorCode {
     match refusal.outlook() {
         Outlook::Later | Outlook::Elsewhere => ErrorCode::Forbidden,
         Outlook::Never => ErrorCode::Corrupt,
@@ -63,7 +65,8 @@ impl Error {
         reason.is_in(&self.message)
     }
 
-    /// Takes over the cause that a node has named, however it has worded its message. Ignores an unknown name.
+    /// Appends the phrase of the cause called `name`, unless the message contains that phrase already. Ignores an
+    /// unknown name.
     pub(super) fn with_cause(self, name: &str) -> Self {
         match Reason::from_name(name).filter(|reason| !self.has(*reason)) {
             Some(reason) => Self { message: format!("{} ({})", self.message, reason.phrase()), ..self },
@@ -71,26 +74,32 @@ impl Error {
         }
     }
 
-    /// Replaces the code with `OUTCOME_UNKNOWN`, and keeps the former one in the text.
+    /// Replaces the code with `OUTCOME_UNKNOWN`, and appends the original code to the message.
     pub(super) fn into_unknown_code(self) -> Self {
-        Self { code: ErrorCode::OutcomeUnknown, message: format!("{}{LAST_CODE}{})", self.message, self.code), ..self }
+        Self {
+            code: ErrorCode::OutcomeUnknown,
+            message: format!("{}{LAST_CODE_PREFIX}{})", self.message, self.code),
+            ..self
+        }
     }
 
-    /// The code of the last failure, also if `OUTCOME_UNKNOWN` has replaced it.
+    /// Returns the code of the last failure, even if `OUTCOME_UNKNOWN` has replaced that code.
     pub(crate) fn last_code(&self) -> ErrorCode {
-        let named = self.message.rsplit_once(LAST_CODE).filter(|_| self.code == ErrorCode::OutcomeUnknown);
+        let named = self.message.rsplit_once(LAST_CODE_PREFIX).filter(|_| self.code == ErrorCode::OutcomeUnknown);
         named.and_then(|(_, rest)| rest.split_once(')')?.0.parse().ok()).unwrap_or(self.code)
     }
 
     /// Restores the code of the last failure, and removes the mention of a lost answer.
     pub(super) fn into_last_failure(self) -> Self {
         let code = self.last_code();
-        let message = self.message.replace(&lost_answer_prefix(), "").replace(&format!("{LAST_CODE}{code})"), "");
+        let message =
+            self.message.replace(&lost_answer_prefix(), "").replace(&format!("{LAST_CODE_PREFIX}{code})"), "");
         Self { code, message, ..self }
     }
 
-    /// Removes the assurances that nothing has happened, which hold only for the last attempt or step of a call.
-    pub(super) fn without_denials(self) -> Self {
+    /// Removes phrases such as "nothing was stored" from the message. They hold only for the last attempt or step of a
+    /// call, and not for the whole call.
+    pub(super) fn without_no_effect_claims(self) -> Self {
         let mut message = self.message.replace(" to this group's log, so it is safe to retry", "");
         for lead in ["; nothing", ", so nothing", ". Nothing"] {
             for verb in ["changed", "published", "sent", "signed", "stored", "written"] {
@@ -100,7 +109,8 @@ impl Error {
         Self { message, ..self }
     }
 
-    /// Removes the advice to open a new publisher, for a program that replaces failed publishers on behalf of its users.
+    /// Removes the advice to open a new publisher, for a program that replaces failed publishers on behalf of its
+    /// users.
     #[doc(hidden)]
     #[must_use]
     pub fn for_replaced_publisher(self) -> Self {
@@ -108,7 +118,7 @@ impl Error {
         Self { message, ..self }
     }
 
-    /// The warning of a worker, for programs that handle it like an error.
+    /// Wraps a worker's warning in an `Error`, for programs that handle warnings like errors.
     pub(crate) fn warning(code: ErrorCode, notice: &impl std::fmt::Display) -> Self {
         Self::new(code, format!("{notice}{WORKER_GOES_ON}"))
     }
@@ -117,19 +127,20 @@ impl Error {
     #[doc(hidden)]
     pub fn key_store_file(&self) -> Option<(&Path, Option<std::io::Error>)> {
         let is_possible = self.situation == Situation::KeyStore || self.code == ErrorCode::Corrupt;
-        let (_, rest) = self.message.split_once(KEY_STORE).filter(|_| is_possible)?;
+        let (_, rest) = self.message.split_once(KEY_STORE_PREFIX).filter(|_| is_possible)?;
         let (path, why) = rest.split_once(": ")?;
         let number = why.rsplit_once("(os error ").and_then(|(_, number)| number.trim_end_matches(')').parse().ok());
         Some((Path::new(path), number.map(std::io::Error::from_raw_os_error)))
     }
 
-    /// Returns whether the nodes refuse a device that was retired or revoked.
+    /// Returns whether the error says that the sign-in was refused because the device was retired or revoked.
     pub(crate) fn refuses_ended_device(&self) -> bool {
         let message = without_quotes(&self.message);
         message.contains(SIGN_IN_DEVICE) && message.contains(DEVICE_ENDED)
     }
 
-    /// Returns whether the nodes refuse the credentials of `user`. A revocation has the same code as a missing right.
+    /// Returns whether the error says that the nodes refuse the credentials of `user`. The code alone does not tell,
+    /// because a revoked user gets the same code as a user who lacks a right.
     pub(crate) fn refuses_credentials_of(&self, user: &str) -> bool {
         let message = without_quotes(&self.message);
         let is_revoked = message.contains(SIGN_IN) || message.contains(&user_revoked(user));
@@ -138,12 +149,12 @@ impl Error {
     }
 
     pub(crate) fn of_refusal(subject: &str, sequence: Sequence, refusal: Refusal) -> Self {
-        let text = format!("the message with sequence number {sequence} in room {subject} {}", ending(refusal));
-        Self::new(code_of(refusal), text)
+        let text = format!("the message with sequence number {sequence} in room {subject} {}", refusal_suffix(refusal));
+        Self::new(code_of_refusal(refusal), text)
     }
 
-    /// Returns the reason why a message cannot be read, if the error is about one such message. A subscription
-    /// continues after this kind of error.
+    /// Returns the reason why a message cannot be read, if the error is about a single unreadable message. A
+    /// subscription continues after this kind of error.
     ///
     /// ```no_run
     /// # async fn tour(mut messages: unibus_client::Messages) -> Result<(), unibus_client::Error> {
@@ -158,10 +169,12 @@ impl Error {
     /// ```
     pub fn refusal(&self) -> Option<Refusal> {
         let message = without_quotes(&self.message);
-        REFUSALS.into_iter().find(|&refusal| self.code == code_of(refusal) && message.contains(&ending(refusal)))
+        REFUSALS
+            .into_iter()
+            .find(|&refusal| self.code == code_of_refusal(refusal) && message.contains(&refusal_suffix(refusal)))
     }
 
-    /// Creates the error for a reply to a message at or behind the cut of a restore.
+    /// Creates the error for a reply to a message that a restore has lost. `cut` is the room's first lost sequence.
     pub(crate) fn of_lost_message(sequence: Sequence, cut: Sequence) -> Self {
         let message = format!(
             "reply to message {sequence}: the cluster was restored, and has lost the room's entries from sequence \
@@ -170,35 +183,38 @@ impl Error {
         Self::new(ErrorCode::OutOfRange, message)
     }
 
-    /// Turns the nodes' refusal of a reply into the error with [`Reason::MessageLost`].
+    /// Converts the refusal of a reply into an `OUT_OF_RANGE` error with [`Reason::MessageLost`].
     pub(crate) fn into_lost_message(self) -> Self {
         Self::new(ErrorCode::OutOfRange, format!("{}{MESSAGE_LOST}; nothing was published", self.message))
     }
 
-    /// Adds that the call has taken bytes from a source that it cannot rewind.
+    /// Adds [`Reason::SourceConsumed`]: the call has read bytes from a source that it cannot rewind, so it cannot be
+    /// retried.
     pub(crate) fn after_consuming_source(self) -> Self {
         Self { message: self.message + SOURCE_CONSUMED, ..self }
     }
 
-    /// The sequence at which a room continues, if this error of a subscription or page says that a restore of the cluster has
-    /// lost entries that were delivered. The subscription goes on after such an error.
+    /// Returns the sequence at which a room continues, if this error of a subscription or page reports that a restore
+    /// of the cluster has lost entries that were already delivered. The subscription goes on after such an error.
     pub fn cut(&self) -> Option<Sequence> {
         self.expected.filter(|_| self.code == ErrorCode::OutOfRange && self.range.is_none()).map(Sequence)
     }
 
-    /// The room of a [cut](Self::cut): its subject, or its id if the subscription has delivered none of its entries.
+    /// Returns the room that a restore has [cut](Self::cut): its subject, or its id if the subscription has delivered
+    /// none of its entries.
     #[doc(hidden)]
     pub fn cut_room(&self) -> Option<&str> {
         self.cut()?;
         Some(self.message.strip_prefix("room ")?.split_once(": ")?.0)
     }
 
-    /// True if this is the news of a cut in a room that still exists. Every room keeps its creation, at sequence 0.
+    /// Returns whether the error reports a [cut](Self::cut) in a room that still exists. Sequence 0 is a room's
+    /// creation, so a cut at 0 means that the whole room was lost.
     pub(crate) fn is_cut_of_kept_room(&self) -> bool {
         self.cut().is_some_and(|cut| cut.0 > 0)
     }
 
-    /// The error for which [`cut`](Self::cut) returns `sequence`. Its message begins with `room NAME: `.
+    /// Creates the error for which [`cut`](Self::cut) returns `sequence`. `message` must begin with `room NAME: `.
     pub(crate) fn of_cut(sequence: u64, message: String) -> Self {
         Self { expected: Some(sequence), ..Self::new(ErrorCode::OutOfRange, message) }
     }

@@ -1,51 +1,56 @@
-//! Reasons why a message of an encrypted room is not shown.
+//! The reasons why a device cannot decrypt a message, or does not trust it.
 
 use std::fmt;
 
-/// The reason why a message of an encrypted room is not shown.
+/// The reason why this device cannot decrypt a message, or does not trust it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refusal {
-    /// It is not sealed, though the room is encrypted.
+    /// The message is not encrypted, although its room is.
     NotEncrypted,
-    /// The key has not arrived: the message was sealed before its sender knew this device, or the key is still on its
-    /// way.
+    /// This device does not have the key: the message was encrypted before its sender knew this device, or the key is
+    /// still on its way.
     KeyPending,
-    /// Its sender was asked for the key and answered that this device may not have it or was sent it before, or that it
-    /// is lost.
+    /// The sender was asked for the key and refused: this device may not have the key, was already sent it, or the
+    /// sender has lost it.
     Withheld,
-    /// The session belongs to another room, user, device or key generation than nodes say.
+    /// The message's encryption session was certified for another room, user, device or key generation than the nodes
+    /// report.
     BadCert,
-    /// Its sender was not a member with the right to publish when it was stored.
+    /// The sender was not a member with the right to publish when the message was stored.
     GhostSender,
-    /// Its sender had seen a change of members, or an earlier message of their own, that nodes hide from this device
-    /// or show at another place.
+    /// The sender saw a different history of the room: the nodes hide a membership change or an earlier message of that
+    /// sender from this device, or show it at another sequence.
     Forked,
-    /// Its signature or authentication code does not match: it was altered.
+    /// The message was altered: its signature or authentication code does not match.
     Forged,
-    /// Its content names another room, sender or headers than nodes show around it.
+    /// The room, sender or headers that the nodes report differ from those that were encrypted with the message.
     Misbound,
-    /// It was shown at another place before.
+    /// The message is a replay: this device has already seen it at another sequence.
     Replay,
-    /// Two messages have the same index: its sender's store was set back, or copied by somebody else.
+    /// Two different messages have the same index in one encryption session: the sender's key store was rolled back or
+    /// copied.
     Rollback,
-    /// It belongs to an ephemeral room and is too old to be shown: sealed minutes ago, or before the members changed.
+    /// The message belongs to an ephemeral room and is too old: it was encrypted minutes ago, or before the members
+    /// changed.
     Stale,
 }
 
-/// The prospect that an unreadable message becomes readable. A worker does not count work that it cannot read as
-/// failed: it returns it, for later or for another device, and sets aside only what stays unreadable.
+/// Whether an unreadable message can still become readable.
+///
+/// A worker does not count an unreadable job as failed. It returns the job, for later or for another device, and sets
+/// aside only jobs that stay unreadable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outlook {
-    /// This device can read it once the key arrives, which it still may.
+    /// This device can read the message once the key arrives, which may still happen.
     Later,
-    /// This device does not get the key; another one of the user may have it.
+    /// This device will not get the key, but another device of the user may have it.
     Elsewhere,
-    /// No device accepts it.
+    /// No device accepts the message.
     Never,
 }
 
 impl Refusal {
-    /// The prospect that the message becomes readable.
+    /// Returns whether the message can still become readable, and on which device.
     pub fn outlook(self) -> Outlook {
         match self {
             Self::KeyPending => Outlook::Later,
@@ -62,7 +67,7 @@ impl Refusal {
         }
     }
 
-    /// The name in UPPER_SNAKE.
+    /// Returns the variant's name in upper snake case, such as `KEY_PENDING`.
     #[doc(hidden)]
     pub fn as_str(self) -> &'static str {
         match self {
