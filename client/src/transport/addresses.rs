@@ -1,24 +1,24 @@
-//! Keeps the addresses of the nodes current. A client that is idle, or that uses only one node, does not notice that
-//! the others move, and would know no working address once its own node has moved too.
+//! Refreshes the addresses of the nodes in the background. Otherwise a client that is idle, or uses only one node,
+//! would not notice when the other nodes move, and would know no working address once its own node has moved too.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use unibus_proto::v1::GetTopologyResponse;
 
-use crate::transport::core::{Core, Rpc, silent, topology};
+use crate::transport::core::{Core, Rpc, request_topology, silent_node_error};
 use crate::transport::nodes::Node;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// The interval at which a signed-in client reads the addresses of the nodes. It is shorter than the move of a host,
-/// and nodes answer from memory.
+/// The interval at which a signed-in client refreshes the addresses of the nodes. It is shorter than moving a node to
+/// another host takes, and cheap, because nodes answer from memory.
 #[doc(hidden)]
 pub const ADDRESS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 impl<P: Platform> Core<P> {
-    /// Reads the addresses in the background, until the token of this generation is replaced, the nodes refuse the
-    /// credentials, or the client is dropped.
+    /// Starts a task that refreshes the nodes' addresses periodically. The task ends when the token of this
+    /// `generation` is replaced, the nodes refuse the credentials, or the client is dropped.
     pub(super) fn follow_addresses(&self, generation: u64) {
         if self.config.pin.is_some() {
             return;
@@ -36,11 +36,12 @@ impl<P: Platform> Core<P> {
         }));
     }
 
-    /// Asks one node after another, and leaves the choice of nodes for calls alone. Fails only for a refused sign-in.
+    /// Reads the addresses from the first node that answers, without changing which node other calls use. Fails only if
+    /// the nodes refuse the credentials.
     async fn refresh_addresses(&self) -> Result<(), Error> {
         let mut asked: Vec<Arc<str>> = Vec::new();
         loop {
-            let next = self.nodes().pick_beside(&self.platform, |address| asked.contains(address));
+            let next = self.nodes().pick_unasked(&self.platform, |address| asked.contains(address));
             let Some(node) = next else { return Ok(()) };
             asked.push(node.address.clone());
 
@@ -63,7 +64,7 @@ impl<P: Platform> Core<P> {
 
     async fn topology_at(&self, node: &Node, rpc: Rpc) -> Result<GetTopologyResponse, Error> {
         let watch = rpc.watch.clone();
-        let answer = watch.until_silent(&self.platform, self.silence_limit(&node.link), topology(rpc)).await;
-        Ok(answer.ok_or_else(|| silent(node, "the call"))??.into_inner())
+        let answer = watch.until_silent(&self.platform, self.silence_limit(&node.link), request_topology(rpc)).await;
+        Ok(answer.ok_or_else(|| silent_node_error(node, "the call"))??.into_inner())
     }
 }

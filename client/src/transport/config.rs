@@ -6,31 +6,34 @@ use unibus_proto::id::ClusterId;
 
 /// The nodes of a cluster, and the time limits of calls.
 ///
-/// The three timeouts limit silence, not duration: they restart whenever bytes arrive, and grow with the measured round
-/// trip. A node reports progress twice a second while it receives a request or works on it.
+/// The three timeouts limit how long a node may be silent, and not how long a call takes: they restart whenever bytes
+/// arrive, and grow with the measured round-trip time. A node reports progress twice a second while it receives a
+/// request or works on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientConfig {
     /// Addresses (host:port) of nodes' gRPC listeners. One that answers is enough: the client learns the others from
     /// it.
     pub nodes: Vec<String>,
-    /// The expected cluster; a node of another one is refused before anything is signed for it.
+    /// The id of the expected cluster. The client refuses a node of another cluster before it signs anything for that
+    /// node.
     pub cluster_id: Option<ClusterId>,
-    /// Use only this node, by its name ("n2") or address; no failover.
+    /// The name ("n2") or address of the only node to use. If set, the client does not fail over.
     pub pin: Option<String>,
-    /// Time limit of a call with all its attempts; every call is safe to repeat. An attempt that has lasted for
-    /// `answer_timeout` by then, and still makes progress, may finish.
+    /// The time limit of a call with all its retries. Every call is safe to repeat. An attempt may run past this limit
+    /// if it has already lasted for `answer_timeout` and still makes progress.
     pub patience: Duration,
-    /// Silence after which an attempt fails, also at an older node that reports no progress.
+    /// An attempt fails once the node has been silent for this long. This also applies to older nodes, which report no
+    /// progress.
     pub attempt_timeout: Duration,
-    /// Silence after which a publish is sent again through another node. If the node reports progress, this holds for
-    /// all calls and subscriptions.
+    /// A publish is sent again through another node once its node has been silent for this long. If the node reports
+    /// progress, this timeout applies to all calls and subscriptions.
     pub answer_timeout: Duration,
     /// Time without any message, heartbeats included, after which a subscription moves to another node.
     pub silence_timeout: Duration,
 }
 
 impl ClientConfig {
-    /// The defaults, for these nodes.
+    /// Creates the default configuration for the nodes at these addresses (host:port).
     pub fn new(nodes: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self { nodes: nodes.into_iter().map(Into::into).collect(), ..Self::default() }
     }

@@ -1,5 +1,5 @@
-//! The state that all handles of a client share, and the steps of every unary call: pick a node, sign in, try, judge
-//! the error by its code, try the next node.
+//! The state that all handles of a client share, and the retry loop of every unary call: pick a node, sign in, send the
+//! request, and try the next node if the error's code allows it.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock, Weak};
@@ -15,25 +15,25 @@ use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::{ActorProof, GetTopologyRequest, GetTopologyResponse};
 
 use crate::transport::config::ClientConfig;
-use crate::transport::event::Events;
+use crate::transport::event::EventBroadcaster;
 use crate::transport::failover::{Deadline, Failover};
-use crate::transport::hedge::Attempted;
+use crate::transport::hedge::AttemptResult;
 use crate::transport::link::{Link, Watch, until};
-use crate::transport::nodes::{Node, NodeBook, Target};
+use crate::transport::nodes::{Node, NodeDirectory, Target};
 use crate::transport::platform::{Channel, Platform, random, timeout};
 use crate::transport::retries;
-use crate::transport::signin::{Authorization, Tokens};
+use crate::transport::signin::{Authorization, TokenCache};
 use crate::transport::singletons::Singletons;
 use crate::transport::trace;
-use crate::transport::vitals::Vitals;
+use crate::transport::vitals::ClientHealth;
 use crate::{ClientEvent, Error, ErrorCode};
 
-/// Time without a byte of the answer after which a read is also sent to another node. A read takes a node one or two
-/// round trips to its peers, of at most 300 ms each.
-const READ_HEDGE: Duration = Duration::from_secs(1);
+/// A read is also sent to another node if no byte of the answer arrives within this time. A read takes a node one or
+/// two round trips to its peers, of at most 300 ms each.
+const READ_HEDGE_DELAY: Duration = Duration::from_secs(1);
 
-/// Least time for an attempt, even if less is left of the call's time.
-const ATTEMPT_MIN: Duration = Duration::from_millis(100);
+/// The minimum time that an attempt gets, even if less remains until the call's deadline.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(100);
 
 /// The state that all handles of a client share.
 pub(crate) struct Core<P: Platform> {
@@ -41,45 +41,47 @@ pub(crate) struct Core<P: Platform> {
     pub config: ClientConfig,
     pub identity: Identity,
     pub cluster: OnceLock<ClusterId>,
-    /// The proof that accompanies each event that this device signs. Cached, as it is constant and costs as much as
-    /// signing the event.
+    /// This device's id, and the proof of identity that accompanies each event that it signs. The proof is cached,
+    /// because it never changes and costs as much as signing an event.
     pub proof: OnceLock<(DeviceId, ActorProof)>,
-    pub tokens: Tokens,
-    pub events: Events,
-    pub vitals: Vitals,
-    /// A handle for background tasks, which must not keep a dropped client alive.
+    pub tokens: TokenCache,
+    pub events: EventBroadcaster,
+    pub vitals: ClientHealth,
+    /// A weak reference to this value, for background tasks, which must not keep a dropped client alive.
     pub(super) weak: Weak<Self>,
-    /// The state of the layers above: one value of each type.
+    /// State that higher layers of the SDK attach to the client, at most one value of each type.
     shared: Singletons,
-    /// The version of the caller's device list, with the time at which it was read.
+    /// The cached version of the user's own device list: the monotonic time at which it was read, and the version.
     pub list_version: Mutex<Option<(Duration, u64)>>,
-    nodes: Mutex<NodeBook>,
-    /// The last time that a node stated, and when it did.
-    told: Mutex<Option<(Duration, u64)>>,
+    nodes: Mutex<NodeDirectory>,
+    /// The last wall-clock time that a node reported: the monotonic time of the report, and milliseconds since the Unix
+    /// epoch.
+    reported_time: Mutex<Option<(Duration, u64)>>,
 }
 
-/// The kind of a call.
+/// The kind of a call, which determines how it is sent and retried.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    /// Changes nothing, and is not repeated if it fails.
+enum CallKind {
+    /// A call that changes nothing, and is not retried.
     Probe,
-    /// Changes state.
+    /// A call that changes state.
     Change,
-    /// Changes nothing: while a node is silent, another one is asked as well.
+    /// A call that changes nothing, so it is also sent to another node while the first is silent.
     Read,
-    /// Waits for an event, on a connection where it holds up no other call.
+    /// A long poll or stream. It takes a stream permit, so that it does not hold up other calls on its connection.
     Wait,
-    /// Needs no sign-in, and carries no token.
+    /// A call that needs no sign-in, and carries no token.
     Anonymous,
 }
 
-/// The future answer to one attempt. Boxed, as the compiler cannot see through the generic one.
+/// The future of one attempt's response. It is boxed, because the compiler cannot infer the bounds of a generic future
+/// here.
 pub(crate) type CallFuture<T> = BoxFuture<'static, Result<Response<T>, Status>>;
-/// The answer of any call.
-type Untyped = Box<dyn Any + Send>;
-type Attempt<'a> = dyn Fn(Rpc) -> CallFuture<Untyped> + Send + Sync + 'a;
+/// A response whose type is erased, so that the retry loop is compiled only once.
+type UntypedResponse = Box<dyn Any + Send>;
+type AttemptFn<'a> = dyn Fn(Rpc) -> CallFuture<UntypedResponse> + Send + Sync + 'a;
 
-/// One attempt's connection and token.
+/// The connection and the sign-in token for one attempt of a call.
 pub(crate) struct Rpc {
     pub channel: Channel,
     pub watch: Watch,
@@ -91,7 +93,7 @@ impl Rpc {
         Self { channel: watch.channel(), watch: watch.clone(), authorization }
     }
 
-    /// A request that carries the token, and the trace of the caller.
+    /// Wraps `message` in a request that carries the sign-in token and the caller's `traceparent`.
     pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert("authorization", self.authorization.value.clone());
@@ -104,7 +106,7 @@ impl Rpc {
 
 impl<P: Platform> Core<P> {
     pub fn new(platform: P, config: ClientConfig, identity: Identity) -> Arc<Self> {
-        let nodes = NodeBook::new(&config.nodes, u64::from_le_bytes(random(&platform)));
+        let nodes = NodeDirectory::new(&config.nodes, u64::from_le_bytes(random(&platform)));
         let cluster = config.cluster_id.map_or_else(OnceLock::new, OnceLock::from);
         Arc::new_cyclic(|weak| Self {
             weak: weak.clone(),
@@ -113,13 +115,13 @@ impl<P: Platform> Core<P> {
             identity,
             cluster,
             proof: OnceLock::new(),
-            tokens: Tokens::default(),
-            events: Events::default(),
-            vitals: Vitals::default(),
+            tokens: TokenCache::default(),
+            events: EventBroadcaster::default(),
+            vitals: ClientHealth::default(),
             shared: Singletons::default(),
             list_version: Mutex::default(),
             nodes: Mutex::new(nodes),
-            told: Mutex::default(),
+            reported_time: Mutex::default(),
         })
     }
 
@@ -128,16 +130,17 @@ impl<P: Platform> Core<P> {
         self.shared.get()
     }
 
-    pub fn nodes(&self) -> MutexGuard<'_, NodeBook> {
+    pub fn nodes(&self) -> MutexGuard<'_, NodeDirectory> {
         self.nodes.lock()
     }
 
-    /// Records the time that a node stated, in milliseconds since the Unix epoch.
+    /// Records the wall-clock time that a node has reported, in milliseconds since the Unix epoch.
     pub fn note_cluster_ms(&self, ms: u64) {
-        *self.told.lock() = Some((self.platform.now(), ms));
+        *self.reported_time.lock() = Some((self.platform.now(), ms));
     }
 
-    /// The time that this device signs: that of its own clock, in milliseconds since the Unix epoch.
+    /// Returns the time to put into signed documents: that of this machine's clock, in milliseconds since the Unix
+    /// epoch.
     pub fn signing_ms(&self) -> u64 {
         if unibus_machine::mutants::is("node-time-signed") {
             return self.cluster_ms();
@@ -145,35 +148,38 @@ impl<P: Platform> Core<P> {
         self.platform.wall_ms()
     }
 
-    /// The time by the nodes' clocks, for values that the nodes compare with them. Known from the first sign-in on. A node
-    /// can state any time, so nothing that other devices trust may rest on it.
+    /// Estimates the time on the nodes' clocks, in milliseconds since the Unix epoch, for values that the nodes compare
+    /// with their clocks. Before the first sign-in it returns this machine's time. A node can report any time, so
+    /// nothing that other devices trust may depend on it.
     pub fn cluster_ms(&self) -> u64 {
-        let told = *self.told.lock();
+        let reported_time = *self.reported_time.lock();
         let since = |at: Duration| self.platform.now().saturating_sub(at).as_millis() as u64;
-        told.map_or_else(|| self.platform.wall_ms(), |(at, ms)| ms.saturating_add(since(at)))
+        reported_time.map_or_else(|| self.platform.wall_ms(), |(at, ms)| ms.saturating_add(since(at)))
     }
 
-    /// The cluster's id; known from the first sign-in on.
+    /// Returns the cluster's id. Unless it was configured, it is all zeros before the first sign-in.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster.get().copied().unwrap_or_default()
     }
 
-    /// The configured pin, or else the preferred target.
+    /// Returns the node to which the configuration restricts this client, or `preferred` if there is no such
+    /// restriction.
     pub fn target(&self, preferred: Target) -> Target {
         self.config.pin.clone().map_or(preferred, Target::Only)
     }
 
-    /// The preferred target of calls about a group: its leader.
+    /// Returns the target for a call about a Raft group, which prefers the group's last known leader.
     pub fn leader_target(&self, group: GroupId) -> Target {
         let leader = self.nodes().leader(group);
         self.target(leader.map_or(Target::Any, Target::Prefer))
     }
 
-    /// A node for `target`. A name is looked up in the topology, which any node knows.
+    /// Picks a node for `target`. If the target is a node's name and the topology is not known yet, reads the topology
+    /// first.
     pub fn node<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Node, Error>> {
         Box::pin(async move {
             if matches!(target, Target::Only(name) if !name.contains(':')) && !self.nodes().learnt() {
-                self.read(&Target::Any, topology).await.map(|topology| self.nodes().learn(&topology))?;
+                self.read(&Target::Any, request_topology).await.map(|topology| self.nodes().learn(&topology))?;
             }
             self.nodes().pick(&self.platform, target)
         })
@@ -181,19 +187,19 @@ impl<P: Platform> Core<P> {
 
     /// Reads the topology from any node.
     pub async fn refresh_topology(&self) -> Result<GetTopologyResponse, Error> {
-        let topology = self.read(&self.target(Target::Any), topology).await?;
+        let topology = self.read(&self.target(Target::Any), request_topology).await?;
         self.nodes().learn(&topology);
         Ok(topology)
     }
 
-    /// Makes a call at any working node, and repeats it until it has a final answer or its time ends. Every call of
-    /// the API is safe to repeat.
+    /// Makes a call that changes state, and retries it at other nodes until it gets a final answer or its time limit
+    /// ends. Every call of the API is safe to repeat.
     pub fn call<'a, T: Send + 'static>(
         &'a self,
         target: &'a Target,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
     ) -> BoxFuture<'a, Result<T, Error>> {
-        self.typed(self.config.patience, target, Kind::Change, attempt)
+        self.call_with_retries(self.config.patience, target, CallKind::Change, attempt)
     }
 
     /// Makes a call without signing in. `attempt` must not use [`Rpc::request`].
@@ -202,73 +208,75 @@ impl<P: Platform> Core<P> {
         target: &'a Target,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
     ) -> BoxFuture<'a, Result<T, Error>> {
-        self.typed(self.config.patience, target, Kind::Anonymous, attempt)
+        self.call_with_retries(self.config.patience, target, CallKind::Anonymous, attempt)
     }
 
-    /// Makes a call that waits for an event.
+    /// Makes a long-running call, such as a long poll, on a connection where it does not hold up other calls.
     pub fn wait<'a, T: Send + 'static>(
         &'a self,
         target: &'a Target,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
     ) -> BoxFuture<'a, Result<T, Error>> {
-        self.typed(self.config.patience, target, Kind::Wait, attempt)
+        self.call_with_retries(self.config.patience, target, CallKind::Wait, attempt)
     }
 
-    /// Makes a call that changes nothing: while a node is silent, another one is asked as well.
+    /// Makes a call that changes nothing. While the first node is silent, the call is also sent to another one.
     pub fn read<'a, T: Send + 'static>(
         &'a self,
         target: &'a Target,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
     ) -> BoxFuture<'a, Result<T, Error>> {
-        self.typed(self.config.patience, target, Kind::Read, attempt)
+        self.call_with_retries(self.config.patience, target, CallKind::Read, attempt)
     }
 
-    /// Like [`read`](Self::read), with a time limit of its own, at most the client's.
+    /// Like [`read`](Self::read), but with the time limit `patience` if that is shorter than the client's.
     pub fn read_within<'a, T: Send + 'static>(
         &'a self,
         patience: Duration,
         target: &'a Target,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
     ) -> BoxFuture<'a, Result<T, Error>> {
-        self.typed(self.config.patience.min(patience), target, Kind::Read, attempt)
+        self.call_with_retries(self.config.patience.min(patience), target, CallKind::Read, attempt)
     }
 
-    /// Makes a call with a time limit of its own, at most the client's.
+    /// Like [`call`](Self::call), but with the time limit `patience` if that is shorter than the client's.
     pub fn call_within<'a, T: Send + 'static>(
         &'a self,
         patience: Duration,
         target: &'a Target,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
     ) -> BoxFuture<'a, Result<T, Error>> {
-        self.typed(self.config.patience.min(patience), target, Kind::Change, attempt)
+        self.call_with_retries(self.config.patience.min(patience), target, CallKind::Change, attempt)
     }
 
-    /// Makes a call that changes nothing, with a time limit of its own and without retries.
+    /// Makes a call that changes nothing, without retries, and within `patience` or the client's shorter time limit.
     pub fn probe<'a, T: Send + 'static>(
         &'a self,
         patience: Duration,
         target: &'a Target,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
     ) -> BoxFuture<'a, Result<T, Error>> {
-        self.typed(self.config.patience.min(patience), target, Kind::Probe, attempt)
+        self.call_with_retries(self.config.patience.min(patience), target, CallKind::Probe, attempt)
     }
 
-    /// The end of the retries of a step that begins now, and has a time limit of its own if that is below the client's.
+    /// Returns the deadline for the retries of a step that begins now and may take `patience`. Returns `Duration::MAX`
+    /// if the client's own time limit is at least as strict.
     pub fn end_of_patience(&self, patience: Duration) -> Duration {
         if patience < self.config.patience { self.platform.now() + patience } else { Duration::MAX }
     }
 
-    /// Makes a call whose machinery is compiled once for all types of answers.
-    fn typed<'a, T: Send + 'static>(
+    /// Runs the retry loop for a call. It erases the type of the response meanwhile, so that the loop is compiled only
+    /// once.
+    fn call_with_retries<'a, T: Send + 'static>(
         &'a self,
         patience: Duration,
         target: &'a Target,
-        kind: Kind,
+        kind: CallKind,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
     ) -> BoxFuture<'a, Result<T, Error>> {
-        let untyped = move |rpc| -> CallFuture<Untyped> {
+        let untyped = move |rpc| -> CallFuture<UntypedResponse> {
             let answer = attempt(rpc);
-            Box::pin(async move { Ok(answer.await?.map(|answer| Box::new(answer) as Untyped)) })
+            Box::pin(async move { Ok(answer.await?.map(|answer| Box::new(answer) as UntypedResponse)) })
         };
         Box::pin(async move {
             let answer = self.call_until_final(patience, target, kind, &untyped).await?;
@@ -280,9 +288,9 @@ impl<P: Platform> Core<P> {
         &self,
         patience: Duration,
         target: &Target,
-        kind: Kind,
-        attempt: &Attempt<'_>,
-    ) -> Result<Untyped, Error> {
+        kind: CallKind,
+        attempt: &AttemptFn<'_>,
+    ) -> Result<UntypedResponse, Error> {
         let called_at = self.platform.now();
         let deadline = &Mutex::new(Deadline::new(called_at + patience));
         let retries_end = retries::end();
@@ -294,11 +302,11 @@ impl<P: Platform> Core<P> {
             let node = retries::until(called_at + patience, self.node(&target)).await?;
             failover.arrive(self, &node.address);
             let begun = self.platform.now();
-            let beside = kind == Kind::Read && !matches!(target, Target::Only(_));
+            let may_hedge = kind == CallKind::Read && !matches!(target, Target::Only(_));
             let ask = |node, watch| -> BoxFuture<'_, _> {
                 Box::pin(async move { self.attempt(&node, watch, kind, deadline, attempt).await })
             };
-            let (node, answer) = self.hedged(node, READ_HEDGE, beside, "the call", ask).await;
+            let (node, answer) = self.send_hedged(node, READ_HEDGE_DELAY, may_hedge, "the call", ask).await;
             let (generation, error) = match answer {
                 Ok(value) => {
                     self.nodes().note_success(&node.address);
@@ -315,14 +323,14 @@ impl<P: Platform> Core<P> {
             // A node waits for a leader before it reports that there is none; the next answer would take as long.
             let waits = if error.code == ErrorCode::NoLeader { now - begun } else { Duration::ZERO };
             let is_over = now + pause + waits > deadline.lock().at().min(retries_end);
-            if kind == Kind::Probe || !error.is_transient() || is_over {
+            if kind == CallKind::Probe || !error.is_transient() || is_over {
                 if error.is_transient() || error.refuses_credentials_of(self.identity.handle.as_str()) {
                     self.vitals.suspect_outage();
                 }
                 let error = if said.is_some() { error.or_said(said).after_retries(now - called_at) } else { error };
                 return Err(match kind {
                     // A read changes nothing, whatever became of its answer.
-                    Kind::Read | Kind::Probe => error.without_effect(),
+                    CallKind::Read | CallKind::Probe => error.without_effect(),
                     _ if lost => error.after_lost_attempt(),
                     _ => error,
                 });
@@ -341,25 +349,25 @@ impl<P: Platform> Core<P> {
         &self,
         node: &Node,
         watch: Watch,
-        kind: Kind,
+        kind: CallKind,
         deadline: &Mutex<Deadline>,
-        attempt: &Attempt<'_>,
-    ) -> Attempted<Untyped> {
+        attempt: &AttemptFn<'_>,
+    ) -> AttemptResult<UntypedResponse> {
         let begun = self.platform.now();
-        let gives_up = deadline.lock().at().max(begun + ATTEMPT_MIN);
+        let gives_up = deadline.lock().at().max(begun + ATTEMPT_TIME_MIN);
         let signed_in = match kind {
-            Kind::Anonymous => Some(Ok(Authorization::none())),
+            CallKind::Anonymous => Some(Ok(Authorization::none())),
             _ => timeout(&self.platform, gives_up - begun, self.authorization(node)).await,
         };
         let authorization =
-            signed_in.unwrap_or_else(|| Err(silent(node, "the sign-in"))).map_err(|error| (0, error))?;
+            signed_in.unwrap_or_else(|| Err(silent_node_error(node, "the sign-in"))).map_err(|error| (0, error))?;
         let generation = authorization.generation;
 
-        let seat = (kind == Kind::Wait).then(|| self.nodes().seat(&self.platform, node));
+        let seat = (kind == CallKind::Wait).then(|| self.nodes().seat(&self.platform, node));
         let watch = seat.as_ref().map_or(watch, |seat| seat.link.watch());
         watch.restart();
         let sent_at = self.platform.now();
-        let gives_up = gives_up.max(sent_at + ATTEMPT_MIN);
+        let gives_up = gives_up.max(sent_at + ATTEMPT_TIME_MIN);
         let limit = self.silence_limit(&node.link);
         let ends = || watch.silent_at(sent_at, limit).min(watch.postponed(gives_up, sent_at, limit));
         let answer = until(&self.platform, ends, attempt(Rpc::new(&watch, authorization))).await;
@@ -378,7 +386,8 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    /// The silence after which a call fails. Older nodes are silent while they work, and get more time.
+    /// Returns how long the node on `link` may be silent before a call fails. Older nodes are silent while they work,
+    /// and get more time.
     pub fn silence_limit(&self, link: &Link) -> Duration {
         let ClientConfig { attempt_timeout, answer_timeout, .. } = self.config;
         if link.reports_progress() { attempt_timeout.min(answer_timeout) } else { attempt_timeout }
@@ -392,7 +401,8 @@ impl<P: Platform> Core<P> {
         nodes.drop_silent_links(address, self.config.answer_timeout);
     }
 
-    /// Avoids a node for a while after an error that other nodes may not have.
+    /// Records that a call to a node has failed. The node is avoided for a while, unless other nodes would return the
+    /// same error.
     pub fn note_failure(&self, address: &str, error: &Error) {
         if error.code == ErrorCode::Draining {
             self.nodes().avoid(address, self.platform.now());
@@ -411,26 +421,27 @@ impl<P: Platform> Core<P> {
     }
 }
 
-/// The error for a node that accepts connections and does not answer.
-pub(crate) fn silent(node: &Node, step: &str) -> Error {
+/// Creates the `UNREACHABLE` error for a node that accepts connections but does not answer `step`.
+pub(crate) fn silent_node_error(node: &Node, step: &str) -> Error {
     Error::unreachable(&node.label.to_string(), &format_args!("no answer to {step}"))
 }
 
-/// Turns the refusal of a node that lacks the service into `None`. That of the oldest nodes looks like a lost answer.
-pub(crate) fn if_known<T>(answer: Result<Response<T>, Status>) -> Result<Response<Option<T>>, Status> {
+/// Turns the `Unimplemented` status of a node that lacks the RPC into `None`. The oldest nodes send that status without
+/// details, so it would otherwise be taken for a lost answer.
+pub(crate) fn none_if_unimplemented<T>(answer: Result<Response<T>, Status>) -> Result<Response<Option<T>>, Status> {
     match answer {
         Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
         answer => Ok(answer?.map(Some)),
     }
 }
 
-pub(crate) fn topology(rpc: Rpc) -> CallFuture<GetTopologyResponse> {
+pub(crate) fn request_topology(rpc: Rpc) -> CallFuture<GetTopologyResponse> {
     let request = rpc.request(GetTopologyRequest {});
     Box::pin(async move { ClusterServiceClient::new(rpc.channel).get_topology(request).await })
 }
 
-/// Defines the method of `Core` that makes one kind of unary call; `read` marks calls that change nothing, `wait`
-/// those that wait for an event.
+/// Defines a method of `Core` that makes one unary RPC with retries. Prefix the arguments with `read` for a call that
+/// changes nothing, or with `wait` for a long poll.
 macro_rules! unary {
     (read $($call:tt)*) => { $crate::transport::core::unary!(@ read, $($call)*); };
     (wait $($call:tt)*) => { $crate::transport::core::unary!(@ wait, $($call)*); };

@@ -1,4 +1,4 @@
-//! Events of the SDK's work behind the calls, for tools: failovers, sign-ins, resends.
+//! Events that tell tools what the SDK does in the background: failovers, sign-ins and resends.
 
 use std::time::Duration;
 
@@ -7,8 +7,9 @@ use tokio::sync::mpsc;
 
 use crate::Error;
 
-/// Events queued for a watcher. One that does not keep up misses events rather than slowing the client.
-const QUEUE: usize = 1_024;
+/// The maximum number of events queued for one watcher. A watcher that does not keep up misses events instead of
+/// slowing the client.
+const WATCHER_QUEUE_CAPACITY: usize = 1_024;
 
 /// An action that the SDK took on its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,8 +34,8 @@ pub enum ClientEvent {
         /// Number of messages.
         count: usize,
     },
-    /// This device's keys for encrypted rooms were older than those that nodes remember: restored from a copy, lost,
-    /// or in use at a second place. New ones were made.
+    /// This device's key store was older than the state that the nodes remember: it was restored from a copy, lost, or
+    /// is in use on a second machine. The device has made new keys for encrypted rooms.
     KeysSetBack,
     /// An attempt failed and is repeated.
     Retrying {
@@ -45,20 +46,20 @@ pub enum ClientEvent {
     },
 }
 
-/// The watchers of a client.
-pub(crate) struct Events<T = ClientEvent> {
+/// Broadcasts events to any number of watchers, without waiting for slow ones.
+pub(crate) struct EventBroadcaster<T = ClientEvent> {
     watchers: Mutex<Vec<mpsc::Sender<T>>>,
 }
 
-impl<T> Default for Events<T> {
+impl<T> Default for EventBroadcaster<T> {
     fn default() -> Self {
         Self { watchers: Mutex::default() }
     }
 }
 
-impl<T: Clone + std::fmt::Debug> Events<T> {
+impl<T: Clone + std::fmt::Debug> EventBroadcaster<T> {
     pub fn watch(&self) -> mpsc::Receiver<T> {
-        let (sender, receiver) = mpsc::channel(QUEUE);
+        let (sender, receiver) = mpsc::channel(WATCHER_QUEUE_CAPACITY);
         let mut watchers = self.lock();
         watchers.retain(|watcher| !watcher.is_closed());
         watchers.push(sender);

@@ -1,5 +1,5 @@
-//! The number of bytes that a transfer keeps in flight: enough to fill the path, and little more, as whatever queues
-//! delays the small messages of others.
+//! Limits the bytes that a transfer keeps in flight. The limit is enough to saturate the network path and little more,
+//! because queued bytes delay other callers' small messages.
 
 use std::time::Duration;
 
@@ -7,14 +7,17 @@ use unibus_proto::limits::REQUEST_BYTES_TARGET;
 
 use crate::transport::link::LONG_ROUND_TRIP;
 
-/// Two full requests with their overhead: one travels while the other is stored.
-const BYTES_MIN: usize = 5 * REQUEST_BYTES_TARGET / 2;
-/// The flow-control window of a connection, or 220 Mbit/s at 300 ms.
-const BYTES_MAX: usize = 8 << 20;
-/// Delay that is put down to disks and schedulers, not to a queue.
-const JITTER: Duration = Duration::from_millis(50);
+/// The lowest limit of bytes in flight: two full requests with their overhead, so that one travels while the other is
+/// stored.
+const IN_FLIGHT_BYTES_MIN: usize = 5 * REQUEST_BYTES_TARGET / 2;
+/// The highest limit of bytes in flight. It equals a connection's flow-control window, and allows 220 Mbit/s at a round
+/// trip of 300 ms.
+const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
+/// Extra latency that is attributed to disks and schedulers, and not to queueing in the network.
+const LATENCY_JITTER: Duration = Duration::from_millis(50);
 
-/// Follows the measured rate times twice the shortest latency, so it doubles each round trip until requests queue.
+/// An adaptive limit of the bytes in flight. It is the measured throughput times twice the shortest latency, so it
+/// doubles with each round trip until requests begin to queue.
 #[derive(Debug)]
 pub(crate) struct FlightLimit {
     bytes: usize,
@@ -23,7 +26,7 @@ pub(crate) struct FlightLimit {
 
 impl Default for FlightLimit {
     fn default() -> Self {
-        Self { bytes: BYTES_MIN, latency_min: None }
+        Self { bytes: IN_FLIGHT_BYTES_MIN, latency_min: None }
     }
 }
 
@@ -32,20 +35,21 @@ impl FlightLimit {
         self.bytes
     }
 
-    /// Returns whether even the fastest answer was slow.
+    /// Returns whether the node is far away: even the fastest answer took at least [`LONG_ROUND_TRIP`].
     pub fn is_long_path(&self) -> bool {
         self.latency_min.is_some_and(|latency| latency >= LONG_ROUND_TRIP)
     }
 
-    /// Records the latency of a request that left with `in_flight` bytes unanswered, its own included.
+    /// Adjusts the limit to the latency of a request. `in_flight` is the number of unanswered bytes when the request
+    /// was sent, including its own.
     pub fn note_answer(&mut self, in_flight: usize, latency: Duration) {
         let latency_min = self.latency_min.map_or(latency, |known| known.min(latency));
         self.latency_min = Some(latency_min);
-        let target = 2 * latency_min + JITTER;
+        let target = 2 * latency_min + LATENCY_JITTER;
         let fitting = (in_flight as f64 * target.div_duration_f64(latency)) as usize;
         // A prompt answer with little in flight shows only that the caller had little to send.
         let bytes = if latency <= target { fitting.max(self.bytes) } else { fitting };
-        self.bytes = bytes.clamp(BYTES_MIN, BYTES_MAX);
+        self.bytes = bytes.clamp(IN_FLIGHT_BYTES_MIN, IN_FLIGHT_BYTES_MAX);
     }
 }
 
@@ -73,7 +77,11 @@ mod tests {
                 let (sent_at, answered_at, in_flight) = sent.pop_front().expect("a request is in flight");
                 now = answered_at;
                 limit.note_answer(in_flight, now - sent_at);
-                assert!(now - sent_at <= 3 * (each + round_trip) + JITTER, "{mbit} Mbit/s: {:?}", now - sent_at);
+                assert!(
+                    now - sent_at <= 3 * (each + round_trip) + LATENCY_JITTER,
+                    "{mbit} Mbit/s: {:?}",
+                    now - sent_at
+                );
             }
             assert!((REQUESTS * each).div_duration_f64(now) > 0.85, "{mbit} Mbit/s: {now:?}");
         }

@@ -1,4 +1,4 @@
-//! Hedged requests: while no answer is arriving, another node is asked as well.
+//! Hedged requests: if a node does not begin to answer in time, the same request is also sent to another node.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -8,49 +8,54 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
-use crate::transport::core::{Core, silent};
+use crate::transport::core::{Core, silent_node_error};
 use crate::transport::link::{Watch, until};
 use crate::transport::nodes::Node;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// The answer to one attempt, or its error with the generation of the token that it used.
-pub(crate) type Attempted<T> = Result<T, (u64, Error)>;
+/// The result of one attempt. An error comes with the generation of the sign-in token that the attempt used.
+pub(crate) type AttemptResult<T> = Result<T, (u64, Error)>;
 
-/// The nodes that were asked.
-struct Asked {
+/// The nodes to which a hedged request has been sent so far.
+struct HedgedRequest {
     nodes: Vec<(Node, Watch)>,
-    /// Nodes whose answers did not end the race, in the order of their answers.
+    /// The nodes that failed with an error that another node may not have, in the order of their answers.
     failed: Vec<(Node, (u64, Error))>,
 }
 
 impl<P: Platform> Core<P> {
-    /// Asks `first` and, if `beside` is set, another node each time that none has answered for `hedge`. Returns the
-    /// first final answer, or the first report that there is no leader, or else the first failure, with its node.
-    /// `step` names the request in errors.
-    pub async fn hedged<'a, T>(
+    /// Sends a request to `first` by calling `ask`. If `may_hedge` is set, also sends it to a further node whenever no
+    /// node has answered for the time `hedge`.
+    ///
+    /// Returns the first success, permanent error or `NO_LEADER`, together with its node. If all nodes fail in other
+    /// ways, returns the first failure. `step` names the request in errors.
+    pub async fn send_hedged<'a, T>(
         &'a self,
         first: Node,
         hedge: Duration,
-        beside: bool,
+        may_hedge: bool,
         step: &str,
-        ask: impl Fn(Node, Watch) -> BoxFuture<'a, Attempted<T>>,
-    ) -> (Node, Attempted<T>) {
-        let one = |asked: &mut Asked, node: Node| {
+        ask: impl Fn(Node, Watch) -> BoxFuture<'a, AttemptResult<T>>,
+    ) -> (Node, AttemptResult<T>) {
+        let one = |asked: &mut HedgedRequest, node: Node| {
             let watch = node.link.watch();
             asked.nodes.push((node.clone(), watch.clone()));
             let answer = ask(node.clone(), watch);
             async move { (node, answer.await) }
         };
-        let mut asked = Asked { nodes: Vec::new(), failed: Vec::new() };
+        let mut asked = HedgedRequest { nodes: Vec::new(), failed: Vec::new() };
         let mut running = FuturesUnordered::from_iter([one(&mut asked, first)]);
         loop {
-            let next =
-                if beside { self.nodes().pick_beside(&self.platform, |address| asked.has(address)) } else { None };
+            let next = if may_hedge {
+                self.nodes().pick_unasked(&self.platform, |address| asked.has_asked(address))
+            } else {
+                None
+            };
             tokio::select! {
                 biased;
                 Some((node, answer)) = running.next() => match answer {
-                    Err(failure) if !is_final(&failure.1) => {
+                    Err(failure) if !ends_hedging(&failure.1) => {
                         asked.failed.push((node, failure));
                         if running.is_empty() {
                             let (node, failure) = asked.failed.swap_remove(0);
@@ -58,11 +63,11 @@ impl<P: Platform> Core<P> {
                         }
                     }
                     answer => {
-                        self.note_outrun(&asked, &node, hedge, step);
+                        self.avoid_slower_nodes(&asked, &node, hedge, step);
                         return (node, answer);
                     }
                 },
-                _ = until(&self.platform, || asked.hedge_at(hedge, self.config.answer_timeout), pending::<()>()),
+                _ = until(&self.platform, || asked.next_hedge_at(hedge, self.config.answer_timeout), pending::<()>()),
                     if next.is_some() => {
                     if let Some(next) = next {
                         running.push(one(&mut asked, next));
@@ -73,13 +78,13 @@ impl<P: Platform> Core<P> {
     }
 
     /// Avoids the nodes that failed before `winner` answered, or were silent for longer than `hedge`.
-    fn note_outrun(&self, asked: &Asked, winner: &Node, hedge: Duration, step: &str) {
+    fn avoid_slower_nodes(&self, asked: &HedgedRequest, winner: &Node, hedge: Duration, step: &str) {
         let now = self.platform.now();
         for (node, watch) in asked.nodes.iter().filter(|(node, _)| node.address != winner.address) {
             match asked.failed.iter().find(|(failed, _)| failed.address == node.address) {
                 Some((_, (_, error))) => self.note_failure(&node.address, error),
                 None if now >= watch.no_data_at(Duration::ZERO, hedge) => {
-                    self.note_failure(&node.address, &silent(node, step))
+                    self.note_failure(&node.address, &silent_node_error(node, step))
                 }
                 None => {}
             }
@@ -87,23 +92,24 @@ impl<P: Platform> Core<P> {
     }
 }
 
-impl Asked {
-    /// The time at which another node is asked. An answer that has begun to arrive may pause for `stall`, as a second
-    /// copy would share the line with it.
+impl HedgedRequest {
+    /// Returns the time at which to send the request to one more node: after `hedge` without data. An answer that has
+    /// begun to arrive may pause for `stall` instead, because a second copy would compete with it for bandwidth.
     ///
-    /// Progress frames do not count. A node that sends them for a read waits for its peers, and another may not have to.
-    fn hedge_at(&self, hedge: Duration, stall: Duration) -> Duration {
+    /// Progress frames do not count as data. A node that sends them for a read is waiting for its peers, and another
+    /// node may not have to wait.
+    fn next_hedge_at(&self, hedge: Duration, stall: Duration) -> Duration {
         let due = |watch: &Watch| watch.no_data_at(Duration::ZERO, if watch.is_downloading() { stall } else { hedge });
         self.nodes.iter().map(|(_, watch)| due(watch)).max().unwrap_or_default()
     }
 
-    fn has(&self, address: &Arc<str>) -> bool {
+    fn has_asked(&self, address: &Arc<str>) -> bool {
         self.nodes.iter().any(|(node, _)| node.address == *address)
     }
 }
 
-/// Returns whether an error ends the race. A node that reports no leader has looked for one for long; a node with one
-/// would have answered by now.
-fn is_final(error: &Error) -> bool {
+/// Returns whether an error ends a hedged request without waiting for the other nodes. `NO_LEADER` does: the node has
+/// waited long for a leader, so a node that knows one would have answered by now.
+fn ends_hedging(error: &Error) -> bool {
     error.code == ErrorCode::NoLeader || !error.is_transient()
 }

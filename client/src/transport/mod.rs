@@ -1,5 +1,5 @@
-//! The way to the nodes: connections, sign-in, the choice of a node, and retries. Every call of the SDK goes through
-//! `core.rs`, which gets time, tasks and randomness from a `Platform`.
+//! The transport layer: connections to the nodes, sign-in, the choice of a node, and retries. Every call of the SDK
+//! goes through `core.rs`, which gets time, tasks and randomness from a `Platform`.
 
 pub(crate) mod addresses;
 pub(crate) mod config;

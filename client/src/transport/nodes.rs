@@ -13,18 +13,18 @@ use crate::transport::link::Link;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// Time for which a failed node is avoided, doubled with each failure in a row.
-const REST_MIN: Duration = Duration::from_millis(250);
+/// The time for which a node is avoided after its first failure. It doubles with each further failure in a row.
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Longest time for which a failed node is avoided.
-const REST_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// Streams and waiting calls on the connection that all other calls use.
-const LASTING_ON_FIRST: usize = REQUESTS_PER_CONNECTION_MAX / 2;
-/// Streams and waiting calls on each further connection. Earlier versions of a node carry 100 streams, and let 64
-/// calls wait.
-const LASTING_ON_FURTHER: usize = REQUESTS_PER_CONNECTION_MAX - 4;
+/// The maximum number of streams and long polls on a node's main connection, which also carries all other calls.
+const MAIN_CONNECTION_STREAMS_MAX: usize = REQUESTS_PER_CONNECTION_MAX / 2;
+/// The maximum number of streams and long polls on each overflow connection. It suits older nodes too, which carry 100
+/// streams per connection and let 64 calls wait.
+const OVERFLOW_CONNECTION_STREAMS_MAX: usize = REQUESTS_PER_CONNECTION_MAX - 4;
 
-/// The node that a call needs.
+/// Selects the node to which a call is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
     /// Any working node.
@@ -35,22 +35,22 @@ pub(crate) enum Target {
     Only(String),
 }
 
-/// A node to talk to.
+/// A node that was picked for a call: its address, its name for error messages, and the connection to it.
 #[derive(Clone)]
 pub(crate) struct Node {
     pub address: Arc<str>,
-    pub label: Arc<Label>,
+    pub label: Arc<NodeLabel>,
     pub link: Link,
 }
 
-/// The name of a node for messages: its name, once known, and its address.
+/// Identifies a node in error messages. It displays as the node's name, once that is known, and its address.
 #[derive(Debug)]
-pub(crate) struct Label {
+pub(crate) struct NodeLabel {
     address: Arc<str>,
     name: OnceLock<String>,
 }
 
-impl fmt::Display for Label {
+impl fmt::Display for NodeLabel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.name.get() {
             Some(name) => write!(f, "{name} ({})", self.address),
@@ -59,62 +59,64 @@ impl fmt::Display for Label {
     }
 }
 
-/// A slot on a connection, for a stream or for a call that waits for an event. Released when dropped.
+/// A reserved place on a connection, for one stream or long poll. Dropping the permit releases the place.
 pub(crate) struct Seat {
     pub link: Link,
-    _taken: Arc<()>,
+    _permit_counter: Arc<()>,
 }
 
-/// A connection that carries only seats.
-struct Further {
+/// An additional connection to a node, for the streams and long polls that do not fit on the main connection.
+struct OverflowConnection {
     link: Link,
-    seats: Arc<()>,
+    permit_counter: Arc<()>,
 }
 
-/// The number of occupied seats on a connection.
-fn taken(seats: &Arc<()>) -> usize {
-    Arc::strong_count(seats) - 1
+/// Returns the number of [`StreamPermit`]s that hold a clone of a connection's counter.
+fn permits_in_use(permit_counter: &Arc<()>) -> usize {
+    Arc::strong_count(permit_counter) - 1
 }
 
-struct Entry {
+struct KnownNode {
     address: Arc<str>,
-    label: Arc<Label>,
+    label: Arc<NodeLabel>,
     id: Option<NodeId>,
     name: String,
     link: Option<Link>,
-    /// Seats on `link`.
-    seats: Arc<()>,
-    /// Opened as needed, closed when all their seats are free.
-    further: Vec<Further>,
+    /// Counts the streams and long polls on `link`: each [`StreamPermit`] holds a clone.
+    permit_counter: Arc<()>,
+    /// Additional connections, which are opened as needed and closed once no stream uses them.
+    overflow: Vec<OverflowConnection>,
     failures: u32,
-    rests_until: Duration,
-    /// Like `rests_until`, but a success of another call does not end it.
+    backoff_until: Duration,
+    /// The node is avoided until this time. Unlike `backoff_until`, a successful call does not reset it.
     avoided_until: Duration,
 }
 
-impl Entry {
+impl KnownNode {
     fn usable_at(&self) -> Duration {
-        self.rests_until.max(self.avoided_until)
+        self.backoff_until.max(self.avoided_until)
     }
 }
 
-/// All nodes that were configured or learnt.
-pub(crate) struct NodeBook {
-    entries: Vec<Entry>,
-    preferred: usize,
+/// All nodes that the client knows from its configuration or from the topology, with their connections and health.
+pub(crate) struct NodeDirectory {
+    entries: Vec<KnownNode>,
+    preferred_index: usize,
     leaders: BTreeMap<GroupId, NodeId>,
-    /// The addresses in the last topology; empty until there is one.
+    /// The client addresses of the nodes in the last topology. Empty until a topology was received.
     members: Vec<String>,
-    /// Round trip to the node of the last sign-in; assumed for new connections.
+    /// The round-trip time to the node of the last sign-in. New connections assume it until they have measured their
+    /// own.
     round_trip: Duration,
 }
 
-impl NodeBook {
-    /// The configured nodes; `spread` makes clients start at different ones.
+impl NodeDirectory {
+    /// Creates the list of the configured nodes. `spread` is a random number that selects the first node to use, so
+    /// that clients spread over the nodes.
     pub fn new(addresses: &[String], spread: u64) -> Self {
         let mut book = Self {
             entries: Vec::new(),
-            preferred: 0,
+            preferred_index: 0,
             leaders: BTreeMap::new(),
             members: Vec::new(),
             round_trip: Duration::ZERO,
@@ -122,24 +124,24 @@ impl NodeBook {
         for address in addresses {
             book.entry(address);
         }
-        book.preferred = (spread % book.entries.len().max(1) as u64) as usize;
+        book.preferred_index = (spread % book.entries.len().max(1) as u64) as usize;
         book
     }
 
-    fn entry(&mut self, address: &str) -> &mut Entry {
+    fn entry(&mut self, address: &str) -> &mut KnownNode {
         let known = self.entries.iter().position(|entry| &*entry.address == address);
         let at = known.unwrap_or_else(|| {
             let address: Arc<str> = address.into();
-            self.entries.push(Entry {
-                label: Arc::new(Label { address: address.clone(), name: OnceLock::new() }),
+            self.entries.push(KnownNode {
+                label: Arc::new(NodeLabel { address: address.clone(), name: OnceLock::new() }),
                 address,
                 id: None,
                 name: String::new(),
                 link: None,
-                seats: Arc::default(),
-                further: Vec::new(),
+                permit_counter: Arc::default(),
+                overflow: Vec::new(),
                 failures: 0,
-                rests_until: Duration::ZERO,
+                backoff_until: Duration::ZERO,
                 avoided_until: Duration::ZERO,
             });
             self.entries.len() - 1
@@ -152,7 +154,7 @@ impl NodeBook {
         !self.members.is_empty()
     }
 
-    /// The addresses of the cluster's nodes, as the last topology names them.
+    /// Returns the addresses of the cluster's nodes according to the last topology.
     pub fn members(&self) -> &[String] {
         &self.members
     }
@@ -164,17 +166,18 @@ impl NodeBook {
         }
     }
 
-    /// The address of the node that calls go to, if it has answered the last one.
+    /// Returns the address of the node that calls currently go to, or `None` if that node has failed its last call or
+    /// was not contacted yet.
     pub fn in_use(&self) -> Option<&str> {
-        let entry = self.entries.get(self.preferred)?;
+        let entry = self.entries.get(self.preferred_index)?;
         (entry.failures == 0 && entry.link.is_some()).then_some(&*entry.address)
     }
 
-    /// Applies the topology that a node sent.
+    /// Updates the nodes' ids, names and addresses, and the groups' leaders, from a topology that a node has sent.
     pub fn learn(&mut self, topology: &GetTopologyResponse) {
         for node in topology.nodes.iter().filter(|node| !node.client_address.is_empty()) {
             // A node that has healed keeps its name under a new id.
-            let is_same = |entry: &&mut Entry| {
+            let is_same = |entry: &&mut KnownNode| {
                 entry.id == Some(NodeId(node.node_id)) || (!node.name.is_empty() && entry.name == node.name)
             };
             for stale in self.entries.iter_mut().filter(is_same) {
@@ -196,7 +199,7 @@ impl NodeBook {
         self.members = addresses.filter(|address| !address.is_empty()).cloned().collect();
     }
 
-    /// Records the leader of a group; 0 if it is unknown.
+    /// Records the node id of a group's leader. A `leader` of 0 means that the leader is unknown.
     pub fn note_leader(&mut self, group: GroupId, leader: u64) {
         match leader {
             0 => self.leaders.remove(&group),
@@ -209,23 +212,24 @@ impl NodeBook {
         self.leaders.get(&group).copied()
     }
 
-    /// The name and address of the node at an address.
+    /// Returns the name and address of the node at `address`, formatted for error messages.
     pub fn label(&self, address: &str) -> String {
         let entry = self.entries.iter().find(|entry| &*entry.address == address);
         entry.map_or_else(|| address.into(), |entry| entry.label.to_string())
     }
 
-    /// The id of the node at an address, once learnt.
+    /// Returns the id of the node at `address`, if a topology has named it.
     pub fn id_of(&self, address: &str) -> Option<NodeId> {
         self.entries.iter().find(|entry| &*entry.address == address).and_then(|entry| entry.id)
     }
 
-    /// The node for a call: the wanted one, else the last one used, else the next working one.
+    /// Picks the node for a call: the one that `target` asks for, or else the one used last, or else the next working
+    /// one.
     pub fn pick<P: Platform>(&mut self, platform: &P, target: &Target) -> Result<Node, Error> {
         let now = platform.now();
-        let works = |entry: &Entry| entry.usable_at() <= now;
+        let works = |entry: &KnownNode| entry.usable_at() <= now;
         let at = match target {
-            Target::Only(wanted) => Some(self.only(wanted)?),
+            Target::Only(wanted) => Some(self.index_of_node(wanted)?),
             Target::Prefer(id) => self.entries.iter().position(|entry| entry.id == Some(*id) && works(entry)),
             Target::Any => None,
         };
@@ -234,47 +238,48 @@ impl NodeBook {
             None => return Err(Error::new(ErrorCode::Invalid, "no node is configured; name at least one host:port")),
         };
         if *target == Target::Any {
-            self.preferred = at;
+            self.preferred_index = at;
         }
         Ok(self.connect(platform, at))
     }
 
-    /// A node that was not asked yet, preferably a working one.
-    pub fn pick_beside<P: Platform>(&mut self, platform: &P, is_asked: impl Fn(&Arc<str>) -> bool) -> Option<Node> {
+    /// Picks a node for which `is_asked` is false, preferably a working one. Returns `None` if all nodes were asked.
+    pub fn pick_unasked<P: Platform>(&mut self, platform: &P, is_asked: impl Fn(&Arc<str>) -> bool) -> Option<Node> {
         let (now, count) = (platform.now(), self.entries.len());
-        let order = (0..count).map(|step| (self.preferred + step) % count);
+        let order = (0..count).map(|step| (self.preferred_index + step) % count);
         let others = order.filter(|&at| !is_asked(&self.entries[at].address));
         let at = others.min_by_key(|&at| self.entries[at].usable_at().max(now))?;
         Some(self.connect(platform, at))
     }
 
-    /// A slot for a stream or a waiting call at a node. A connection carries a limited number of them, and they must
-    /// not hold up other calls, so further connections are opened.
+    /// Reserves a place for a stream or long poll on a connection to `node`. A connection carries a limited number of
+    /// requests, and streams must not hold up other calls, so this opens an overflow connection if needed.
     pub fn seat<P: Platform>(&mut self, platform: &P, node: &Node) -> Seat {
         let entry = self.entry(&node.address);
-        entry.further.retain(|further| taken(&further.seats) > 0);
-        if taken(&entry.seats) < LASTING_ON_FIRST {
-            return Seat { link: node.link.clone(), _taken: entry.seats.clone() };
+        entry.overflow.retain(|overflow| permits_in_use(&overflow.permit_counter) > 0);
+        if permits_in_use(&entry.permit_counter) < MAIN_CONNECTION_STREAMS_MAX {
+            return Seat { link: node.link.clone(), _permit_counter: entry.permit_counter.clone() };
         }
-        let has_room = |further: &Further| taken(&further.seats) < LASTING_ON_FURTHER;
-        let at = entry.further.iter().position(has_room).unwrap_or_else(|| {
+        let has_room =
+            |overflow: &OverflowConnection| permits_in_use(&overflow.permit_counter) < OVERFLOW_CONNECTION_STREAMS_MAX;
+        let at = entry.overflow.iter().position(has_room).unwrap_or_else(|| {
             let link = Link::new(platform, &entry.address, entry.label.clone(), node.link.round_trip());
-            entry.further.push(Further { link, seats: Arc::default() });
-            entry.further.len() - 1
+            entry.overflow.push(OverflowConnection { link, permit_counter: Arc::default() });
+            entry.overflow.len() - 1
         });
-        let Further { link, seats } = &entry.further[at];
-        Seat { link: link.clone(), _taken: seats.clone() }
+        let OverflowConnection { link, permit_counter } = &entry.overflow[at];
+        Seat { link: link.clone(), _permit_counter: permit_counter.clone() }
     }
 
     fn connect<P: Platform>(&mut self, platform: &P, at: usize) -> Node {
         let entry = &mut self.entries[at];
-        entry.further.retain(|further| taken(&further.seats) > 0);
+        entry.overflow.retain(|overflow| permits_in_use(&overflow.permit_counter) > 0);
         let open = || Link::new(platform, &entry.address, entry.label.clone(), self.round_trip);
         let link = entry.link.get_or_insert_with(open).clone();
         Node { address: entry.address.clone(), label: entry.label.clone(), link }
     }
 
-    fn only(&mut self, wanted: &str) -> Result<usize, Error> {
+    fn index_of_node(&mut self, wanted: &str) -> Result<usize, Error> {
         let found = self.entries.iter().position(|entry| entry.name == wanted || &*entry.address == wanted);
         if let Some(at) = found {
             return Ok(at);
@@ -290,29 +295,30 @@ impl NodeBook {
 
     fn next_working(&self, now: Duration) -> Option<usize> {
         let count = self.entries.len();
-        let order = (0..count).map(|step| (self.preferred + step) % count);
+        let order = (0..count).map(|step| (self.preferred_index + step) % count);
         let working = order.clone().find(|&at| self.entries[at].usable_at() <= now);
         working.or_else(|| order.min_by_key(|&at| self.entries[at].usable_at()))
     }
 
-    /// Avoids a node for a while; the next call goes elsewhere.
+    /// Records a failure of a node, which is then avoided for a time that grows with each failure in a row.
     pub fn note_failure(&mut self, address: &str, now: Duration) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| &*entry.address == address) {
-            entry.rests_until = now + REST_MAX.min(REST_MIN * 2u32.pow(entry.failures.min(8)));
+            entry.backoff_until = now + BACKOFF_MAX.min(BACKOFF_MIN * 2u32.pow(entry.failures.min(8)));
             entry.failures += 1;
         }
     }
 
-    /// Prefers all other nodes for the longest time, even if other calls succeed at this one.
+    /// Avoids a node for [`BACKOFF_MAX`], even if other calls succeed at that node meanwhile.
     pub fn avoid(&mut self, address: &str, now: Duration) {
-        self.entry(address).avoided_until = now + REST_MAX;
+        self.entry(address).avoided_until = now + BACKOFF_MAX;
     }
 
-    /// Replaces the connections to a node that have been silent for `time`: this machine's address may have changed.
+    /// Drops the connections to a node that have been silent for `time`, so that new ones are opened. This machine's
+    /// own address may have changed.
     pub fn drop_silent_links(&mut self, address: &str, time: Duration) {
         let entry = self.entry(address);
         entry.link.take_if(|link| link.has_fallen_silent(time));
-        entry.further.retain(|further| !further.link.has_fallen_silent(time));
+        entry.overflow.retain(|overflow| !overflow.link.has_fallen_silent(time));
     }
 
     /// The round trip to the node of the last sign-in.
@@ -320,7 +326,7 @@ impl NodeBook {
         self.round_trip
     }
 
-    /// Assumes the round trip of `link` for connections that have not measured their own yet.
+    /// Makes the round-trip time of `link` the estimate for all connections that have not measured their own yet.
     pub fn note_round_trip(&mut self, link: &Link) {
         self.round_trip = link.round_trip();
         for other in self.entries.iter().filter_map(|entry| entry.link.as_ref()) {
@@ -328,10 +334,10 @@ impl NodeBook {
         }
     }
 
-    /// Records that the node works.
+    /// Records that a call to a node has succeeded, which ends the node's backoff.
     pub fn note_success(&mut self, address: &str) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| &*entry.address == address) {
-            (entry.failures, entry.rests_until) = (0, Duration::ZERO);
+            (entry.failures, entry.backoff_until) = (0, Duration::ZERO);
         }
     }
 }

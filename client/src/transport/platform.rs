@@ -1,5 +1,5 @@
-//! The SDK's interface to the outside: connections, tasks, time and randomness. Programs use [`TokioPlatform`]; the
-//! simulator brings its own platform, so that a seed replays the SDK too.
+//! The SDK's interface to its environment: connections, tasks, time and randomness. Programs use [`TokioPlatform`]. The
+//! simulator supplies its own platform, so that a seed also replays the SDK's behaviour.
 
 use std::error::Error as StdError;
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use tonic::Status;
 use tonic::client::GrpcService;
 
 use crate::Error;
-use crate::error::cause::cause;
-use crate::transport::nodes::Label;
+use crate::error::cause::describe_cause;
+use crate::transport::nodes::NodeLabel;
 pub use crate::transport::tokio_platform::TokioPlatform;
 
 /// Any error, boxed.
 pub type BoxError = Box<dyn StdError + Send + Sync>;
 
-/// The outside world, as one value that is cheap to clone.
+/// Supplies the SDK with connections, tasks, time and randomness. Implementations must be cheap to clone.
 pub trait Platform: Clone + Send + Sync + 'static {
     /// A connection to one node, opened on first use and reopened after a break.
     ///
@@ -34,41 +34,46 @@ pub trait Platform: Clone + Send + Sync + 'static {
         + Sync
         + 'static;
 
-    /// The platform that a new client keeps. By default it is this one.
+    /// Returns the platform value that a new client stores, so that each client can get resources of its own. By
+    /// default it returns `self`.
     #[must_use]
     fn for_client(self) -> Self {
         self
     }
-    /// A connection to `address` (host:port). Returns before it is open.
+    /// Creates a connection to `address` (host:port), without waiting for it to open.
     fn channel(&self, address: &str) -> Self::Channel;
     /// Runs a task in the background.
     fn spawn(&self, task: BoxFuture<'static, ()>);
-    /// Like [`spawn`](Self::spawn), for a task that only passes messages to or from connections. It may take turns with
-    /// them on one thread, so it must not block, compute for long, or call the application.
+    /// Like [`spawn`](Self::spawn), for a task that only passes messages to or from connections. The task may share a
+    /// thread with the connections, so it must not block, compute for long, or call the application.
     fn spawn_io(&self, task: BoxFuture<'static, ()>) {
         self.spawn(task);
     }
     /// Completes after `duration`.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
-    /// Monotonic time since any fixed moment.
+    /// Returns the monotonic time since an arbitrary fixed moment.
     fn now(&self) -> Duration;
-    /// Like [`now`](Self::now), but it also counts the time for which the machine was suspended. The holder of a lock
-    /// judges by it whether the lock may have expired.
+    /// Like [`now`](Self::now), but also counts the time for which the machine was suspended. The holder of a lock uses
+    /// this clock to decide whether the lock may have expired.
     fn now_with_suspensions(&self) -> Duration {
         self.now()
     }
     /// Wall-clock time, milliseconds since the Unix epoch.
     fn wall_ms(&self) -> u64;
-    /// Fills `buffer` with random bytes, fit for ids and nonces.
+    /// Fills `buffer` with random bytes. They must be cryptographically secure, because they become ids, nonces and
+    /// keys.
     fn fill_random(&self, buffer: &mut [u8]);
-    /// Returns whether a certificate authority that this platform trusts for its connections has signed `message`. By
-    /// default none has, so that a device never accepts a restore by itself.
+    /// Returns whether `signature` over `message` comes from a certificate authority that this platform trusts for its
+    /// connections. The default returns false, so that a device never accepts a restore of the cluster automatically.
     fn is_signed_by_authority(&self, message: &[u8], signature: &[u8]) -> bool {
         let _ = (message, signature);
         false
     }
-    /// The restores with which the trusted certificate authority is [marked](unibus_proto::restore::mark). A cluster that
-    /// was restored under a new authority may be a rehearsal, so it gets a key store of its own. Empty by default.
+    /// Returns the restores that are [recorded](unibus_proto::restore::mark) in the trusted certificate authority.
+    /// Empty by default.
+    ///
+    /// A cluster that was restored under a new authority may be only a rehearsal, so a device keeps a separate key
+    /// store for it.
     fn authority_restores(&self) -> Vec<u64> {
         Vec::new()
     }
@@ -88,20 +93,20 @@ pub(crate) async fn timeout<P: Platform, T>(
     }
 }
 
-/// `N` random bytes.
+/// Returns `N` random bytes from the platform.
 pub(crate) fn random<P: Platform, const N: usize>(platform: &P) -> [u8; N] {
     let mut bytes = [0; N];
     platform.fill_random(&mut bytes);
     bytes
 }
 
-/// A connection without its platform's type. Its error is a status, as a boxed error in a type's name makes futures
-/// that the compiler cannot prove to be `Send`.
+/// A connection whose platform-specific type is erased. Its error type is `Status`, because a boxed error here would
+/// keep the compiler from proving that futures are `Send`.
 pub(crate) type Channel =
     tower::util::BoxCloneSyncService<http::Request<tonic::body::Body>, http::Response<tonic::body::Body>, Status>;
 
 /// Hides the platform's type of a connection, and marks connection errors as [`crate::ErrorCode::Unreachable`].
-pub(crate) fn erase<C>(channel: C, label: Arc<Label>) -> Channel
+pub(crate) fn erase_channel_type<C>(channel: C, label: Arc<NodeLabel>) -> Channel
 where
     C: GrpcService<
             tonic::body::Body,
@@ -113,16 +118,16 @@ where
         + Sync
         + 'static,
 {
-    Channel::new(Erased { inner: channel, label })
+    Channel::new(ErasedChannel { inner: channel, label })
 }
 
 #[derive(Clone)]
-struct Erased<C> {
+struct ErasedChannel<C> {
     inner: C,
-    label: Arc<Label>,
+    label: Arc<NodeLabel>,
 }
 
-impl<C> tower::Service<http::Request<tonic::body::Body>> for Erased<C>
+impl<C> tower::Service<http::Request<tonic::body::Body>> for ErasedChannel<C>
 where
     C: GrpcService<
             tonic::body::Body,
@@ -136,23 +141,25 @@ where
     type Future = BoxFuture<'static, Result<Self::Response, Status>>;
 
     fn poll_ready(&mut self, context: &mut std::task::Context<'_>) -> std::task::Poll<Result<(), Status>> {
-        self.inner.poll_ready(context).map_err(|error| mark(&*error.into(), &self.label))
+        self.inner.poll_ready(context).map_err(|error| error_to_status(&*error.into(), &self.label))
     }
 
     fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
         let (answer, label) = (self.inner.call(request), self.label.clone());
         Box::pin(async move {
             match answer.await {
-                Ok(response) => Ok(response
-                    .map(|body| tonic::body::Body::new(body.map_err(move |error| mark(&*error.into(), &label))))),
-                Err(error) => Err(mark(&*error.into(), &label)),
+                Ok(response) => Ok(response.map(|body| {
+                    tonic::body::Body::new(body.map_err(move |error| error_to_status(&*error.into(), &label)))
+                })),
+                Err(error) => Err(error_to_status(&*error.into(), &label)),
             }
         })
     }
 }
 
-/// Keeps the status of a node. Any other error means that a connection could not be opened, or broke.
-fn mark(error: &(dyn StdError + Send + Sync + 'static), label: &Label) -> Status {
+/// Converts a connection's error into a gRPC status. A node's own status is kept. Any other error means that the
+/// connection could not be opened (`UNREACHABLE`) or broke (`OUTCOME_UNKNOWN`).
+fn error_to_status(error: &(dyn StdError + Send + Sync + 'static), label: &NodeLabel) -> Status {
     let first: &(dyn StdError + 'static) = error;
     let chain = || std::iter::successors(Some(first), |link: &&(dyn StdError + 'static)| (*link).source());
     if let Some(status) = chain().find_map(|link| link.downcast_ref::<Status>())
@@ -160,7 +167,7 @@ fn mark(error: &(dyn StdError + Send + Sync + 'static), label: &Label) -> Status
     {
         return status.clone();
     }
-    let why = cause(error);
+    let why = describe_cause(error);
     match chain().any(|link| link.is::<tonic::ConnectError>()) {
         true => Error::unreachable(&label.to_string(), &why).into_status(),
         false => Error::lost(format_args!("the connection to {label} broke: {why}")).into_status(),

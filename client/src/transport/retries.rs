@@ -1,5 +1,5 @@
-//! The end of the retries of a call that has a time limit of its own. It applies to every lookup and step of that call,
-//! each of which would otherwise be retried for the client's whole patience.
+//! A task-local deadline for retries, for calls that have their own time limit. It applies to every lookup and step of
+//! such a call, each of which would otherwise be retried for the client's whole time limit.
 //!
 //! An attempt that is under way may finish, so that a slow answer is not lost.
 
@@ -7,26 +7,27 @@ use std::time::Duration;
 
 use crate::transport::platform::Platform;
 
-/// Time for which a call is still retried after its wait: longer than a failover with an election.
+/// The time for which a call is still retried after its requested wait has ended. It exceeds a failover with an
+/// election.
 const FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     static END: Duration;
 }
 
-/// The time at which the caller's retries end, by [`Platform::now`].
+/// Returns the current task's deadline for retries, by [`Platform::now`], or `Duration::MAX` if there is none.
 pub(crate) fn end() -> Duration {
     END.try_with(|end| *end).unwrap_or(Duration::MAX)
 }
 
-/// Ends the retries of the calls of a future at `time`, or with those of the caller. The future may run as a task of
-/// its own.
+/// Wraps a future so that its calls are not retried after `time`, or after the caller's deadline if that is earlier.
+/// The future may be spawned as a task of its own.
 pub(crate) fn until<F: Future>(time: Duration, calls: F) -> impl Future<Output = F::Output> {
     END.scope(time.min(end()), calls)
 }
 
-/// The end of the retries of a call that begins now, and waits up to `wait` for a job or a lock. A call that does not
-/// wait has only the client's limit.
+/// Returns the deadline for the retries of a call that begins now and waits up to `wait` for a job or a lock. If `wait`
+/// is zero, returns `Duration::MAX`, so that only the client's time limit applies.
 pub(crate) fn end_of_wait<P: Platform>(platform: &P, wait: Duration) -> Duration {
     if wait.is_zero() { Duration::MAX } else { platform.now().saturating_add(wait).saturating_add(FAILOVER_TIME) }
 }

@@ -17,66 +17,68 @@ use unibus_proto::v1::{
     ChallengeRequest, ChallengeResponse, GetTopologyResponse, SignInRequest, SignInResponse, Signed, Token, TokenClaims,
 };
 
-use crate::transport::core::{Core, Rpc, silent, topology};
+use crate::transport::core::{Core, Rpc, request_topology, silent_node_error};
 use crate::transport::link::Watch;
 use crate::transport::nodes::Node;
 use crate::transport::platform::{Channel, Platform};
 use crate::{ClientEvent, Error, ErrorCode};
 
 /// The scheme of the `authorization` metadata.
-const SCHEME: &str = "Unibus";
+const AUTHORIZATION_SCHEME: &str = "Unibus";
 
 /// Time limit for reading the topology, which nodes answer from memory.
-const LEARN_PATIENCE: Duration = Duration::from_millis(500);
+const TOPOLOGY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Silence after which a sign-in is also tried at another node, so that one that hangs costs no more than this. At the
-/// first contact no round trip is known, and a node more than 100 ms away (TCP, TLS, one call) looks the same.
-const HEDGE: Duration = Duration::from_millis(300);
+/// A sign-in is also tried at another node after this much silence, so that a hanging node costs no more than this. No
+/// round-trip time is known at the first contact, so this also happens for a node more than 100 ms away (TCP, TLS and
+/// one call).
+const SIGN_IN_HEDGE_DELAY: Duration = Duration::from_millis(300);
 
-/// Least difference between two challenges in a row that shows that the node's clock was corrected between them, in
-/// milliseconds.
+/// If the times in two consecutive challenges differ by more than this many milliseconds, the node's clock was
+/// corrected between them.
 const CLOCK_CORRECTED_MS_MIN: u64 = 2_000;
 
-/// The token of a call.
+/// The sign-in token that a call sends as its `authorization` metadata.
 #[derive(Clone)]
 pub(crate) struct Authorization {
     pub value: MetadataValue<Ascii>,
-    /// Counts sign-ins, so that a refused token is dropped only once, and its successor stays.
+    /// The number of the sign-in that produced this token. It ensures that a refusal discards only this token, and not
+    /// a newer one.
     pub generation: u64,
-    /// Time from which on a fresh token should be obtained.
+    /// The monotonic time from which the client tries to renew the token.
     pub renew_at: Duration,
 }
 
 impl Authorization {
-    /// Stands in for the token of a call that has none. Sign-ins are counted from 1 on.
+    /// Returns a placeholder for a call without a token. Its generation is 0, which no real token has.
     pub fn none() -> Self {
         Self { value: MetadataValue::from_static(""), generation: 0, renew_at: Duration::ZERO }
     }
 }
 
 #[derive(Clone)]
-struct Current {
+struct CurrentToken {
     authorization: Authorization,
     ends_at: Duration,
 }
 
-/// A successful sign-in.
-struct SignedIn {
-    at: Node,
+/// The result of a successful sign-in.
+struct SignInResult {
+    issuer: Node,
     value: MetadataValue<Ascii>,
     lifetime: Duration,
-    /// Older nodes send none.
+    /// The cluster's topology. Older nodes do not send it with the token.
     topology: Option<GetTopologyResponse>,
 }
 
-/// The current token.
+/// Holds the number of sign-ins so far and the current token. Its lock lets only one sign-in run at a time.
 #[derive(Default)]
-pub(crate) struct Tokens {
-    current: tokio::sync::Mutex<(u64, Option<Current>)>,
+pub(crate) struct TokenCache {
+    current: tokio::sync::Mutex<(u64, Option<CurrentToken>)>,
 }
 
 impl<P: Platform> Core<P> {
-    /// The token; `node` issues a new one if there is none or it is about to expire.
+    /// Returns the current token. Signs in at `node` first if there is no token, or if the token is about to expire.
     pub fn authorization<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Authorization, Error>> {
         Box::pin(self.token(node))
     }
@@ -88,20 +90,24 @@ impl<P: Platform> Core<P> {
         if let Some(current) = held.as_ref().filter(|current| now < current.authorization.renew_at) {
             return Ok(current.authorization.clone());
         }
-        match (self.sign_in_beside(node).await, held) {
-            (Ok(SignedIn { at, value, lifetime, topology }), _) => {
+        match (self.sign_in_hedged(node).await, held) {
+            (Ok(SignInResult { issuer, value, lifetime, topology }), _) => {
                 slot.0 += 1;
                 let authorization = Authorization { value, generation: slot.0, renew_at: now + lifetime * 3 / 4 };
-                slot.1 = Some(Current { authorization: authorization.clone(), ends_at: now + lifetime });
+                slot.1 = Some(CurrentToken { authorization: authorization.clone(), ends_at: now + lifetime });
                 self.follow_addresses(slot.0);
-                self.nodes().note_round_trip(&at.link);
+                self.nodes().note_round_trip(&issuer.link);
                 match topology {
                     Some(topology) => self.nodes().learn(&topology),
-                    None => self.learn_nodes(&at, &authorization).await,
+                    None => self.read_topology(&issuer, &authorization).await,
                 }
-                self.events.emit(ClientEvent::SignedIn { node: at.address.to_string() });
+                self.events.emit(ClientEvent::SignedIn { node: issuer.address.to_string() });
                 // The call would also wait for a node that was too slow here.
-                if at.address == node.address { Ok(authorization) } else { Err(silent(node, "the sign-in")) }
+                if issuer.address == node.address {
+                    Ok(authorization)
+                } else {
+                    Err(silent_node_error(node, "the sign-in"))
+                }
             }
             // A failed renewal does no harm while the token is valid.
             (Err(error), Some(current)) if error.is_transient() => Ok(current.authorization),
@@ -113,35 +119,39 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    /// Signs in at `node` and, while none answers, at the other nodes too, unless the client uses only one node.
-    async fn sign_in_beside(&self, node: &Node) -> Result<SignedIn, Error> {
-        let ask = |at: Node, watch: Watch| -> BoxFuture<'_, _> {
+    /// Signs in at `node`. While no node answers, also tries the other nodes, unless the client is restricted to one.
+    async fn sign_in_hedged(&self, node: &Node) -> Result<SignInResult, Error> {
+        let ask = |issuer: Node, watch: Watch| -> BoxFuture<'_, _> {
             Box::pin(async move {
-                let signing_in = Box::pin(self.sign_in(&at, &watch));
-                let signed_in = watch.until_silent(&self.platform, self.silence_limit(&at.link), signing_in).await;
-                signed_in.unwrap_or_else(|| Err(silent(&at, "the sign-in"))).map_err(|error| (0, error))
+                let signing_in = Box::pin(self.sign_in(&issuer, &watch));
+                let signed_in = watch.until_silent(&self.platform, self.silence_limit(&issuer.link), signing_in).await;
+                signed_in.unwrap_or_else(|| Err(silent_node_error(&issuer, "the sign-in"))).map_err(|error| (0, error))
             })
         };
-        let beside = self.config.pin.is_none();
-        self.hedged(node.clone(), HEDGE, beside, "the sign-in", ask).await.1.map_err(|(_, error)| error)
+        let may_hedge = self.config.pin.is_none();
+        self.send_hedged(node.clone(), SIGN_IN_HEDGE_DELAY, may_hedge, "the sign-in", ask)
+            .await
+            .1
+            .map_err(|(_, error)| error)
     }
 
-    /// Reads the topology with each new token, as nodes come and go: calls to leaders, and failover beyond the configured addresses, depend on it. A node
-    /// that does not answer this will not answer the call either, which then reports the reason.
-    async fn learn_nodes(&self, node: &Node, authorization: &Authorization) {
+    /// Reads the topology after a sign-in that did not include it. Calls to leaders, and failover beyond the configured
+    /// addresses, depend on it. Errors are ignored: a node that does not answer this will not answer the caller's own
+    /// call either, which then reports the reason.
+    async fn read_topology(&self, node: &Node, authorization: &Authorization) {
         let watch = node.link.watch();
-        let answer = topology(Rpc::new(&watch, authorization.clone()));
-        if let Some(Ok(answer)) = watch.until_silent(&self.platform, LEARN_PATIENCE, answer).await {
+        let answer = request_topology(Rpc::new(&watch, authorization.clone()));
+        if let Some(Ok(answer)) = watch.until_silent(&self.platform, TOPOLOGY_TIMEOUT, answer).await {
             self.nodes().learn(answer.get_ref());
         }
     }
 
-    /// The current token, once a sign-in that is under way has ended. Does not sign in.
+    /// Returns the current token without signing in. Waits for a sign-in that is already in progress.
     pub async fn held_token(&self) -> Option<Authorization> {
         self.tokens.current.lock().await.1.as_ref().map(|current| current.authorization.clone())
     }
 
-    /// The generation of the newest token, even if a node has refused it since.
+    /// Returns the generation of the newest token, even if a node has refused that token since.
     pub(super) async fn token_generation(&self) -> u64 {
         self.tokens.current.lock().await.0
     }
@@ -152,7 +162,7 @@ impl<P: Platform> Core<P> {
         slot.1.take_if(|current| current.authorization.generation == generation);
     }
 
-    async fn sign_in(&self, node: &Node, watch: &Watch) -> Result<SignedIn, Error> {
+    async fn sign_in(&self, node: &Node, watch: &Watch) -> Result<SignInResult, Error> {
         let mut auth = AuthServiceClient::new(watch.channel());
         let challenge = self.challenge(&mut auth).await?;
         let mut request = SignInRequest { claims: Some(self.claims(&challenge)?), ..SignInRequest::default() };
@@ -177,8 +187,8 @@ impl<P: Platform> Core<P> {
         let topology = Some(topology).filter(|it| !it.is_empty()).and_then(|it| GetTopologyResponse::decode(it).ok());
         let token = token.unwrap_or_default();
         let lifetime = token_lifetime(&token)?;
-        let text = format!("{SCHEME} {}", STANDARD.encode(token.encode_to_vec()));
-        Ok(SignedIn { at: node.clone(), value: text.parse().expect("base64 is ASCII"), lifetime, topology })
+        let text = format!("{AUTHORIZATION_SCHEME} {}", STANDARD.encode(token.encode_to_vec()));
+        Ok(SignInResult { issuer: node.clone(), value: text.parse().expect("base64 is ASCII"), lifetime, topology })
     }
 
     async fn challenge(&self, auth: &mut AuthServiceClient<Channel>) -> Result<ChallengeResponse, Error> {
@@ -187,7 +197,8 @@ impl<P: Platform> Core<P> {
         Ok(challenge)
     }
 
-    /// The cluster of a challenge. It must be the expected one, or the one met first.
+    /// Returns the cluster id in a challenge. Fails if it differs from the configured id, or from the first one that
+    /// this client saw.
     fn cluster_of(&self, challenge: &ChallengeResponse) -> Result<ClusterId, Error> {
         let invalid = |error| Error::new(ErrorCode::Invalid, format!("challenge: {error}"));
         let found = ClusterId::from_bytes(&challenge.cluster_id).map_err(invalid)?;

@@ -1,4 +1,4 @@
-//! State that a higher layer keeps in a lower one, without the lower layer naming its type.
+//! A map from types to values, in which higher layers of the SDK keep state without the transport naming their types.
 
 use std::any::Any;
 use std::sync::Arc;

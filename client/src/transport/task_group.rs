@@ -1,7 +1,8 @@
 //! Runs many short tasks inside one task of tokio.
 //!
 //! Tokio wakes another thread whenever a task wakes two others, and after three hand-overs in a row. That costs more
-//! than the steps between a publisher and its socket. Members of a group wake each other without involving tokio.
+//! than all the work between a publisher and its socket. The member tasks of a group wake each other without involving
+//! tokio.
 
 // A part of the production platform.
 #![allow(clippy::disallowed_methods)]
@@ -18,28 +19,30 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{self, Handle};
 use tokio::task::coop::has_budget_remaining;
 
-/// Turns after which the group yields to other tasks. It equals tokio's budget of operations for one task.
-const TURNS_MAX: usize = 128;
+/// The number of member tasks that a group polls before it yields to other tasks. It equals tokio's budget of
+/// operations for one task.
+const POLLS_BEFORE_YIELD_MAX: usize = 128;
 
-/// Tasks that take turns in the order in which they were woken. Clones share them.
+/// A group of tasks that run inside one tokio task, and are polled in the order in which they were woken. Clones refer
+/// to the same group.
 #[derive(Clone, Default)]
-pub(super) struct TaskGroup(Arc<Mutex<Queue>>);
+pub(super) struct TaskGroup(Arc<Mutex<RunQueue>>);
 
 #[derive(Default)]
-struct Queue {
-    turns: VecDeque<Turn>,
-    /// The runtime of the [`Driver`], which exists while the group has members.
+struct RunQueue {
+    ready_tasks: VecDeque<ReadyTask>,
+    /// The tokio runtime on which the group's [`Driver`] runs. `None` while the group has no tasks, and so no driver.
     runtime: Option<runtime::Id>,
-    /// The driver's waker, while it has nothing to do.
-    asleep: Option<Waker>,
-    last_number: u64,
+    /// The waker of the [`Driver`], while the driver waits for a task to be woken.
+    driver_waker: Option<Waker>,
+    last_task_id: u64,
 }
 
-/// A member that is due to be polled.
-struct Turn {
-    number: u64,
-    /// The future of a new member.
-    joining: Option<BoxFuture<'static, ()>>,
+/// An entry in the run queue: a task of the group that is to be polled.
+struct ReadyTask {
+    task_id: u64,
+    /// The task's future, if the task was just spawned and the driver does not own it yet.
+    new_future: Option<BoxFuture<'static, ()>>,
 }
 
 impl TaskGroup {
@@ -54,8 +57,8 @@ impl TaskGroup {
             return drop(current.spawn(task));
         }
 
-        queue.last_number += 1;
-        let turn = Turn { number: queue.last_number, joining: Some(task) };
+        queue.last_task_id += 1;
+        let turn = ReadyTask { task_id: queue.last_task_id, new_future: Some(task) };
         schedule(queue, turn);
         if needs_driver {
             drop(current.spawn(Driver { group: self.clone(), members: BTreeMap::new(), has_finished: false }));
@@ -69,44 +72,44 @@ impl hyper::rt::Executor<BoxFuture<'static, ()>> for TaskGroup {
     }
 }
 
-fn schedule(mut queue: MutexGuard<'_, Queue>, turn: Turn) {
-    queue.turns.push_back(turn);
-    let asleep = queue.asleep.take();
+fn schedule(mut queue: MutexGuard<'_, RunQueue>, turn: ReadyTask) {
+    queue.ready_tasks.push_back(turn);
+    let driver_waker = queue.driver_waker.take();
     drop(queue);
-    if let Some(driver) = asleep {
+    if let Some(driver) = driver_waker {
         driver.wake();
     }
 }
 
 struct MemberWaker {
     group: TaskGroup,
-    number: u64,
+    task_id: u64,
     is_queued: AtomicBool,
 }
 
 impl Wake for MemberWaker {
     fn wake(self: Arc<Self>) {
         if !self.is_queued.swap(true, Ordering::AcqRel) {
-            schedule(self.group.0.lock(), Turn { number: self.number, joining: None });
+            schedule(self.group.0.lock(), ReadyTask { task_id: self.task_id, new_future: None });
         }
     }
 }
 
-/// The task of tokio that owns and polls the members.
+/// The tokio task that owns and polls the tasks of a [`TaskGroup`].
 struct Driver {
     group: TaskGroup,
     members: BTreeMap<u64, (BoxFuture<'static, ()>, Arc<MemberWaker>)>,
-    /// The queue may already belong to the next driver.
+    /// True once the driver has completed. The queue may then belong to a new driver, so `drop` must not clear it.
     has_finished: bool,
 }
 
 impl Driver {
-    fn run(&mut self, Turn { number, joining }: Turn) {
-        if let Some(task) = joining {
-            let waker = MemberWaker { group: self.group.clone(), number, is_queued: AtomicBool::new(true) };
-            self.members.insert(number, (task, Arc::new(waker)));
+    fn run(&mut self, ReadyTask { task_id, new_future }: ReadyTask) {
+        if let Some(task) = new_future {
+            let waker = MemberWaker { group: self.group.clone(), task_id, is_queued: AtomicBool::new(true) };
+            self.members.insert(task_id, (task, Arc::new(waker)));
         }
-        let Some((task, waker)) = self.members.get_mut(&number) else { return };
+        let Some((task, waker)) = self.members.get_mut(&task_id) else { return };
         // Unlike a store, the swap acquires the writes of wakers that found the member queued.
         waker.is_queued.swap(false, Ordering::AcqRel);
         let waker = Waker::from(waker.clone());
@@ -114,7 +117,7 @@ impl Driver {
         // As in tokio, a panic ends only its own task.
         let polled = catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(&mut Context::from_waker(&waker))));
         if !matches!(polled, Ok(Poll::Pending)) {
-            self.members.remove(&number);
+            self.members.remove(&task_id);
         }
     }
 }
@@ -125,9 +128,9 @@ impl Future for Driver {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let driver = self.get_mut();
         // Without budget, a member could do nothing with its turn.
-        for _ in (0..TURNS_MAX).take_while(|_| has_budget_remaining()) {
+        for _ in (0..POLLS_BEFORE_YIELD_MAX).take_while(|_| has_budget_remaining()) {
             let mut queue = driver.group.0.lock();
-            match queue.turns.pop_front() {
+            match queue.ready_tasks.pop_front() {
                 Some(turn) => {
                     drop(queue);
                     driver.run(turn);
@@ -138,7 +141,7 @@ impl Future for Driver {
                     return Poll::Ready(());
                 }
                 None => {
-                    queue.asleep = Some(context.waker().clone());
+                    queue.driver_waker = Some(context.waker().clone());
                     return Poll::Pending;
                 }
             }
@@ -149,14 +152,14 @@ impl Future for Driver {
 }
 
 impl Drop for Driver {
-    /// Ends all members when the runtime shuts down.
+    /// Drops all tasks of the group when the runtime shuts down.
     fn drop(&mut self) {
         if self.has_finished {
             return;
         }
         let mut queue = self.group.0.lock();
         queue.runtime = None;
-        let left = (std::mem::take(&mut queue.turns), queue.asleep.take());
+        let left = (std::mem::take(&mut queue.ready_tasks), queue.driver_waker.take());
         // Dropping a member may wake another, which takes the lock.
         drop(queue);
         drop(left);

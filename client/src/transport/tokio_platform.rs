@@ -17,7 +17,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use unibus_proto::input::text;
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 
-use crate::error::cause::cause;
+use crate::error::cause::describe_cause;
 use crate::transport::task_group::TaskGroup;
 use crate::{Error, ErrorCode, Platform};
 
@@ -27,29 +27,30 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for the TLS handshake. Pings begin only after it, so a connection that falls silent earlier would block
 /// all later calls to its node.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// An idle connection that has stalled is closed within interval + timeout; calls notice silence sooner by themselves.
-/// The timeout lets a ping queue behind 1 MiB at 1 Mbit/s.
+/// The interval of HTTP/2 pings. An idle connection that has stalled is closed within this interval plus
+/// [`KEEP_ALIVE_TIMEOUT`], which lets a ping queue behind 1 MiB at 1 Mbit/s. Calls notice silence sooner by themselves.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Room for a full subscriber queue in flight (4 MiB).
+/// The HTTP/2 flow-control window of a stream. It lets a subscriber's full queue (4 MiB) be in flight.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// Unread bytes count against the connection too. So that no stream holds up another, this has room for the windows of
-/// all calls, and of as many subscriptions.
+/// The HTTP/2 flow-control window of a connection. A stream's unread bytes count against it too, so it covers the
+/// windows of all calls and of as many subscriptions. No stream then holds up another.
 const CONNECTION_WINDOW_BYTES: u32 = 2 * REQUESTS_PER_CONNECTION_MAX as u32 * STREAM_WINDOW_BYTES;
-/// Largest frame. A batch of a subscription fits into few frames; an answer on the same connection waits for one at
-/// most.
+/// The maximum size of an HTTP/2 frame. A subscription's batch needs only a few such frames, and another answer on the
+/// same connection waits for at most one.
 const FRAME_BYTES_MAX: u32 = 64 << 10;
 
-/// Tokio, TLS with a pinned certificate authority, and the system's clock and randomness.
+/// The production [`Platform`]. It uses tokio, TLS with a pinned certificate authority, and the system's clock and
+/// randomness.
 ///
 /// Must be used within a tokio runtime.
 #[derive(Clone)]
 pub struct TokioPlatform {
     inner: Arc<Inner>,
-    /// An address, and the host that the certificate found there must be valid for.
-    moved: Option<Arc<(String, String)>>,
-    /// The tasks of the connections, and those that only pass messages to and from them.
-    io: TaskGroup,
+    /// For a node that has moved: its new address, and the former host name for which its certificate is still issued.
+    moved_node: Option<Arc<(String, String)>>,
+    /// The group that runs the connections' tasks, and the tasks that only pass messages to and from them.
+    io_tasks: TaskGroup,
 }
 
 struct Inner {
@@ -59,12 +60,12 @@ struct Inner {
 }
 
 impl TokioPlatform {
-    /// Trusts only nodes whose certificate descends from the authority in `pem`.
+    /// Creates a platform that trusts only nodes whose certificate was issued under the certificate authority in `pem`.
     pub fn new(pem: impl AsRef<[u8]>) -> Self {
-        Self::with(Some(Certificate::from_pem(pem)))
+        Self::with_authority(Some(Certificate::from_pem(pem)))
     }
 
-    /// Reads the authority from a PEM file.
+    /// Like [`new`](Self::new), but reads the certificate authority from a PEM file.
     pub fn from_ca_file(path: &Path) -> Result<Self, Error> {
         let read = || Ok::<_, std::io::Error>(text::decode(&std::fs::read(path)?)?);
         let pem = read().map_err(|error| {
@@ -81,12 +82,12 @@ impl TokioPlatform {
     /// A platform without TLS: for nodes in the same process, in tests.
     #[doc(hidden)]
     pub fn without_tls() -> Self {
-        Self::with(None)
+        Self::with_authority(None)
     }
 
-    fn with(authority: Option<Certificate>) -> Self {
+    fn with_authority(authority: Option<Certificate>) -> Self {
         let inner = Inner { authority, random: SystemRandom::new(), started: Instant::now() };
-        Self { inner: Arc::new(inner), moved: None, io: TaskGroup::default() }
+        Self { inner: Arc::new(inner), moved_node: None, io_tasks: TaskGroup::default() }
     }
 
     /// Expects the node at `address` (host:port) to have a certificate for `former_host`, as a node does that has
@@ -94,13 +95,13 @@ impl TokioPlatform {
     #[doc(hidden)]
     #[must_use]
     pub fn moved_from(self, former_host: &str, address: &str) -> Self {
-        Self { moved: Some(Arc::new((address.into(), former_host.into()))), ..self }
+        Self { moved_node: Some(Arc::new((address.into(), former_host.into()))), ..self }
     }
 
     /// Connects to `address` once, and verifies the certificate there. No request is sent.
     #[doc(hidden)]
     pub async fn handshake(&self, address: &str) -> Result<(), Error> {
-        let failed = |error: tonic::transport::Error| Error::unreachable(address, &cause(&error));
+        let failed = |error: tonic::transport::Error| Error::unreachable(address, &describe_cause(&error));
         let endpoint = self.endpoint(address).map_err(failed)?;
         endpoint.connect().await.map(drop).map_err(failed)
     }
@@ -119,8 +120,10 @@ impl TokioPlatform {
             .max_frame_size(FRAME_BYTES_MAX);
         let Some(authority) = &self.inner.authority else { return Ok(endpoint) };
         let tls = ClientTlsConfig::new().ca_certificate(authority.clone()).timeout(HANDSHAKE_TIMEOUT);
-        match self.moved.as_deref() {
-            Some((moved, former_host)) if moved == address => endpoint.tls_config(tls.domain_name(former_host)),
+        match self.moved_node.as_deref() {
+            Some((moved_node, former_host)) if moved_node == address => {
+                endpoint.tls_config(tls.domain_name(former_host))
+            }
             _ => endpoint.tls_config(tls),
         }
     }
@@ -137,13 +140,13 @@ impl Platform for TokioPlatform {
 
     fn for_client(self) -> Self {
         // Clients that share a platform still use a core each.
-        Self { io: TaskGroup::default(), ..self }
+        Self { io_tasks: TaskGroup::default(), ..self }
     }
 
     fn channel(&self, address: &str) -> Channel {
         match self.endpoint(address) {
-            Ok(endpoint) => endpoint.executor(self.io.clone()).connect_lazy(),
-            Err(error) => refuse(format!("node address {address:?}: {error}")),
+            Ok(endpoint) => endpoint.executor(self.io_tasks.clone()).connect_lazy(),
+            Err(error) => failing_channel(format!("node address {address:?}: {error}")),
         }
     }
 
@@ -152,7 +155,7 @@ impl Platform for TokioPlatform {
     }
 
     fn spawn_io(&self, task: BoxFuture<'static, ()>) {
-        self.io.spawn(task);
+        self.io_tasks.spawn(task);
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
@@ -194,9 +197,9 @@ impl Platform for TokioPlatform {
     }
 }
 
-/// A connection that always fails with `why`; used for an address that cannot be parsed, as opening a connection
-/// returns no error.
-fn refuse(why: String) -> Channel {
+/// Returns a connection on which every call fails with `why`. It stands in for an address that cannot be parsed,
+/// because [`Platform::channel`] cannot return an error.
+fn failing_channel(why: String) -> Channel {
     let connector = tower::service_fn(move |_: http::Uri| {
         let why = why.clone();
         async move { Err::<hyper_util::rt::TokioIo<tokio::net::TcpStream>, _>(std::io::Error::other(why)) }

@@ -1,21 +1,22 @@
-//! The caller's trace, which nodes learn with each call, so that their spans join it.
+//! Propagates the caller's W3C trace context with each call, so that the nodes' spans join the caller's trace.
 
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-/// Most traces of one request: nodes follow no more.
+/// The maximum number of traces that one request names. Nodes ignore further ones.
 const TRACES_MAX: usize = 16;
-/// `00-<trace id>-<span id>-<flags>`: the places of its dashes, and its length.
-const DASHES: [usize; 3] = [2, 35, 52];
+/// The offsets of the dashes in a `traceparent`, which has the form `00-<trace id>-<span id>-<flags>`.
+const DASH_OFFSETS: [usize; 3] = [2, 35, 52];
 const TRACEPARENT_BYTES: usize = 55;
 
 tokio::task_local! {
     static TRACEPARENT: Option<Arc<str>>;
 }
 
-/// Makes the calls of a future part of a trace, which a W3C `traceparent` names: nodes that export traces add their
-/// spans to it. A malformed one is ignored. Tasks that the future spawns need [`in_same_trace`].
+/// Runs a future so that its calls belong to the trace that a W3C `traceparent` names. Nodes that export traces then
+/// add their spans to that trace. A malformed `traceparent` is ignored. Tasks that the future spawns need
+/// [`in_same_trace`].
 ///
 /// With the feature `otlp`, calls outside of such a future belong to the current context of the crate `opentelemetry`.
 ///
@@ -31,35 +32,37 @@ pub async fn in_trace<F: Future>(traceparent: &str, calls: F) -> F::Output {
     TRACEPARENT.scope(traceparent, calls).await
 }
 
-/// Makes the calls of a future, which may run as a task of its own, part of the caller's trace.
+/// Wraps a future so that its calls belong to the caller's current trace, even if the future is spawned as a task of
+/// its own.
 pub fn in_same_trace<F: Future>(calls: F) -> impl Future<Output = F::Output> {
     TRACEPARENT.scope(current(), calls)
 }
 
-/// Makes the calls of a future part of a trace that [`current`] has returned in another task.
+/// Wraps a future so that its calls belong to `traceparent`, which [`current`] has returned in another task.
 pub(crate) fn within<F: Future>(traceparent: Option<Arc<str>>, calls: F) -> impl Future<Output = F::Output> {
     TRACEPARENT.scope(traceparent, calls)
 }
 
-/// Makes a handler part of the trace that its message has brought along, if any.
+/// Wraps a handler so that its calls continue the trace of the message that it handles, if that message has one.
 pub(crate) fn continued<T: 'static>(
     traceparent: Option<Arc<str>>,
     handler: BoxFuture<'static, T>,
 ) -> BoxFuture<'static, T> {
     match traceparent {
-        Some(traceparent) => below(traceparent, handler),
+        Some(traceparent) => run_as_child_of(traceparent, handler),
         None => handler,
     }
 }
 
 #[cfg(not(feature = "otlp"))]
-fn below<T: 'static>(traceparent: Arc<str>, handler: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+fn run_as_child_of<T: 'static>(traceparent: Arc<str>, handler: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
     Box::pin(within(Some(traceparent), handler))
 }
 
-/// Sets only the context of `opentelemetry`, so that calls belong to the spans that the handler starts.
+/// Runs a handler as a child of `traceparent`. Only the context of `opentelemetry` is set, so that calls belong to the
+/// spans that the handler starts.
 #[cfg(feature = "otlp")]
-fn below<T: 'static>(traceparent: Arc<str>, handler: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+fn run_as_child_of<T: 'static>(traceparent: Arc<str>, handler: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
     use opentelemetry::trace::{FutureExt, SpanContext, SpanId, TraceContextExt, TraceFlags, TraceId, TraceState};
 
     let fields: Vec<&str> = traceparent.split('-').collect();
@@ -71,22 +74,23 @@ fn below<T: 'static>(traceparent: Arc<str>, handler: BoxFuture<'static, T>) -> B
 }
 
 pub(crate) fn is_well_formed(traceparent: &str) -> bool {
-    let fits = |(at, byte): (usize, u8)| if DASHES.contains(&at) { byte == b'-' } else { byte.is_ascii_hexdigit() };
+    let fits =
+        |(at, byte): (usize, u8)| if DASH_OFFSETS.contains(&at) { byte == b'-' } else { byte.is_ascii_hexdigit() };
     traceparent.len() == TRACEPARENT_BYTES && traceparent.bytes().enumerate().all(fits)
 }
 
-/// The `traceparent` of the caller.
+/// Returns the `traceparent` of the current task, if the task is traced.
 pub(crate) fn current() -> Option<Arc<str>> {
-    TRACEPARENT.try_with(Clone::clone).ok().flatten().or_else(of_context)
+    TRACEPARENT.try_with(Clone::clone).ok().flatten().or_else(from_opentelemetry_context)
 }
 
 #[cfg(not(feature = "otlp"))]
-fn of_context() -> Option<Arc<str>> {
+fn from_opentelemetry_context() -> Option<Arc<str>> {
     None
 }
 
 #[cfg(feature = "otlp")]
-fn of_context() -> Option<Arc<str>> {
+fn from_opentelemetry_context() -> Option<Arc<str>> {
     use opentelemetry::trace::TraceContextExt;
 
     let context = opentelemetry::Context::current();
@@ -95,7 +99,7 @@ fn of_context() -> Option<Arc<str>> {
     span.is_valid().then(|| format!("00-{}-{}-{flags:02x}", span.trace_id(), span.span_id()).into())
 }
 
-/// The traces of messages that are sent together.
+/// Returns the distinct `traceparent`s of messages that are sent in one request, at most [`TRACES_MAX`].
 pub(crate) fn together<'a>(of_messages: impl Iterator<Item = &'a Option<Arc<str>>>) -> Vec<String> {
     let mut traceparents: Vec<String> = Vec::new();
     for traceparent in of_messages.flatten() {

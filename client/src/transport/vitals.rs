@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::Error;
-use crate::transport::event::Events;
+use crate::transport::event::EventBroadcaster;
 
-/// The availability of the cluster for one bus.
+/// Whether a [`Unibus`](crate::Unibus) can currently use its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConnectionState {
@@ -39,7 +39,7 @@ impl ConnectionState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConnectionChange {
-    /// A lazy bus has reached the cluster without an outage.
+    /// A bus that connects lazily has reached the cluster for the first time, without an outage before.
     Connected,
     /// The cluster has been unavailable for five seconds, or refuses the credentials.
     Disconnected,
@@ -62,20 +62,21 @@ impl ConnectionChange {
     }
 }
 
-/// News about the availability of the cluster. It displays as a line for a log.
+/// A change in the availability of the cluster. Its `Display` output is a line for a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConnectionEvent {
     /// The kind of the event.
     pub kind: ConnectionChange,
-    /// Time since the first failure was noticed.
+    /// The duration of the outage so far, counted from the first failure that was noticed.
     pub down: Duration,
     /// The error of the last health check, while the outage lasts.
     pub error: Option<Error>,
 }
 
 impl ConnectionEvent {
-    /// Returns whether the event is logged as a warning. A recovery is, so that a log which shows an outage shows its end.
+    /// Returns whether the event is logged as a warning. The end of an outage is a warning too, so that every log that
+    /// shows an outage also shows its end.
     #[doc(hidden)]
     pub fn is_warning(&self) -> bool {
         self.kind != ConnectionChange::Connected
@@ -95,7 +96,7 @@ impl fmt::Display for ConnectionEvent {
     }
 }
 
-/// A number that only grows.
+/// An atomic counter that only increases.
 #[derive(Default)]
 pub(crate) struct Counter(AtomicU64);
 
@@ -109,9 +110,9 @@ impl Counter {
     }
 }
 
-/// The counters of `Stats`, and the state of the task that monitors the connection.
+/// The counters behind [`Stats`](crate::Stats), and the state of the task that monitors the connection to the cluster.
 #[derive(Default)]
-pub(crate) struct Vitals {
+pub(crate) struct ClientHealth {
     pub published: Counter,
     pub received: Counter,
     pub jobs_done: Counter,
@@ -119,15 +120,16 @@ pub(crate) struct Vitals {
     pub requests: Counter,
     pub retries: Counter,
     pub outages: Counter,
-    pub events: Events<ConnectionEvent>,
-    /// The monitor's verdict, with the error of an outage. `None` until the monitor is started.
+    pub events: EventBroadcaster<ConnectionEvent>,
+    /// The connection's state according to the monitor task, with the error during an outage. `None` until the monitor
+    /// is started.
     pub verdict: Mutex<Option<(ConnectionState, Option<Error>)>>,
-    /// Wakes the monitor, once that is started.
+    /// The channel that wakes the monitor task. It is set when the monitor is started.
     pub alarm: OnceLock<mpsc::Sender<()>>,
 }
 
-impl Vitals {
-    /// Has the monitor check whether a failure at one node is an outage of the cluster.
+impl ClientHealth {
+    /// Asks the monitor task to check whether a failure at one node is an outage of the whole cluster.
     pub fn suspect_outage(&self) {
         if let Some(alarm) = self.alarm.get() {
             alarm.try_send(()).ok();

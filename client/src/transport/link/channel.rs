@@ -1,5 +1,5 @@
-//! The channel of a watched call: it asks the node for progress frames, reports what passes to the [`Watch`], and hides
-//! the frames from the gRPC library.
+//! The gRPC channel of a call that has a [`Watch`]. It asks the node for progress frames, reports all traffic to the
+//! watch, and hides the progress frames from the gRPC library.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -18,7 +18,7 @@ use super::frames::FrameFilter;
 use crate::transport::platform::Channel;
 
 impl Watch {
-    /// The channel for the watched call. Several calls may use it one after another.
+    /// Returns a gRPC channel that reports its traffic to this watch. Several calls may use it one after another.
     pub fn channel(&self) -> Channel {
         let watch = self.clone();
         Channel::new(tower::service_fn(move |request| call(watch.clone(), request)))
@@ -42,11 +42,11 @@ async fn call(watch: Watch, mut request: Request<Body>) -> Result<Response<Body>
     watch.note_headers((!is_early).then_some(sent_at), progress.is_some());
 
     // Callers learn of a refusal when they open a stream, so early headers wait for the result.
-    let mut body = WatchedBody { body, watch, filter: FrameFilter::default(), first: None };
+    let mut body = WatchedBody { body, watch, filter: FrameFilter::default(), first_frame: None };
     if is_early && let Some(frame) = body.frame().await.transpose()? {
         match frame.into_trailers() {
             Ok(trailers) => head.headers.extend(trailers),
-            Err(data) => body.first = Some(data),
+            Err(data) => body.first_frame = Some(data),
         }
     }
     Ok(Response::from_parts(head, Body::new(body)))
@@ -56,8 +56,8 @@ struct WatchedBody {
     body: Body,
     watch: Watch,
     filter: FrameFilter,
-    /// A frame that was read ahead.
-    first: Option<Frame<Bytes>>,
+    /// The body's first frame, if it was read ahead to find out whether the node refuses the call.
+    first_frame: Option<Frame<Bytes>>,
 }
 
 impl http_body::Body for WatchedBody {
@@ -65,7 +65,7 @@ impl http_body::Body for WatchedBody {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if let Some(frame) = self.first.take() {
+        if let Some(frame) = self.first_frame.take() {
             return Poll::Ready(Some(Ok(frame)));
         }
         loop {

@@ -19,7 +19,7 @@ impl FrameFilter {
         self.pending = if self.pending.is_empty() { bytes } else { [&self.pending[..], &bytes].concat().into() };
     }
 
-    /// The next bytes that belong to real messages.
+    /// Returns the next bytes of real gRPC messages, and skips progress frames. Returns `None` if more input is needed.
     pub fn pop(&mut self) -> Option<Bytes> {
         while self.remaining == 0 && self.pending.starts_with(FRAME) {
             self.pending.advance(FRAME.len());
@@ -36,7 +36,7 @@ impl FrameFilter {
         (available > 0).then(|| self.pending.split_to(available))
     }
 
-    /// Returns whether a message has begun and not ended.
+    /// Returns whether [`pop`](Self::pop) has returned only a part of the current message.
     pub fn is_mid_message(&self) -> bool {
         self.remaining > 0
     }

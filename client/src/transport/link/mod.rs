@@ -1,8 +1,8 @@
 //! A connection to a node with its measurements, and the timeouts that follow from them.
 //!
-//! Calls time out on silence, not on duration. Each has a [`Watch`], which records when the node was last heard: the
-//! bytes of an answer, or the [progress frames](unibus_proto::progress) that a node sends while it receives a request or
-//! works on it.
+//! A call times out if the node is silent for too long, however long the call takes in total. Each call has a
+//! [`Watch`], which records when the node last sent anything: bytes of the answer, or the [progress
+//! frames](unibus_proto::progress) that a node sends while it receives a request or works on it.
 
 mod channel;
 mod frames;
@@ -15,51 +15,54 @@ use parking_lot::Mutex;
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 use unibus_proto::progress::CALL_DURATION_MAX;
 
-use crate::transport::nodes::Label;
-use crate::transport::platform::{Channel, Platform, erase, timeout};
+use crate::transport::nodes::NodeLabel;
+use crate::transport::platform::{Channel, Platform, erase_channel_type, timeout};
 
-/// Round trip from which on a path counts as long: more than a LAN and a busy node cause.
+/// A node counts as far away from this round-trip time on. A LAN and a busy node stay below it.
 pub(crate) const LONG_ROUND_TRIP: Duration = Duration::from_millis(15);
-/// Largest round trip that timeouts follow: twice the supported distance. A slower answer shows a slow node.
+/// The largest round-trip time by which timeouts are scaled: twice the supported 300 ms. A slower answer indicates a
+/// slow node, and not a distant one.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(600);
-/// Round trips that a timeout allows for: TCP, TLS, the call, and two for a retransmission.
+/// The number of round trips that a timeout allows for: TCP, TLS, the call, and two for a retransmission.
 const ROUND_TRIPS_ALLOWED: u32 = 5;
-/// Size from which on a frame is bulk data, behind which other calls may queue: half a default HTTP/2 frame.
-const BULK_BYTES: usize = 8 << 10;
+/// A frame of at least this size counts as bulk data, behind which other calls may queue. It is half a default HTTP/2
+/// frame.
+const BULK_FRAME_BYTES_MIN: usize = 8 << 10;
 /// Maximum time that a silent call is assumed to queue behind others: 2 MiB of buffers at 1 Mbit/s.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(17);
-/// Bytes of a message from which on its download time measures the rate rather than jitter.
+/// The minimum size of a message whose download time is used to measure the rate. Jitter dominates the time of smaller
+/// ones.
 const RATE_SAMPLE_BYTES: usize = 64 << 10;
 
 /// A connection to a node. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Link {
     channel: Channel,
-    meter: Arc<Meter>,
+    meter: Arc<LinkMeter>,
 }
 
-struct Meter {
+struct LinkMeter {
     clock: Box<dyn Fn() -> Duration + Send + Sync>,
-    /// Each call that waits for its response headers holds a clone.
+    /// Counts the calls that wait for their response headers: each holds a clone of this `Arc`.
     unanswered: Arc<()>,
-    readings: Mutex<Readings>,
+    readings: Mutex<LinkMeasurements>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Readings {
+struct LinkMeasurements {
     heard_at: Option<Duration>,
     /// Last time at which the connection carried bulk data, or more calls than it sends at once.
     congested_at: Option<Duration>,
     /// Shortest time from a request to its response headers.
     round_trip: Option<Duration>,
-    /// The round trip that is assumed until one is measured.
+    /// The round-trip time to assume until one has been measured.
     assumed_round_trip: Duration,
-    /// Bytes per second of the last large message that was received.
+    /// The download rate of the last large message, in bytes per second.
     download_rate: Option<f64>,
     reports_progress: bool,
 }
 
-impl Meter {
+impl LinkMeter {
     fn now(&self) -> Duration {
         (self.clock)()
     }
@@ -72,28 +75,28 @@ impl Meter {
     }
 
     fn note_size(&self, frame_bytes: usize) {
-        if frame_bytes >= BULK_BYTES {
+        if frame_bytes >= BULK_FRAME_BYTES_MIN {
             self.readings.lock().congested_at = Some(self.now());
         }
     }
 }
 
 impl Link {
-    /// A connection that opens with its first call.
-    pub fn new<P: Platform>(platform: &P, address: &str, label: Arc<Label>, assumed_round_trip: Duration) -> Self {
-        let channel = erase(platform.channel(address), label);
+    /// Creates a connection to `address`, which is opened by its first call.
+    pub fn new<P: Platform>(platform: &P, address: &str, label: Arc<NodeLabel>, assumed_round_trip: Duration) -> Self {
+        let channel = erase_channel_type(platform.channel(address), label);
         let platform = platform.clone();
         let clock = Box::new(move || platform.now());
-        let readings = Mutex::new(Readings { assumed_round_trip, ..Readings::default() });
-        let meter = Meter { clock, unanswered: Arc::default(), readings };
+        let readings = Mutex::new(LinkMeasurements { assumed_round_trip, ..LinkMeasurements::default() });
+        let meter = LinkMeter { clock, unanswered: Arc::default(), readings };
         Self { channel, meter: Arc::new(meter) }
     }
 
-    fn readings(&self) -> Readings {
+    fn readings(&self) -> LinkMeasurements {
         *self.meter.readings.lock()
     }
 
-    /// Begins to watch a call on this connection.
+    /// Returns a new [`Watch`] for one call on this connection.
     pub fn watch(&self) -> Watch {
         let call = CallProgress { data_at: self.meter.now(), heard_at: None, download: None };
         Watch { link: self.clone(), call: Arc::new(Mutex::new(call)) }
@@ -108,7 +111,7 @@ impl Link {
         self.meter.readings.lock().assumed_round_trip = round_trip;
     }
 
-    /// Bytes per second from the node, once a large message has arrived.
+    /// Returns the measured download rate in bytes per second, or `None` until a large message has arrived.
     pub fn download_rate(&self) -> Option<f64> {
         self.readings().download_rate
     }
@@ -118,27 +121,28 @@ impl Link {
         self.readings().reports_progress
     }
 
-    /// Returns whether the connection has worked, and has carried nothing from the node for `time`.
+    /// Returns whether the node has answered on this connection before, but has sent nothing for at least `time`.
     pub fn has_fallen_silent(&self, time: Duration) -> bool {
         self.readings().heard_at.is_some_and(|at| at + time <= self.meter.now())
     }
 
-    /// Extends a timeout for a distant node. Half of the timeout is the node's share, the rest that of the path.
-    pub fn scaled(&self, limit: Duration) -> Duration {
+    /// Extends a timeout for a distant node. Returns half of `limit` for the node's work plus several round trips, and
+    /// at least `limit`.
+    pub fn scale_timeout(&self, limit: Duration) -> Duration {
         limit.max(limit / 2 + ROUND_TRIPS_ALLOWED * self.round_trip())
     }
 
-    /// The time at which a call has been silent for `limit`, if it was last heard at `since`.
+    /// Returns the time at which a call times out, if it was last heard from at `since` and may be silent for `limit`.
     fn silent_at(&self, since: Duration, limit: Duration) -> Duration {
         // Other calls count only while this one may be queued behind them: a proxy may send them to other nodes.
-        let Readings { heard_at, congested_at, .. } = self.readings();
+        let LinkMeasurements { heard_at, congested_at, .. } = self.readings();
         let queued_until = congested_at.map(|at| at.min(since) + QUEUE_TIME_MAX);
         let others = heard_at.min(queued_until).unwrap_or_default();
-        since.max(others).saturating_add(self.scaled(limit))
+        since.max(others).saturating_add(self.scale_timeout(limit))
     }
 }
 
-/// The signs of life of one call or stream. Clones share them.
+/// Records when a call or stream last received anything, in order to time out on silence. Clones share the record.
 #[derive(Clone)]
 pub(crate) struct Watch {
     link: Link,
@@ -147,11 +151,11 @@ pub(crate) struct Watch {
 
 #[derive(Clone, Copy)]
 struct CallProgress {
-    /// Time of the last bytes of any kind.
+    /// The time at which the call last received any bytes, including progress frames.
     heard_at: Option<Duration>,
-    /// Time of the last bytes of a real message, or of the start of the call.
+    /// The time at which the call last received bytes of a real message, or else the start of the call.
     data_at: Duration,
-    /// For a partly received message: the time of its first frame, and the bytes since.
+    /// While a message is partly received: the time of its first frame, and the number of bytes received since.
     download: Option<(Duration, usize)>,
 }
 
@@ -160,22 +164,22 @@ impl Watch {
         &self.link
     }
 
-    /// Records that the call starts only now, after a sign-in.
+    /// Resets the start of the call to now, so that the time of a preceding sign-in does not count as silence.
     pub fn restart(&self) {
         self.call.lock().data_at = self.link.meter.now();
     }
 
-    /// Time of the last sign of life.
+    /// Returns the time at which the call last received any bytes, including progress frames.
     pub fn heard_at(&self) -> Option<Duration> {
         self.call.lock().heard_at
     }
 
-    /// Returns whether a message has arrived in part.
+    /// Returns whether a message has begun to arrive and is not complete yet.
     pub fn is_downloading(&self) -> bool {
         self.call.lock().download.is_some()
     }
 
-    /// The time at which a wait that began at `begun` has had no sign of life for `limit`.
+    /// Returns the time at which a wait that began at `begun` times out, if nothing more arrives for `limit`.
     pub fn silent_at(&self, begun: Duration, limit: Duration) -> Duration {
         self.link.silent_at(begun.max(self.heard_at().unwrap_or_default()), limit)
     }
@@ -186,19 +190,19 @@ impl Watch {
         self.link.silent_at(begun.max(data_at), limit)
     }
 
-    /// The deadline `gives_up` of an attempt that began at `begun`, postponed while the attempt shows signs of life, or
-    /// queues behind other calls that do.
+    /// Returns the deadline of an attempt that began at `begun`. That is `deadline`, extended while the attempt
+    /// receives bytes or is queued behind other calls that do.
     ///
-    /// A node also sends progress frames during the two seconds in which it looks for a quorum. They prove progress
-    /// only after `limit`, so an earlier deadline stays.
-    pub fn postponed(&self, gives_up: Duration, begun: Duration, limit: Duration) -> Duration {
+    /// A node also sends progress frames during the two seconds in which it looks for a quorum. They prove real
+    /// progress only once the attempt has lasted for `limit`, so an earlier deadline is not extended.
+    pub fn postponed(&self, deadline: Duration, begun: Duration, limit: Duration) -> Duration {
         let is_heard = self.heard_at().is_some_and(|at| at > begun);
         let is_queued = self.link.readings().congested_at.is_some_and(|at| at > begun);
-        let is_alive = (is_heard || is_queued) && gives_up.saturating_sub(begun) >= limit;
-        if is_alive { gives_up.max(self.silent_at(begun, limit).min(begun + CALL_DURATION_MAX)) } else { gives_up }
+        let is_alive = (is_heard || is_queued) && deadline.saturating_sub(begun) >= limit;
+        if is_alive { deadline.max(self.silent_at(begun, limit).min(begun + CALL_DURATION_MAX)) } else { deadline }
     }
 
-    /// Runs `future` until the call has had no sign of life for `limit`.
+    /// Runs `future`, and returns `None` if the call receives nothing for `limit` before the future completes.
     pub async fn until_silent<P: Platform, T>(
         &self,
         platform: &P,
@@ -215,7 +219,8 @@ impl Watch {
         self.link.meter.readings.lock().heard_at = now;
     }
 
-    /// Records response headers; `sent_at` is the time of the request if they measure a round trip.
+    /// Records that response headers have arrived. `sent_at` is the time of the request, or `None` if the headers'
+    /// delay is no measure of the round trip.
     fn note_headers(&self, sent_at: Option<Duration>, reports_progress: bool) {
         self.note_heard();
         let mut readings = self.link.meter.readings.lock();
@@ -240,7 +245,8 @@ impl Watch {
     }
 }
 
-/// Runs `future` until a deadline that may move further away meanwhile; `None` if it has passed.
+/// Runs `future`, and returns `None` if the deadline passes first. `deadline` is called again whenever it is reached,
+/// so it can be extended meanwhile.
 pub(crate) async fn until<P: Platform, T>(
     platform: &P,
     deadline: impl Fn() -> Duration,
