@@ -1,4 +1,4 @@
-//! The answer to a published message.
+//! The acknowledgement of a published message.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -9,27 +9,29 @@ use unibus_proto::position::Sequence;
 
 use crate::Error;
 
-/// The answer to a message: it was stored, fsynced on a majority of the shard's voters, or sent if the room is
-/// ephemeral.
+/// The acknowledgement of a published message. The message is fsynced on a majority of its shard's voters or, in an
+/// ephemeral room, was sent to the subscribers' nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
-    /// Its place on the room's timeline; 0 for a duplicate so old that its place is not kept.
+    /// The message's sequence number in its room. It is 0 for a duplicate of a message so old that the room no longer
+    /// remembers its sequence.
     pub sequence: Sequence,
-    /// It was stored by an earlier attempt, or by an earlier run of a named producer.
+    /// True if the message was already stored, by an earlier attempt or by an earlier run of a named producer.
     pub duplicate: bool,
-    /// Log time of the answer, milliseconds since the Unix epoch.
+    /// The cluster's time of the acknowledgement (log time), in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// Number of voters in the room's shard; 0 for an ephemeral room.
     pub voters: u32,
-    /// For an ephemeral room, which stores nothing and whose sequence is always 0: the number of nodes with
-    /// subscribers that it was sent to.
+    /// In an ephemeral room: the number of nodes with subscribers to which the message was sent. Such a room stores
+    /// nothing, so `sequence` is always 0. `None` in other rooms.
     pub sent_to: Option<u32>,
 }
 
-/// The future answer to a message that was sent.
+/// A future that resolves to the acknowledgement of a message that was sent.
 pub type AckFuture = BoxFuture<'static, Result<Ack, Error>>;
 
-/// The pending answer to an enqueued message. The answers of a publisher resolve in order.
+/// A future that resolves to the acknowledgement of an enqueued message. The receipts of one publisher resolve in
+/// order.
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct Receipt {

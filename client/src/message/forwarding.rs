@@ -6,7 +6,7 @@ use unibus_proto::state::PROOF_HEADER;
 
 use crate::Message;
 
-/// The header that marks messages that name a blob.
+/// The name and value of the header that marks a message whose body refers to a blob, such as a file.
 pub(crate) const TYPE: (&str, &str) = ("unibus-type", "blob");
 use crate::headers::{FAILED, UNVERIFIED};
 
@@ -24,8 +24,8 @@ impl Message {
         self.without_routing().without(&[FAILED, TYPE.0, UNVERIFIED, message_signature::HEADER])
     }
 
-    /// Removes the headers that would misdirect a request or a reply. Both may still name a file, and a service may pass
-    /// on a failed reply.
+    /// Removes the headers of the request protocol, which would misdirect a new request or reply. The headers for files
+    /// and failures stay: a request or reply may name a file, and a service may pass on a failed reply.
     pub(crate) fn without_routing(self) -> Self {
         // Outside of a request, this header addresses a user.
         let is_request = self.headers.iter().any(|header| header.name == REQUEST);

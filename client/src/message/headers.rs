@@ -35,15 +35,15 @@ pub const UNVERIFIED: &str = "unibus-unverified";
 pub const FAILED: &str = "unibus-failed";
 /// The W3C trace context of the message's sender.
 pub const TRACEPARENT: &str = "traceparent";
-/// The vendors' additions to [`TRACEPARENT`].
+/// The W3C header with vendor-specific trace data, which accompanies [`TRACEPARENT`].
 pub const TRACESTATE: &str = "tracestate";
 
 impl Message {
-    /// Carries the [caller's trace](crate::in_trace), if there is one, to the handler of the message. A message that
-    /// would exceed a limit on headers with its trace is published without it.
+    /// Adds the headers of the [caller's trace](crate::in_trace), if there is one, so that the message's handler
+    /// continues the trace. If these headers would exceed a limit, the message is published without them.
     ///
-    /// Do not trace a message that is repeated under an id or a named producer in a plaintext room. The nodes compare its
-    /// headers, so a repeat in another trace would fail with `ID_REUSED`.
+    /// Do not trace a message that is repeated under an id or a named producer in a plaintext room. The nodes compare
+    /// its headers, so a repeat in another trace would fail with `ID_REUSED`.
     #[must_use]
     pub fn traced(self) -> Self {
         match trace::current() {
@@ -52,7 +52,8 @@ impl Message {
         }
     }
 
-    /// Like [`traced`](Self::traced), for the given W3C context. It replaces a forwarded one, unless it is malformed.
+    /// Like [`traced`](Self::traced), but with the given W3C trace context, which replaces any trace headers of the
+    /// message. Does nothing if `traceparent` is malformed.
     #[must_use]
     pub fn with_trace(self, traceparent: &str, tracestate: Option<&str>) -> Self {
         if !trace::is_well_formed(traceparent) {
@@ -78,12 +79,14 @@ impl Message {
     }
 
     /// Like [`replying_to`](Self::replying_to), for the message that was read at `position`. From feature level 13 on,
-    /// publishing the reply fails with `OUT_OF_RANGE` if a restore has lost that message, or if it is of another room.
+    /// publishing the reply fails with `OUT_OF_RANGE` if a restore has lost that message, or if it belongs to another
+    /// room.
     pub fn replying_at(self, other: &Received, position: Position) -> Self {
         self.in_thread_of(other).header(REPLY_TO, position.to_string())
     }
 
-    /// The last position in the headers [`REPLY_TO`] and [`REACTION_TO`]. A restore that keeps it keeps the others too.
+    /// Returns the highest position in the headers [`REPLY_TO`] and [`REACTION_TO`]. Only that one needs checking: a
+    /// restore that keeps it also keeps the lower ones. Fails if the positions belong to different rooms or histories.
     pub(crate) fn reply_position(&self) -> Result<Option<Position>, Error> {
         let positions = || self.headers.iter().filter_map(position_in);
         let Some(last) = positions().max_by_key(|position| position.sequence) else { return Ok(None) };
@@ -97,8 +100,8 @@ impl Message {
         Err(Error::new(ErrorCode::Invalid, message))
     }
 
-    /// Replaces positions with their sequences, and returns the [one to check](Self::reply_position). Invalid positions
-    /// stay, so that [`check`](Self::check) refuses them.
+    /// Replaces the positions in the reply and reaction headers with bare sequences, and returns the [highest
+    /// position](Self::reply_position). Invalid positions stay, so that [`check`](Self::check) refuses them.
     pub(crate) fn take_reply_position(&mut self) -> Option<Position> {
         let last = self.reply_position().ok()??;
         for header in &mut self.headers {
@@ -122,7 +125,7 @@ impl Message {
     }
 }
 
-/// The position to which a header refers.
+/// Returns the position in a reply or reaction header. Returns `None` for other headers, and for a bare sequence.
 fn position_in(header: &Header) -> Option<Position> {
     if header.name != REPLY_TO && header.name != REACTION_TO {
         return None;
@@ -139,25 +142,26 @@ impl Received {
 
     /// The name of the message's conversation.
     pub fn thread(&self) -> Option<&str> {
-        self.value_of(THREAD)
+        self.nonempty_header(THREAD)
     }
 
-    /// The message of the same room that this one answers.
+    /// Returns the sequence of the message in the same room to which this one replies.
     pub fn reply_to(&self) -> Option<Sequence> {
-        self.value_of(REPLY_TO)?.parse().ok().map(MessageRef::sequence)
+        self.nonempty_header(REPLY_TO)?.parse().ok().map(MessageRef::sequence)
     }
 
-    /// The message of the same room to which this one reacts.
+    /// Returns the sequence of the message in the same room to which this one reacts.
     pub fn reaction_to(&self) -> Option<Sequence> {
-        self.value_of(REACTION_TO)?.parse().ok().map(MessageRef::sequence)
+        self.nonempty_header(REACTION_TO)?.parse().ok().map(MessageRef::sequence)
     }
 
     /// The user to whom the message is addressed.
     pub fn addressee(&self) -> Option<&str> {
-        self.value_of(TO)
+        self.nonempty_header(TO)
     }
 
-    /// Returns whether the sender is a guest of an encrypted room, for whose name only the nodes vouch.
+    /// Returns whether the sender is a guest of an encrypted room whose name this device could not verify. The name is
+    /// then only the nodes' claim.
     pub fn is_unverified(&self) -> bool {
         self.headers.iter().any(|header| header.name == UNVERIFIED)
     }
@@ -169,7 +173,7 @@ impl Received {
     }
 
     /// The value of the first header with this name, unless it is empty.
-    fn value_of(&self, name: &str) -> Option<&str> {
+    fn nonempty_header(&self, name: &str) -> Option<&str> {
         let header = self.headers.iter().find(|header| header.name == name)?;
         Some(header.value.as_str()).filter(|value| !value.is_empty())
     }

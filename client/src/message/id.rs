@@ -17,26 +17,26 @@ use crate::{Error, ErrorCode};
 pub struct MessageId(pub(crate) Box<v1::MessageId>);
 
 impl MessageId {
-    /// An id of 1 to 1,024 bytes.
+    /// Creates an id from a text of 1 to 1,024 bytes.
     pub fn new(text: impl Into<String>) -> Self {
         Self(Box::new(v1::MessageId { text: text.into(), ..v1::MessageId::default() }))
     }
 
-    /// Shares the id with all publishers of the room who do the same. Any of them can then suppress the message by using
-    /// its id first.
+    /// Makes the id room-wide: it is compared with the room-wide ids of all the room's publishers, and not only with
+    /// this user's. Any of them can then suppress the message by using its id first.
     pub fn room_wide(mut self) -> Self {
         self.0.room_wide = true;
         self
     }
 
-    /// Adds a second id of up to 1,024 bytes, so that the message is a duplicate if the room knows either. This bridges a
-    /// change in how you derive ids. Batches, and clusters below feature level 13, ignore it.
+    /// Adds a second id of up to 1,024 bytes, so that the message is a duplicate if the room knows either id. Use it
+    /// while you change how you derive ids. Batches, and clusters below feature level 13, ignore the alias.
     pub fn alias(mut self, text: impl Into<String>) -> Self {
         self.0.alias = text.into();
         self
     }
 
-    /// The id of the message at `index` in a batch of `size` messages.
+    /// Returns the id for the message at `index` in a batch of `size` messages that has this id.
     pub(crate) fn in_batch(&self, index: usize, size: usize) -> Self {
         let mut id = self.clone().alias("");
         id.0.batch_index = index as u32;
@@ -44,18 +44,18 @@ impl MessageId {
         id
     }
 
-    /// The id of a batch's message in a cluster that knows no batches.
+    /// Derives a separate id for the message at `index` of a batch, for a cluster that does not support batch ids.
     pub(crate) fn of_line(&self, index: usize) -> Self {
         let id = Self::new(line_id(&self.0.text, index as u32));
         if self.0.room_wide { id.room_wide() } else { id }
     }
 
-    /// The producer that [`after`](Self::after) has named.
+    /// Returns the producer that [`with_producer`](Self::with_producer) has set, if any.
     pub(crate) fn producer(&self) -> Option<ProducerId> {
         ProducerId::from_bytes(&self.0.producer_id).ok()
     }
 
-    /// Names the producer that stood for this id while the cluster knew no ids.
+    /// Sets the producer that deduplicated this id's messages before the cluster supported message ids.
     pub(crate) fn after(mut self, producer: ProducerId) -> Self {
         self.0.producer_id = producer.to_bytes();
         self
@@ -89,9 +89,9 @@ impl From<String> for MessageId {
 pub enum Comparison {
     /// Headers and body are the same.
     Same,
-    /// The content differs, so the room has dropped content that it does not have.
+    /// The content differs, so the room has discarded new content as a duplicate.
     Different,
-    /// The nodes cannot compare the two, and the first is deleted or unreadable.
+    /// The nodes cannot compare the two messages, and the first one is deleted or unreadable.
     Unknown,
 }
 

@@ -17,15 +17,15 @@ use unibus_proto::v1::{Header, OutgoingMessage};
 
 use crate::{Error, ErrorCode};
 
-/// Bytes of a message in a request beside its body and headers, rounded up.
-const FRAME_BYTES: usize = 32;
+/// An upper bound of the encoding overhead in a request, in bytes, for each message and each header.
+const ENCODING_OVERHEAD_BYTES: usize = 32;
 
-/// A message: a body, and headers that travel in clear.
+/// A message to publish: a body, and headers that are never encrypted.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Message {
-    /// At most 16 KiB together.
+    /// The headers, of at most 16 KiB in total.
     pub headers: Vec<Header>,
-    /// At most 1 MiB.
+    /// The body, of at most 1 MiB.
     pub body: Bytes,
 }
 
@@ -41,8 +41,8 @@ impl Message {
         self
     }
 
-    /// Refuses what a node would refuse, before the message takes a number. A trace is no reason for that, because it
-    /// is [dropped](Self::drop_oversized_trace) if it does not fit.
+    /// Fails with `INVALID` if a node would refuse the message, so that such a message uses up no producer number.
+    /// Trace headers do not count, because they are [dropped](Self::drop_oversized_trace) if they do not fit.
     pub(crate) fn check(&self) -> Result<(), Error> {
         if self.body.len() > BODY_BYTES_MAX {
             return invalid(format!("the body has {} bytes, but the limit is {BODY_BYTES_MAX}", self.body.len()));
@@ -51,7 +51,7 @@ impl Message {
         self.reply_position().map(drop)
     }
 
-    /// Removes the trace if the headers exceed a limit with it, and returns whether it has done so.
+    /// Removes the trace headers if the message's headers exceed a limit. Returns whether it removed them.
     pub(crate) fn drop_oversized_trace(&mut self) -> bool {
         let is_oversized = self.headers.iter().any(is_trace) && check_headers(self.headers.iter()).is_err();
         if is_oversized {
@@ -60,11 +60,11 @@ impl Message {
         is_oversized
     }
 
-    /// The largest number of bytes that it takes in a request.
+    /// Returns an upper bound of the message's encoded size in a request, in bytes.
     pub(crate) fn size(&self) -> usize {
         let headers: usize =
-            self.headers.iter().map(|header| header.name.len() + header.value.len() + FRAME_BYTES).sum();
-        self.body.len() + headers + FRAME_BYTES
+            self.headers.iter().map(|header| header.name.len() + header.value.len() + ENCODING_OVERHEAD_BYTES).sum();
+        self.body.len() + headers + ENCODING_OVERHEAD_BYTES
     }
 
     pub(crate) fn into_wire(self) -> OutgoingMessage {

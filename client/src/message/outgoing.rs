@@ -11,9 +11,9 @@ use crate::{Ack, Error, Message, MessageId};
 pub(crate) struct Outgoing {
     pub message: Message,
     pub id: Option<MessageId>,
-    /// The trace of the call that published it.
+    /// The W3C trace context of the call that published the message.
     pub traceparent: Option<Arc<str>>,
-    /// The message that it answers, for the nodes to check.
+    /// The position of the message to which this one replies. The nodes check that no restore has lost that message.
     reply_to: Option<Box<v1::Position>>,
 }
 
@@ -32,19 +32,20 @@ impl From<(MessageId, Message)> for Outgoing {
 }
 
 impl Outgoing {
-    /// Refuses what a node would refuse, before the message takes a number.
+    /// Fails with `INVALID` if a node would refuse the message or its id, so that such a message uses up no producer
+    /// number.
     pub fn check(&self) -> Result<(), Error> {
         self.id.as_ref().map_or(Ok(()), MessageId::check)?;
         self.message.check()
     }
 
-    /// The largest number of bytes that it takes in a request.
+    /// Returns an upper bound of the message's encoded size in a request, in bytes.
     pub fn size(&self) -> usize {
         let reply_to = self.reply_to.as_deref().map_or(0, prost::Message::encoded_len);
         self.message.size() + reply_to + self.id.as_ref().map_or(0, |id| prost::Message::encoded_len(&*id.0))
     }
 
-    /// The same message with its sealed body.
+    /// Returns a copy of the message with another body, usually the encrypted one.
     pub fn with_body(&self, body: Vec<u8>) -> Self {
         Self {
             message: Message { headers: self.message.headers.clone(), body: body.into() },
@@ -54,7 +55,8 @@ impl Outgoing {
         }
     }
 
-    /// Returns whether `ack` may name the sequence of another message: the first one with the same id.
+    /// Returns whether `ack` reports a duplicate of this message's id. Its sequence may then be that of an earlier
+    /// message with the same id.
     pub fn is_repeated(&self, ack: &Ack) -> bool {
         ack.duplicate && self.id.is_some()
     }

@@ -9,15 +9,17 @@ use unibus_proto::v1;
 
 use crate::{Error, ErrorCode, Received};
 
-/// The place of a stored message. Save its text, and parse that to [resume](crate::Subscribe::after) a subscription.
+/// Identifies a stored message, even across restores of the cluster. Save a position as text, and parse that text to
+/// [resume](crate::Subscribe::after) a subscription.
 ///
-/// A message that a restore has kept gets another position when it is read again, so a position is no message id.
+/// A message that survives a restore has a different position when it is read again, so do not use positions as message
+/// ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Position {
     /// The room of the message.
     pub room_id: RoomId,
-    /// The cluster's history in which the message was read.
+    /// Identifies the cluster's history when the message was read. Each restore of the cluster begins a new history.
     pub history: u64,
     /// The sequence of the message in that history.
     pub sequence: Sequence,
@@ -50,7 +52,7 @@ impl Position {
         v1::Position { room_id: self.room_id.to_bytes(), history: self.history, sequence: self.sequence.0 }
     }
 
-    /// Fails with `ROOM_CLOSED` unless the position is of this room.
+    /// Fails with `ROOM_CLOSED` unless the position belongs to `room`.
     pub(crate) fn check_room(self, room: &v1::Room) -> Result<(), Error> {
         if room.room_id[..] == self.room_id.0 {
             return Ok(());
@@ -90,7 +92,8 @@ impl FromStr for Position {
     }
 }
 
-/// A message of a known room, as a user names it. Its text is a number or `ROOM_ID-HISTORY-SEQUENCE`.
+/// A reference to a message of a known room, by sequence or by position. As text it is a number or
+/// `ROOM_ID-HISTORY-SEQUENCE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MessageRef {
@@ -101,7 +104,8 @@ pub enum MessageRef {
 }
 
 impl MessageRef {
-    /// The sequence, without any check. [`Client::resolve`](crate::Client::resolve) checks it.
+    /// Returns the sequence, without checking a position against restores. [`Client::resolve`](crate::Client::resolve)
+    /// makes that check.
     pub fn sequence(self) -> Sequence {
         match self {
             Self::Sequence(sequence) => sequence,

@@ -16,7 +16,7 @@ use crate::error::refusal::Refusal;
 pub enum Item {
     /// A message.
     Message(Received),
-    /// A change of a room's roster; it has a place on the timeline like a message.
+    /// A change of a room's members or settings. Like a message, it has a sequence number.
     Roster(RosterChange),
     /// All history up to the moment of subscribing has been delivered. Sent once.
     CaughtUp,
@@ -25,49 +25,50 @@ pub enum Item {
 /// A received message.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Received {
-    /// The room.
+    /// The id of the message's room.
     pub room_id: RoomId,
-    /// Its subject.
+    /// The subject of the message's room.
     pub subject: Arc<str>,
-    /// Its place on the room's timeline; 0 in an ephemeral room.
+    /// The message's sequence number in its room. Always 0 in an ephemeral room.
     pub sequence: Sequence,
-    /// The room is ephemeral, so the message is not stored.
+    /// True if the room is ephemeral, so that the message is not stored.
     pub ephemeral: bool,
-    /// Log time, in milliseconds since the Unix epoch; for an ephemeral message the wall clock of a node.
+    /// The cluster's time when the message was stored (log time), in milliseconds since the Unix epoch. For an
+    /// ephemeral message it is the time of a node's wall clock.
     pub time_ms: u64,
-    /// Handle of the user who published it.
+    /// The handle of the user who published the message.
     pub user: Arc<str>,
     /// The publishing device.
     pub device: DeviceId,
-    /// The producer that numbered it.
+    /// The producer id of the message's publisher.
     pub producer: ProducerId,
-    /// The number that its producer gave it.
+    /// The message's number within its producer. It is unrelated to the room's sequence numbers.
     pub number: u64,
-    /// Clear headers.
+    /// The headers, which are never encrypted.
     pub headers: Vec<Header>,
     /// The body.
     pub body: Bytes,
 }
 
 impl Received {
-    /// The value of the last clear header of this name.
+    /// Returns the value of the last header with this name.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().rfind(|header| header.name == name).map(|header| &*header.value)
     }
 }
 
-/// A received roster event.
+/// A change of a room's members or settings, as a subscription delivers it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RosterChange {
-    /// The room.
+    /// The id of the changed room.
     pub room_id: RoomId,
-    /// Its subject.
+    /// The subject of the changed room.
     pub subject: Arc<str>,
-    /// Its place on the room's timeline.
+    /// The sequence number of the change in its room.
     pub sequence: Sequence,
-    /// Log time, milliseconds since the Unix epoch.
+    /// The cluster's time when the change was stored (log time), in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The signed event with its proof; nothing is verified.
+    /// The signed event, with the proof of its signer's identity. Neither is verified.
     pub entry: RosterEntry,
     /// The decoded event; `None` if it cannot be decoded.
     pub event: Option<RosterEvent>,
