@@ -11,41 +11,43 @@ use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, CertificatePath, GetCertificatesResponse, RoomPolicy, RosterEvent};
 
 use super::rooms::RoomKey;
-use super::signing::lie;
+use super::signing::node_lie_error;
 use super::spare_admin::is_for_answers;
-use crate::transport::core::{CallFuture, Rpc, if_known};
+use crate::transport::core::{CallFuture, Rpc, none_if_unimplemented};
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
-/// The signed event that created a room.
+/// The verified content of the signed event that created a room.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 #[doc(hidden)]
 pub struct RoomCreation {
-    /// The creator's name. Unless the creator is entitled, only the nodes connect it with the key.
+    /// The creator's handle. Unless `is_entitled` is true, only the nodes' word connects it with the creator's key.
     pub creator: Handle,
     /// SHA-256 of the creator's user key.
     pub fingerprint: [u8; 32],
-    /// The room's first policy.
+    /// The policy with which the room was created.
     pub policy: RoomPolicy,
-    /// The signed time, in milliseconds since the Unix epoch.
+    /// The time of creation as the creator signed it, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// The room is certified under the client's root, or its creator is certified for the subject.
+    /// True if the room is certified under the client's root of trust, or its creator is certified to create this
+    /// subject.
     pub is_entitled: bool,
-    /// The creator has declined the spare admin.
+    /// True if the creator chose to create the room without the spare admin.
     pub is_private: bool,
     /// The room's subject.
     pub subject: Subject,
     pub(crate) room: RoomId,
-    /// SHA-256 of the event.
+    /// SHA-256 of the creation event.
     pub hash: [u8; 32],
-    /// The room or its creator's key is certified, with whichever rights.
+    /// True if the room or its creator's key has any certificate, even one without the right to create this subject.
     pub(crate) is_certified: bool,
 }
 
 impl RoomCreation {
-    /// Fails with `INVALID` for a room of an agent's answers, which only the certified keys of its two sides create.
+    /// Fails with `INVALID` if the room holds an agent's answers to a user. Such a room cannot be certified: only the
+    /// agent or that user may create it, with a certified key.
     pub fn check_certifiable(&self) -> Result<(), Error> {
         if !is_for_answers(&self.subject) {
             return Ok(());
@@ -59,38 +61,44 @@ impl RoomCreation {
 }
 
 impl<P: Platform> Client<P> {
-    /// The root in this client's credentials. A client without one neither checks nor signs certificates.
+    /// Returns the root of trust in this client's credentials. A client without a root neither checks nor signs
+    /// certificates.
     #[doc(hidden)]
     pub fn root(&self) -> Option<Root> {
         self.identity().root()
     }
 
-    /// The cluster's root as a node reports it. Use it only for advice, and never as the root to trust.
+    /// Returns the cluster's root of trust as a node reports it. Use it only for advice, and never as the root to
+    /// trust.
     #[doc(hidden)]
     pub async fn cluster_root(&self) -> Result<Option<v1::ClusterRoot>, Error> {
         Ok(self.get_certificates(v1::GetCertificatesRequest::default()).await?.root)
     }
 
-    /// Returns whether a node reports a key as a root that the cluster has replaced. Use it only for advice.
+    /// Returns whether, according to a node, this key was the cluster's root of trust and has been replaced. Use it
+    /// only for advice.
     #[doc(hidden)]
     pub async fn is_former_root(&self, fingerprint: [u8; 32]) -> Result<bool, Error> {
         let answer = self.certificates(Root(fingerprint), fingerprint).await?;
         Ok(!answer.paths.is_empty() && answer.root.is_some_and(|root| root.fingerprint != fingerprint[..]))
     }
 
-    /// The root's verified certificate of itself; `None` if this client has no root. The error is `FORBIDDEN` if the
-    /// cluster has another root, or none.
+    /// Returns the verified, self-signed certificate of the root of trust, or `None` if this client has no root. Fails
+    /// with `FORBIDDEN` if the cluster has another root, or none.
     #[doc(hidden)]
     pub async fn root_certificate(&self) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
         let answer = self.certificates(root, root.0).await?;
         check_same_root(root, answer.root.as_ref())?;
         let certified = self.verify_paths(root.0, &answer.paths)?;
-        certified.map(Some).ok_or_else(|| lie(format!("a node reports the root {root}, but not its certificate")))
+        certified
+            .map(Some)
+            .ok_or_else(|| node_lie_error(format!("a node reports the root {root}, but not its certificate")))
     }
 
-    /// The verified rights of a user's key; `None` if this client has no root, or the key is not certified for that name.
-    /// Certificates outlive the key and its rights. The error is `CORRUPT` if a node shows an invalid one.
+    /// Returns the rights that verified certificates give to a user's key. Returns `None` if this client has no root,
+    /// or the key is not certified for that user. Certificates cannot be withdrawn, so the key or its rights may have
+    /// been revoked since. Fails with `CORRUPT` if a node returns an invalid certificate.
     #[doc(hidden)]
     pub async fn certified(&self, user: &Handle, fingerprint: [u8; 32]) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
@@ -98,7 +106,8 @@ impl<P: Platform> Client<P> {
         Ok(self.verify_paths(fingerprint, &paths)?.filter(|certified| certified.user == *user))
     }
 
-    /// The fingerprint of the key that nodes report for a user. If this client has a root, the key must be certified.
+    /// Returns the fingerprint of the key that the nodes report for a user. If this client has a root, fails with
+    /// `FORBIDDEN` unless that key is certified.
     pub(crate) async fn reported_key(&self, user: &Handle) -> Result<[u8; 32], Error> {
         let fingerprint = sha256(&self.device_list(user).await?.user_key);
         if self.root().is_none() || self.certified(user, fingerprint).await?.is_some() {
@@ -108,10 +117,11 @@ impl<P: Platform> Client<P> {
             "the key that the nodes report for {user} {NOT_CERTIFIED}, so nothing was signed. An admin of the cluster must \
              confirm the key's fingerprint with {user}, and run: unibusctl trust init"
         );
-        Err(self.uncertified(message).await)
+        Err(self.not_certified_error(message).await)
     }
 
-    /// The fingerprint that this client signs for a user. With a root, the key is certified, or was compared.
+    /// Returns the fingerprint of the user's key that this client may put into a signed event. If the client has a
+    /// root, the key must be certified, or have been verified on this device.
     pub(crate) async fn key_to_sign(&self, user: &Handle) -> Result<[u8; 32], Error> {
         if let Some(pins) = self.pins.as_ref().filter(|_| self.root().is_some())
             && let Some(fingerprint) = pins.key_of(user).await?
@@ -121,8 +131,9 @@ impl<P: Platform> Client<P> {
         self.reported_key(user).await
     }
 
-    /// The refusal for a missing certificate. It has this message unless the cause is that the cluster has another root.
-    pub(crate) async fn uncertified(&self, message: String) -> Error {
+    /// Creates the `FORBIDDEN` error for a missing certificate, with `message` as its text. If the real cause is that
+    /// the cluster has another root, returns the error for that instead.
+    pub(crate) async fn not_certified_error(&self, message: String) -> Error {
         let other_root = match (self.root(), self.cluster_root().await) {
             (Some(root), Ok(found)) => check_same_root(root, found.as_ref()).err(),
             _ => None,
@@ -130,9 +141,9 @@ impl<P: Platform> Client<P> {
         other_root.unwrap_or_else(|| Error::new(ErrorCode::Forbidden, message))
     }
 
-    /// Verifies the creation of the room whose id a lookup of `subject` has returned. The error is `ROOM_NOT_FOUND` if
-    /// the caller may neither see the room nor publish to it, and is no admin of the cluster. Older nodes accept only
-    /// those who see it.
+    /// Fetches and verifies the creation event of room `id`, which a lookup of `subject` has returned. Fails with
+    /// `ROOM_NOT_FOUND` if the caller may neither see the room nor publish to it, and is not a cluster admin. Older
+    /// nodes answer only callers who may see the room.
     #[doc(hidden)]
     pub async fn room_creation(&self, subject: &Subject, id: RoomId) -> Result<RoomCreation, Error> {
         self.verified_creation(subject, Some(id)).await
@@ -151,7 +162,9 @@ impl<P: Platform> Client<P> {
         let creation = verify_create(self.cluster_id(), &signed, &first.actor.unwrap_or_default())
             .ok()
             .filter(|creation| id.is_none_or(|id| creation.room == id) && creation.subject == *subject)
-            .ok_or_else(|| lie(format!("the room's roster does not begin with a signed creation of {subject}")))?;
+            .ok_or_else(|| {
+                node_lie_error(format!("the room's roster does not begin with a signed creation of {subject}"))
+            })?;
 
         let event = signed.decode_unverified::<RosterEvent>().unwrap_or_default();
         let hash = signed.payload_hash();
@@ -174,10 +187,12 @@ impl<P: Platform> Client<P> {
     }
 
     async fn get_room_creation(&self, room: RoomKey) -> Result<v1::GetRoomCreationResponse, Error> {
-        let request = v1::GetRoomCreationRequest { room: Some(room.wire()), root: wire(self.root()) };
+        let request = v1::GetRoomCreationRequest { room: Some(room.wire()), root: root_bytes(self.root()) };
         let attempt = |rpc: Rpc| -> CallFuture<_> {
             let request = rpc.request(request.clone());
-            Box::pin(async move { if_known(TrustServiceClient::new(rpc.channel).get_room_creation(request).await) })
+            Box::pin(async move {
+                none_if_unimplemented(TrustServiceClient::new(rpc.channel).get_room_creation(request).await)
+            })
         };
         if let Some(answer) = self.core.read(&self.core.target(Target::Any), attempt).await? {
             return Ok(answer);
@@ -185,42 +200,46 @@ impl<P: Platform> Client<P> {
         Ok(v1::GetRoomCreationResponse { creation: self.roster(room, 0).await?.into_iter().next(), creator: None })
     }
 
-    /// The unverified certificates of a key.
+    /// Fetches the certificates that lead from the key with fingerprint `key` to `root`, without verifying them.
     pub(crate) async fn certificates(&self, root: Root, key: [u8; 32]) -> Result<GetCertificatesResponse, Error> {
-        let request = v1::GetCertificatesRequest { root: wire(Some(root)), key_fingerprint: key.to_vec().into() };
+        let request = v1::GetCertificatesRequest { root: root_bytes(Some(root)), key_fingerprint: key.to_vec().into() };
         self.get_certificates(request).await
     }
 
     async fn get_certificates(&self, request: v1::GetCertificatesRequest) -> Result<GetCertificatesResponse, Error> {
         let attempt = |rpc: Rpc| -> CallFuture<_> {
             let request = rpc.request(request.clone());
-            Box::pin(async move { if_known(TrustServiceClient::new(rpc.channel).get_certificates(request).await) })
+            Box::pin(async move {
+                none_if_unimplemented(TrustServiceClient::new(rpc.channel).get_certificates(request).await)
+            })
         };
         Ok(self.core.read(&self.core.target(Target::Any), attempt).await?.unwrap_or_default())
     }
 
-    /// The rights that paths give to a key; `None` if there is no path or no root.
+    /// Verifies certificate paths from `key` to this client's root, and returns the rights that they give. Returns
+    /// `None` if there is no path, or the client has no root.
     pub(crate) fn verify_paths(&self, key: [u8; 32], paths: &[CertificatePath]) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
         match verify_certificates(self.cluster_id(), &root.0, &key, paths) {
             Ok(certified) => Ok(Some(certified)),
             Err(CertificateError::Missing) => Ok(None),
-            Err(why) => Err(lie(format!("certificates of the key {}: {why}", hex::encode(key)))),
+            Err(why) => Err(node_lie_error(format!("certificates of the key {}: {why}", hex::encode(key)))),
         }
     }
 }
 
-/// The unverified certificate with which the first path begins.
+/// Decodes the first certificate of the first path, without verifying it.
 fn first_certificate(paths: &[CertificatePath]) -> Option<v1::UserCertificate> {
     paths.first()?.links.first()?.certificate.as_ref()?.decode_unverified().ok()
 }
 
-/// A root as a field of a request or a document, which is empty for none.
-pub(crate) fn wire(root: Option<Root>) -> Bytes {
+/// Encodes a root's fingerprint for a request or a signed document. `None` becomes empty bytes.
+pub(crate) fn root_bytes(root: Option<Root>) -> Bytes {
     root.map(|root| Bytes::copy_from_slice(&root.0)).unwrap_or_default()
 }
 
-/// Refuses a cluster that reports another root. The error leaves that root out, so that nobody adopts it from a node.
+/// Fails with `FORBIDDEN` unless the root that the cluster reports (`found`) is `root`. The error does not name the
+/// reported root, so that nobody adopts a root on a node's word.
 pub(crate) fn check_same_root(root: Root, found: Option<&v1::ClusterRoot>) -> Result<(), Error> {
     let advice = match found {
         Some(found) if found.fingerprint == root.0[..] => return Ok(()),

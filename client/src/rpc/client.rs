@@ -10,7 +10,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1;
 use unibus_proto::v1::auth_service_client::AuthServiceClient;
 
-use super::signing::{Chain, Pins};
+use super::signing::{Pins, RosterChain};
 use crate::transport::core::{Core, unary};
 use crate::transport::nodes::Target;
 use crate::transport::platform::{Platform, TokioPlatform, random};
@@ -21,14 +21,16 @@ use crate::{ClientConfig, ClientEvent, Error};
 /// A failed call is repeated at other nodes with the same ids, until [`ClientConfig::patience`] ends.
 pub struct Client<P: Platform = TokioPlatform> {
     pub(crate) core: Arc<Core<P>>,
-    /// The user whose consumers this handle's calls name; `None`: its own user.
+    /// The user whose consumers this handle's calls refer to. `None` means the signed-in user.
     pub(crate) consumers_of: Option<Arc<unibus_proto::id::Handle>>,
-    /// Moving a consumer deletes no jobs, even if the user may purge.
+    /// If true, moving a consumer forward does not delete the skipped jobs, even if the user may purge the room.
     pub(crate) keeps_skipped: bool,
-    /// The pins that guard and record what this handle signs, if it belongs to a sealer.
+    /// The device's pins, which check and record each roster change that this handle signs. Only a handle that a sealer
+    /// has created has them.
     pub(crate) pins: Option<Arc<dyn Pins>>,
-    /// The roster that was changed last, so that a series of changes does not read it again for each.
-    pub(crate) last_chain: Arc<Mutex<Option<Chain>>>,
+    /// The roster chain of the room that was changed last. It is cached, so that a series of changes reads the roster
+    /// only once.
+    pub(crate) last_chain: Arc<Mutex<Option<RosterChain>>>,
 }
 
 impl<P: Platform> Clone for Client<P> {
@@ -62,7 +64,8 @@ impl<P: Platform> Client<P> {
         Ok(client)
     }
 
-    /// A client that signs in with its first call, so that [`Client::events`] can be watched from the start.
+    /// Creates a client that signs in only with its first call, so that [`Client::events`] can be watched from the
+    /// start.
     #[doc(hidden)]
     pub fn unconnected(platform: P, config: ClientConfig, identity: Identity) -> Self {
         Self {
@@ -74,8 +77,8 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// A client for another user, through the same nodes. It signs in with its first call. An identity without a root
-    /// gets that of this client.
+    /// Creates a client for another identity, with the same nodes and settings. It signs in with its first call. An
+    /// identity without a root of trust inherits this client's root.
     #[doc(hidden)]
     pub fn as_user(&self, identity: Identity) -> Self {
         let root = identity.root().or(self.root());
@@ -95,25 +98,25 @@ impl<P: Platform> Client<P> {
         self.core.cluster_id()
     }
 
-    /// The events of the SDK from now on. A watcher that does not keep up misses some.
+    /// Subscribes to the client's future events, such as failovers. A receiver that does not keep up misses some.
     #[doc(hidden)]
     pub fn events(&self) -> mpsc::Receiver<ClientEvent> {
         self.core.events.watch()
     }
 
-    /// A request id, used by all attempts of a change.
+    /// Generates a random request id. All attempts of one change send the same id, so that the change is applied once.
     pub(crate) fn request_id(&self) -> bytes::Bytes {
         RequestId(random(&self.core.platform)).to_bytes()
     }
 
-    /// The producer of a [name](crate::PublisherBuilder::named) on this device.
+    /// Returns the producer id that a [named](crate::PublisherBuilder::named) publisher has on this device.
     #[doc(hidden)]
     pub fn producer_named(&self, name: &str) -> ProducerId {
         let hash = sha256(&[name.as_bytes(), &self.identity().device_id().0].concat());
         ProducerId(*hash.first_chunk().expect("a hash is longer"))
     }
 
-    /// The user, device and role that the cluster sees in the caller.
+    /// Returns the user, device and role with which the cluster has authenticated this client.
     pub async fn who_am_i(&self) -> Result<v1::WhoAmIResponse, Error> {
         self.core.who(&self.core.target(Target::Any), v1::WhoAmIRequest {}).await
     }

@@ -1,4 +1,5 @@
-//! The users' devices: hash-chained lists that the users sign.
+//! Reads and changes device lists. Each user signs the list of their devices, and each version names the hash of the
+//! previous one.
 
 use std::time::Duration;
 
@@ -10,16 +11,16 @@ use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::device_service_client::DeviceServiceClient;
 use unibus_proto::v1::{self, DeviceBundle, DeviceEnd, DeviceList, EndedDevice, Signed};
 
-use super::signing::lie;
+use super::signing::node_lie_error;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
-/// Time for which the version of the caller's list is assumed to be current.
-const LIST_VERSION_HOLDS: Duration = Duration::from_secs(10);
-/// Attempts to sign a change of the caller's list when other changes come first.
-const CHANGES_MAX: u32 = 10;
+/// The time for which the version of the caller's own device list is cached.
+const LIST_VERSION_CACHE_TIME: Duration = Duration::from_secs(10);
+/// The maximum number of attempts to change the caller's device list while concurrent changes come first.
+const LIST_CHANGE_ATTEMPTS_MAX: u32 = 10;
 
 unary!(
     devices_publish,
@@ -31,7 +32,8 @@ unary!(
 unary!(read devices_get, DeviceServiceClient, get_device_list, v1::GetDeviceListRequest, v1::GetDeviceListResponse);
 
 impl<P: Platform> Client<P> {
-    /// A user's key, newest device list and the bundles of their live devices. Nothing is verified.
+    /// Returns a user's public key, newest device list, and the signed key bundles of the user's active devices.
+    /// Nothing is verified.
     pub async fn device_list(&self, user: &Handle) -> Result<v1::GetDeviceListResponse, Error> {
         let request = v1::GetDeviceListRequest { user: user.as_str().into() };
         self.core.devices_get(&self.core.target(Target::Any), request).await
@@ -49,11 +51,11 @@ impl<P: Platform> Client<P> {
         self.core.devices_publish(&self.core.target(Target::Any), request).await
     }
 
-    /// The version of the caller's own list, which each roster event names. The signing device is live in it, and it
-    /// was the newest a few seconds ago.
+    /// Returns the version of the caller's own device list, which each roster event names. The version is cached, so it
+    /// may be a few seconds old. The signing device is active in it.
     pub(crate) async fn own_list_version(&self) -> Result<u64, Error> {
         let now = self.core.platform.now();
-        let known = self.list_version().filter(|(read, _)| now.saturating_sub(*read) < LIST_VERSION_HOLDS);
+        let known = self.list_version().filter(|(read, _)| now.saturating_sub(*read) < LIST_VERSION_CACHE_TIME);
         if let Some((_, version)) = known {
             return Ok(version);
         }
@@ -84,8 +86,8 @@ impl<P: Platform> Client<P> {
         self.change_devices(vec![bundle], |list, _| add(list)).await
     }
 
-    /// Ends a device of the caller for good. Needs the user key. A retired device may be revoked later, but not the
-    /// reverse.
+    /// Retires or revokes one of the caller's devices permanently. Needs the user key. A retired device can be revoked
+    /// later, but a revoked one cannot become merely retired.
     pub async fn end_device(
         &self,
         device: DeviceId,
@@ -113,7 +115,7 @@ impl<P: Platform> Client<P> {
         self.change_devices(Vec::new(), end).await
     }
 
-    /// The user's key, if this device has it.
+    /// Returns the user's private signing key. Fails with `FORBIDDEN` if this device does not have it.
     pub(crate) fn user_signer(&self) -> Result<&SigningKey, Error> {
         let identity = self.identity();
         identity.user_signer().ok_or_else(|| {
@@ -127,8 +129,9 @@ impl<P: Platform> Client<P> {
         })
     }
 
-    /// Signs and publishes the successor of the newest list, and repeats that if another change came first. `change`
-    /// also gets the bundles of the live devices, and returns whether there is anything to change.
+    /// Applies `change` to the caller's newest device list, then signs and publishes the result with the bundles in
+    /// `fresh`. Retries if a concurrent change came first. `change` also gets the bundles of the active devices, and
+    /// returns whether it changed anything.
     async fn change_devices(
         &self,
         fresh: Vec<Signed>,
@@ -140,7 +143,10 @@ impl<P: Platform> Client<P> {
             let (newest, mut list, bundles) = self.own_devices().await?;
             // An ended device would stay listed as live if its bundle were missing.
             if !list.bundle_hashes.iter().all(|hash| bundles.iter().any(|bundle| *hash == bundle.payload_hash()[..])) {
-                return Err(lie(format!("the node has left out a device that the list of {} names", list.user)));
+                return Err(node_lie_error(format!(
+                    "the node has left out a device that the list of {} names",
+                    list.user
+                )));
             }
             if !change(&mut list, &bundles) {
                 return Ok(v1::PublishDeviceListResponse { version: list.version, missing: Vec::new() });
@@ -148,13 +154,16 @@ impl<P: Platform> Client<P> {
             list.version += 1;
             list.previous_hash = Bytes::copy_from_slice(&newest.payload_hash());
             match self.publish_device_list(Signed::sign(self.cluster_id(), &list, &[signer]), fresh.clone()).await {
-                Err(error) if error.code == ErrorCode::SequenceMismatch && tries < CHANGES_MAX => tries += 1,
+                Err(error) if error.code == ErrorCode::SequenceMismatch && tries < LIST_CHANGE_ATTEMPTS_MAX => {
+                    tries += 1
+                }
                 published => return published,
             }
         }
     }
 
-    /// The caller's newest list, as signed and as read, and the bundles of the live devices.
+    /// Fetches and verifies the caller's newest device list. Returns the signed list, the decoded list, and the bundles
+    /// of the active devices.
     pub(crate) async fn own_devices(&self) -> Result<(Signed, DeviceList, Vec<Signed>), Error> {
         let handle = &self.identity().handle;
         let missing =

@@ -1,4 +1,4 @@
-//! Keyrings: the calls that the `e2e` module makes.
+//! The RPCs with which the `e2e` module stores and fetches keyrings.
 
 use unibus_proto::v1;
 use unibus_proto::v1::keyring_service_client::KeyringServiceClient;
@@ -15,7 +15,7 @@ unary!(read keyrings_list, KeyringServiceClient, list_keyrings, v1::ListKeyrings
 unary!(wraps_add, KeyringServiceClient, add_wraps, v1::AddWrapsRequest, v1::AddWrapsResponse);
 
 impl<P: Platform> Client<P> {
-    /// A room's roster, and a page of its members with their devices. Nothing is verified.
+    /// Fetches a room's roster, and one page of its members with their devices. Nothing is verified.
     #[doc(hidden)]
     pub async fn audience(&self, request: v1::GetAudienceRequest) -> Result<v1::GetAudienceResponse, Error> {
         self.core.audience_get(&self.core.target(Target::Any), request).await
@@ -27,13 +27,13 @@ impl<P: Platform> Client<P> {
         self.core.keyring_put(&self.core.target(Target::Any), request).await.map(drop)
     }
 
-    /// A keyring with this device's wraps, and the ticket of a session. Nothing is verified.
+    /// Fetches a keyring with its wraps for this device, and the ticket of one session. Nothing is verified.
     #[doc(hidden)]
     pub async fn keyring(&self, request: v1::GetKeyringRequest) -> Result<v1::GetKeyringResponse, Error> {
         self.core.keyring_get(&self.core.target(Target::Any), request).await
     }
 
-    /// A page of a room's keyrings with this device's wraps. Nothing is verified.
+    /// Fetches one page of a room's keyrings, with their wraps for this device. Nothing is verified.
     #[doc(hidden)]
     pub async fn keyrings(&self, request: v1::ListKeyringsRequest) -> Result<Vec<v1::StoredKeyring>, Error> {
         Ok(self.core.keyrings_list(&self.core.target(Target::Any), request).await?.keyrings)

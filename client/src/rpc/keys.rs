@@ -1,4 +1,4 @@
-//! One-time keys, mailboxes and backups: the calls that the `e2e` module makes.
+//! The RPCs with which the `e2e` module uses one-time keys, mailboxes and key backups.
 
 use unibus_proto::v1;
 use unibus_proto::v1::key_service_client::KeyServiceClient;
@@ -19,13 +19,13 @@ unary!(backup_put, KeyServiceClient, put_backup, v1::PutBackupRequest, v1::PutBa
 unary!(read backup_read, KeyServiceClient, read_backup, v1::ReadBackupRequest, v1::ReadBackupResponse);
 
 impl<P: Platform> Client<P> {
-    /// Fills this device's pool of one-time keys.
+    /// Uploads one-time keys of this device, and returns the state of the device's pool of keys on the nodes.
     #[doc(hidden)]
     pub async fn publish_keys(&self, request: v1::PublishKeysRequest) -> Result<v1::PublishKeysResponse, Error> {
         self.core.keys_publish(&self.core.target(Target::Any), request).await
     }
 
-    /// Claims a one-time key of each device. Their users must share the room with the caller.
+    /// Claims one one-time key of each device. The devices' users must be in `room` together with the caller.
     #[doc(hidden)]
     pub async fn claim_keys(
         &self,
@@ -44,15 +44,15 @@ impl<P: Platform> Client<P> {
         self.core.keys_claim(&self.core.target(Target::Any), request).await
     }
 
-    /// The newest message that this device has sealed for a room, as nodes have seen it.
+    /// Returns the session and index of this device's newest encrypted message in a room, according to the nodes.
     #[doc(hidden)]
     pub async fn last_sealed(&self, room: impl Into<RoomKey>) -> Result<v1::LastSealedResponse, Error> {
         let request = v1::LastSealedRequest { room: Some(room.into().wire()) };
         self.core.sealed_last(&self.core.target(Target::Any), request).await
     }
 
-    /// Puts letters into the mailboxes of users who share the room with the caller; returns those that were not
-    /// accepted.
+    /// Puts letters into the mailboxes of devices whose users are in `room` together with the caller. Returns the
+    /// letters that were not accepted.
     #[doc(hidden)]
     pub async fn send_mail(
         &self,
@@ -63,7 +63,8 @@ impl<P: Platform> Client<P> {
         Ok(self.core.mail_send(&self.core.target(Target::Any), request).await?.undelivered)
     }
 
-    /// This device's letters after a sequence; if there are none, waits for some for up to `wait_ms`.
+    /// Returns the letters in this device's mailbox after the sequence `after`. If there are none, waits up to
+    /// `wait_ms` for some.
     #[doc(hidden)]
     pub async fn read_mailbox(&self, after: u64, wait_ms: u32) -> Result<v1::ReadMailboxResponse, Error> {
         let request = v1::ReadMailboxRequest { after, wait_ms };
@@ -76,7 +77,7 @@ impl<P: Platform> Client<P> {
         self.core.mail_take(&self.core.target(Target::Any), v1::TakeMailRequest { up_to }).await.map(drop)
     }
 
-    /// Begins a backup of the user's room keys, in place of the earlier one.
+    /// Begins a new backup of the user's room keys, which replaces the previous backup.
     #[doc(hidden)]
     pub async fn begin_backup(&self, backup: v1::Signed) -> Result<(), Error> {
         let request = v1::BeginBackupRequest { backup: Some(backup) };
@@ -89,13 +90,14 @@ impl<P: Platform> Client<P> {
         self.core.backup_put(&self.core.target(Target::Any), v1::PutBackupRequest { version, keys }).await.map(drop)
     }
 
-    /// The user's backup, and a page of its keys after a session. Nothing is verified.
+    /// Returns the description of the user's key backup, and the page of its keys that follows the session id `after`.
+    /// Nothing is verified.
     #[doc(hidden)]
     pub async fn read_backup(&self, after: &[u8]) -> Result<v1::ReadBackupResponse, Error> {
         self.backup_page(after, false).await
     }
 
-    /// Like [`read_backup`](Self::read_backup), with or without keyrings.
+    /// Like [`read_backup`](Self::read_backup), but includes keyrings if `with_keyrings` is set.
     pub(crate) async fn backup_page(&self, after: &[u8], with_keyrings: bool) -> Result<v1::ReadBackupResponse, Error> {
         let request = v1::ReadBackupRequest { after: after.to_vec().into(), with_keyrings };
         self.core.backup_read(&self.core.target(Target::Any), request).await

@@ -1,4 +1,4 @@
-//! `Client`, and those of its calls that several features need. Nothing here encrypts or decrypts a message.
+//! The type `Client`, and the calls on it that several features share. Nothing here encrypts or decrypts a message.
 
 pub(crate) mod certificates;
 pub(crate) mod client;

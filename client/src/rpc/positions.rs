@@ -7,8 +7,9 @@ use unibus_proto::v1;
 use crate::{Client, Error, ErrorCode, Message, MessageRef, Platform, Position, RoomKey};
 
 impl<P: Platform> Client<P> {
-    /// Returns the sequence of a message, for a call that takes one. A position fails with `ROOM_CLOSED` if it is of
-    /// another room, and with `OUT_OF_RANGE` if a restore has lost its message. A sequence is returned as it is.
+    /// Converts a message reference into a sequence, for calls that take a sequence. A position is checked first: it
+    /// fails with `ROOM_CLOSED` if it belongs to another room, and with `OUT_OF_RANGE` if a restore has lost its
+    /// message. A bare sequence is returned unchecked.
     pub async fn resolve(&self, room: impl Into<RoomKey>, message: MessageRef) -> Result<Sequence, Error> {
         if let MessageRef::Position(position) = message {
             self.check_position(&self.room(room).await?, position).await?;
@@ -16,7 +17,8 @@ impl<P: Platform> Client<P> {
         Ok(message.sequence())
     }
 
-    /// Checks the position to which a message for `room` replies, before that message is published.
+    /// Fails with `OUT_OF_RANGE` if `reply` refers to a position in another room, or to a message that a restore has
+    /// lost. Call it before publishing the reply.
     pub(crate) async fn check_reply(&self, room: RoomId, reply: &Message) -> Result<(), Error> {
         let Some(position) = reply.reply_position()? else { return Ok(()) };
         if position.room_id != room {
@@ -30,7 +32,7 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Fails unless the entry at a position is the one that `room` has at that sequence.
+    /// Fails if `position` belongs to another room, or if a restore may have given its sequence to another entry.
     pub(crate) async fn check_position(&self, room: &v1::Room, position: Position) -> Result<(), Error> {
         position.check_room(room)?;
         if room.history == position.history {

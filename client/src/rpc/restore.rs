@@ -1,5 +1,5 @@
-//! Restores of the cluster: where they have cut the timelines of rooms, and the notices that confirm them. Also the
-//! consumers of a room that comes back alone.
+//! Calls about restores of the cluster: finding where a restore has cut a room's timeline, and storing and reading the
+//! signed notices that confirm restores. Also restores the consumers of a single room from a backup.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use unibus_proto::v1::restore_consumer_request::Step;
 use unibus_proto::v1::restore_service_client::RestoreServiceClient;
 
 use crate::transport::core::{CallFuture, Rpc, unary};
-use crate::transport::event::Events;
+use crate::transport::event::EventBroadcaster;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, Position, RoomKey};
@@ -34,13 +34,14 @@ unary!(put_notice, RestoreServiceClient, put_restore_notice, v1::PutRestoreNotic
 #[non_exhaustive]
 #[doc(hidden)]
 pub struct HistoryCut {
-    /// The room.
+    /// The id of the affected room.
     pub room_id: RoomId,
-    /// Its subject.
+    /// The subject of the affected room.
     pub subject: String,
     /// The first sequence that may name another entry than before the restore.
     pub sequence: Sequence,
-    /// Members whose removal the restore has lost. This device gives them no keys until they are removed and added again.
+    /// Members whose removal the restore has lost. This device gives them no keys until they are removed and added
+    /// again.
     pub excluded: Vec<Handle>,
 }
 
@@ -63,28 +64,29 @@ impl fmt::Display for HistoryCut {
 }
 
 impl<P: Platform> Client<P> {
-    /// Reports each encrypted room that this device uses for the first time since a restore of the cluster. A watcher
-    /// that does not keep up misses some. Subscriptions also report their own [cuts](Error::cut).
+    /// Returns a channel that reports each encrypted room when this device first uses it after a restore of the
+    /// cluster. A receiver that does not keep up misses some reports. Subscriptions also report their own
+    /// [cuts](Error::cut).
     #[doc(hidden)]
     pub fn history_cuts(&self) -> mpsc::Receiver<HistoryCut> {
-        self.cuts().watch()
+        self.cut_events().watch()
     }
 
-    pub(crate) fn cuts(&self) -> Arc<Events<HistoryCut>> {
+    pub(crate) fn cut_events(&self) -> Arc<EventBroadcaster<HistoryCut>> {
         self.core.shared()
     }
 
-    /// Returns the first sequence of a room that may name another entry than it did in an earlier `history`, or `None` if
-    /// the cluster was not restored since.
+    /// Returns the first sequence of a room that may name another entry than it did in an earlier `history`, or `None`
+    /// if the cluster was not restored since.
     ///
-    /// A program that saves its position saves [`v1::Room::history`] with it, as the room had it before the subscription
-    /// began. It resumes at the position or at the cut, whichever is lower.
+    /// A program that saves a sequence should save [`v1::Room::history`] with it, as read before the subscription
+    /// began. It then resumes at the saved sequence or at the cut, whichever is lower.
     #[doc(hidden)]
     pub async fn find_cut(&self, room: impl Into<RoomKey>, history: u64) -> Result<Option<Sequence>, Error> {
         Ok(self.ask_for_cut(room.into(), history).await?.sequence.map(Sequence))
     }
 
-    /// Returns the cut of a position's room, if the position's sequence may name another entry now.
+    /// Returns the first lost sequence of the position's room, if a restore has cut the room at or before the position.
     pub(crate) async fn cut_before(&self, position: Position) -> Result<Option<Sequence>, Error> {
         let found = self.ask_for_cut(position.room_id.into(), position.history).await?;
         let cut = if found.is_history_unknown { Some(1) } else { found.sequence };
@@ -117,17 +119,19 @@ impl<P: Platform> Client<P> {
         self.core.put_notice(&self.core.target(Target::Any), request).await.map(drop)
     }
 
-    /// Creates a consumer of a backup in the copy of its room, paused until [`restore_consumer`](Self::restore_consumer).
-    /// Returns whether it waits for that call. An existing consumer stays as it is, unless `replaces` is set and no
-    /// restore has created it. Only for admins of the room. Needs feature level 13.
+    /// Creates a consumer from a backup in the restored copy of its room, and keeps it paused until
+    /// [`restore_consumer`](Self::restore_consumer). Returns whether the consumer now waits for that call.
+    ///
+    /// An existing consumer stays as it is, unless `replaces` is set and no restore has created it. Only for admins of
+    /// the room. Needs feature level 13.
     #[doc(hidden)]
     pub async fn hold_consumer(&self, room: RoomId, saved: &v1::SavedConsumer, replaces: bool) -> Result<bool, Error> {
         let consumer = v1::SavedConsumer { jobs: Vec::new(), ..saved.clone() };
         self.restore_step(room, consumer, if replaces { Step::Replace } else { Step::Hold }).await
     }
 
-    /// Gives a [held](Self::hold_consumer) consumer its position and jobs, by the sequences of the copy, and ends the
-    /// hold. Safe to repeat.
+    /// Sets the position and the jobs of a [paused](Self::hold_consumer) consumer, and lets it run. The sequences in
+    /// `saved` must be those of the restored room. Safe to repeat.
     #[doc(hidden)]
     pub async fn restore_consumer(&self, room: RoomId, saved: &v1::SavedConsumer) -> Result<(), Error> {
         let bare = v1::SavedConsumer { jobs: Vec::new(), ..saved.clone() };
@@ -145,7 +149,7 @@ impl<P: Platform> Client<P> {
         Ok(self.core.restore_consumer(&self.core.target(Target::Any), request).await?.is_held)
     }
 
-    /// The notices that the cluster's client authority has signed.
+    /// Returns the notices of restores that carry a valid signature of the cluster's certificate authority for clients.
     pub(crate) async fn restore_notices(&self) -> Result<Vec<v1::RestoreNotice>, Error> {
         let mut notices = self.list_restores().await?.notices;
         notices.retain(|notice| self.is_signed(notice));
@@ -157,7 +161,8 @@ impl<P: Platform> Client<P> {
             let request = rpc.request(v1::ListRestoresRequest {});
             Box::pin(async move {
                 match RestoreServiceClient::new(rpc.channel).list_restores(request).await {
-                    // Older nodes record no restores. The oldest say so without details, which looks like a lost answer.
+                    // Older nodes record no restores. The oldest say so without details, which looks like a lost
+                    // answer.
                     Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
                     listed => listed,
                 }

@@ -17,16 +17,16 @@ use crate::transport::nodes::Target;
 use crate::transport::platform::{Platform, random};
 use crate::{Client, Error, ErrorCode, Received};
 
-/// Attempts to sign a change while others change the roster between reading its head and signing; more in a row are a
-/// fault.
-pub(crate) const RESIGNS_MAX: u32 = 16;
+/// The maximum number of times that a roster change is signed again because a concurrent change came first. More
+/// conflicts in a row indicate a fault.
+pub(crate) const ROSTER_CONFLICTS_MAX: u32 = 16;
 
 /// Names a room by id or by subject.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RoomKey {
-    /// By its id, which never changes.
+    /// The room's id, which never changes.
     Id(RoomId),
-    /// By its subject, which the cluster resolves.
+    /// The room's subject, which the cluster resolves to a room.
     Subject(Subject),
 }
 
@@ -57,7 +57,7 @@ impl RoomKey {
         v1::RoomRef { room: Some(room) }
     }
 
-    /// Returns whether a message belongs to this room, by what the delivering node says.
+    /// Returns whether `message` belongs to this room, according to the node that delivered it.
     pub(crate) fn is_of(&self, message: &Received) -> bool {
         match self {
             Self::Id(id) => *id == message.room_id,
@@ -66,32 +66,33 @@ impl RoomKey {
     }
 }
 
-/// The first entry that a purge leaves.
+/// The end of a purge: the oldest entry that the purge keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PurgeBefore {
-    /// By sequence; one above the head deletes everything.
+    /// Keeps the entries from this sequence on. The room's head plus one deletes everything.
     Sequence(Sequence),
-    /// The first one stored at or after this time, by the cluster's clock, in milliseconds since the Unix epoch.
+    /// Keeps the entries stored at or after this time, by the cluster's clock, in milliseconds since the Unix epoch.
     TimeMs(u64),
 }
 
-/// The settings of a room: its policy, and the choices that stand beside the policy.
+/// The settings of a room: its [`RoomPolicy`], and further options that are not part of the policy.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct RoomSettings {
-    /// The treatment of messages.
+    /// How the room treats messages, such as whether it encrypts and stores them, and for how long.
     pub policy: RoomPolicy,
-    /// Whether the room is [for work](Client::create_work_room). `None`: a new room is not, and an existing one stays as
-    /// it is.
+    /// Whether the room is a work queue, which deletes each message once every consumer has acknowledged it, and cannot
+    /// store files. With `None`, a new room is no work queue, and an existing room stays as it is.
     pub until_acked: Option<bool>,
     /// Whether the nodes keep the keys of an encrypted room, wrapped for its members, so that a member's identity
     /// suffices to read it. Otherwise keys travel only in letters, which gives forward secrecy but needs a lasting key
     /// store. `None`: a new room uses keyrings once every node supports them, and an existing one stays as it is.
     pub keyrings: Option<bool>,
-    /// Whether users with a publish grant may write to a room with keyrings as guests, who cannot read it. `None`: a new
-    /// room takes no guests, and an existing one stays as it is.
+    /// Whether users with a publish grant may write to a room with keyrings as guests, who cannot read it. `None`: a
+    /// new room takes no guests, and an existing one stays as it is.
     pub guests: Option<bool>,
-    /// Whether a new room goes without the [spare admin](Client::spare_admin). It has no effect on an existing room.
+    /// Whether a new room is created without the spare admin: the root's user, who by default is a second admin of new
+    /// rooms and can read them. It has no effect on an existing room.
     pub private: bool,
 }
 
@@ -162,9 +163,9 @@ impl RoomSettings {
 /// The result of creating a room.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CreatedRoom {
-    /// The room.
+    /// The room's description.
     pub room: v1::Room,
-    /// False if an earlier attempt had created it.
+    /// True if this call created the room, and false if an earlier attempt had already created it.
     pub created: bool,
 }
 
@@ -183,24 +184,25 @@ impl<P: Platform> Client<P> {
         self.create_room_with(subject, RoomSettings::new(policy)).await
     }
 
-    /// Creates a room for work: each message is deleted once every consumer has acknowledged it, the oldest first. One that
-    /// is not done, or was set aside, keeps those after it; without consumers the room keeps everything. Such a room takes no
-    /// files.
+    /// Creates a work queue: a room that deletes each message, oldest first, once every consumer has acknowledged it. A
+    /// message that is unfinished or was set aside also keeps all later ones, and a room without consumers keeps
+    /// everything. A work queue cannot store files.
     #[doc(hidden)]
     pub async fn create_work_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
         self.create_room_with(subject, RoomSettings::new(policy).until_acked(true)).await
     }
 
-    /// Creates a room with these settings. `keyrings` in the answer says whether the room has got keyrings.
+    /// Creates a room with these settings. The field `keyrings` of the returned room says whether the room uses
+    /// keyrings.
     ///
-    /// A client with a root then adds the [spare admin](Self::spare_admin), unless the room is private, forward-secret or
-    /// for an agent's answers. [`complete_room`](Self::complete_room) repeats that step after an interruption.
+    /// A client with a root then adds the [spare admin](Self::spare_admin), unless the room is private, forward-secret
+    /// or for an agent's answers. [`complete_room`](Self::complete_room) repeats that step after an interruption.
     #[doc(hidden)]
     pub async fn create_room_with(&self, subject: &Subject, settings: RoomSettings) -> Result<CreatedRoom, Error> {
         self.check_settings(&format!("create room {subject}"), &settings, None).await?;
         let RoomSettings { policy, until_acked, keyrings, guests, private } = settings;
         let spare = Box::pin(self.spare_admin_for(subject, &settings)).await?;
-        let id = mint(self.core.signing_ms(), random(&self.core.platform));
+        let id = new_room_id(self.core.signing_ms(), random(&self.core.platform));
         let event = RosterEvent {
             room_id: id.to_bytes(),
             op: RosterOp::Create.into(),
@@ -233,7 +235,7 @@ impl<P: Platform> Client<P> {
         Ok(CreatedRoom { room, created: answer.created })
     }
 
-    /// A room that the caller may read.
+    /// Looks up a room that the caller may read.
     #[doc(hidden)]
     pub async fn room(&self, room: impl Into<RoomKey>) -> Result<v1::Room, Error> {
         let request = v1::GetRoomRequest { room: Some(room.into().wire()), leader_only: false };
@@ -241,8 +243,8 @@ impl<P: Platform> Client<P> {
         answer.room.ok_or_else(|| Error::new(ErrorCode::VersionSkew, "get room: the node's response contains no room"))
     }
 
-    /// A page of the rooms that the caller may read, by subject, and the token of the next page. An empty token
-    /// requests the first page, and is returned with the last.
+    /// Returns one page of the rooms that the caller may read, ordered by subject, and the token of the next page. Pass
+    /// an empty token for the first page. The returned token is empty after the last page.
     #[doc(hidden)]
     pub async fn list_rooms_page(
         &self,
@@ -256,7 +258,7 @@ impl<P: Platform> Client<P> {
         Ok((page.rooms, page.next_page_token))
     }
 
-    /// All rooms that the caller may read, by subject.
+    /// Returns all rooms that match `filter` and that the caller may read, ordered by subject.
     pub async fn list_rooms(&self, filter: Option<&SubjectFilter>) -> Result<Vec<v1::Room>, Error> {
         let (mut rooms, mut token) = self.list_rooms_page(filter, PAGE_MAX, "").await?;
         while !token.is_empty() {
@@ -267,7 +269,7 @@ impl<P: Platform> Client<P> {
         Ok(rooms)
     }
 
-    /// All members of a room, by handle.
+    /// Returns all members of a room, ordered by handle.
     #[doc(hidden)]
     pub async fn members(&self, room: impl Into<RoomKey>) -> Result<Vec<v1::RoomMember>, Error> {
         let (room, mut members, mut page_token) = (room.into().wire(), Vec::new(), String::new());
@@ -282,14 +284,14 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// The signed roster events of a room from a height on, at most 1,000.
+    /// Returns up to 1,000 signed events of a room's roster, starting at `from_height`. The creation has height 0.
     #[doc(hidden)]
     pub async fn roster(&self, room: impl Into<RoomKey>, from_height: u64) -> Result<Vec<v1::RosterEntry>, Error> {
         Ok(self.read_roster(room.into(), from_height, 0).await?.entries)
     }
 
-    /// Like [`roster`](Self::roster), with the epochs from `from_epoch` on that began without an event, at most
-    /// 1,000.
+    /// Like [`roster`](Self::roster), and also returns up to 1,000 changes of the key epoch that no roster event
+    /// caused, starting at `from_epoch`.
     pub(crate) async fn read_roster(
         &self,
         room: RoomKey,
@@ -300,7 +302,7 @@ impl<P: Platform> Client<P> {
         self.core.read_roster(&self.core.target(Target::Any), request).await
     }
 
-    /// A range of a room's timeline.
+    /// Fetches up to `count_max` entries of a room, starting at `from_sequence`. Nothing is decrypted.
     #[doc(hidden)]
     pub async fn fetch(
         &self,
@@ -312,8 +314,8 @@ impl<P: Platform> Client<P> {
         self.core.fetch_range(&self.core.target(Target::Any), request).await
     }
 
-    /// Adds a member with the user key that the cluster knows for them. If this client has a root, the error is
-    /// `FORBIDDEN` unless the key is certified for that name, or was compared.
+    /// Adds a member under the user key that the cluster reports for that user. If this client has a root, fails with
+    /// `FORBIDDEN` unless the key is certified for the user, or was verified on this device.
     #[doc(hidden)]
     pub async fn add_member(
         &self,
@@ -325,7 +327,8 @@ impl<P: Platform> Client<P> {
         self.add_known_member(room, user, role, fingerprint).await
     }
 
-    /// Adds a member whose key the caller knows, by its SHA-256. Refused if the cluster knows another key.
+    /// Adds a member under the user key whose SHA-256 is `fingerprint`. The nodes refuse the change if the user has
+    /// another key.
     #[doc(hidden)]
     pub async fn add_known_member(
         &self,
@@ -335,18 +338,18 @@ impl<P: Platform> Client<P> {
         fingerprint: [u8; 32],
     ) -> Result<v1::AppendRosterResponse, Error> {
         let subject_key_fingerprint = Bytes::copy_from_slice(&fingerprint);
-        let change = RosterEvent { role: role.into(), subject_key_fingerprint, ..about(user) };
+        let change = RosterEvent { role: role.into(), subject_key_fingerprint, ..event_about(user) };
         self.append(room.into(), |_| RosterEvent { op: RosterOp::Add.into(), ..change.clone() }).await
     }
 
-    /// Removes a member, who can read and publish nothing from then on.
+    /// Removes a member, who can no longer read or publish in the room.
     #[doc(hidden)]
     pub async fn remove_member(
         &self,
         room: impl Into<RoomKey>,
         user: &Handle,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        self.append(room.into(), |_| RosterEvent { op: RosterOp::Remove.into(), ..about(user) }).await
+        self.append(room.into(), |_| RosterEvent { op: RosterOp::Remove.into(), ..event_about(user) }).await
     }
 
     /// Changes a member's role.
@@ -356,25 +359,26 @@ impl<P: Platform> Client<P> {
         user: &Handle,
         role: RoomRole,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        let change = |_| RosterEvent { op: RosterOp::Role.into(), role: role.into(), ..about(user) };
+        let change = |_| RosterEvent { op: RosterOp::Role.into(), role: role.into(), ..event_about(user) };
         self.append(room.into(), change).await
     }
 
-    /// Removes a room with all its messages. Readers and writers end with `ROOM_CLOSED`, and the subject is free again.
-    /// This device signs the removal, so that members can tell it from a node's lie.
+    /// Removes a room with all its messages. Its readers and publishers fail with `ROOM_CLOSED`, and the subject
+    /// becomes free. This device signs the removal, so that members can tell it from a node's false claim.
     #[doc(hidden)]
     pub async fn remove_room(&self, room: impl Into<RoomKey>) -> Result<(), Error> {
-        self.append(room.into(), close).await.map(drop)
+        self.append(room.into(), removal_event).await.map(drop)
     }
 
     /// Like [`remove_room`](Self::remove_room), with the id that a lookup of `subject` has returned. It removes neither
     /// a later room with that subject, nor a room with another subject that a node has passed off as this one.
     #[doc(hidden)]
     pub async fn remove_room_with_id(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
-        self.append_to(&id.into(), Some(subject), close).await.map(drop)
+        self.append_to(&id.into(), Some(subject), removal_event).await.map(drop)
     }
 
-    /// Deletes the entries of a room before a place for every reader, and returns the room after that.
+    /// Deletes a room's entries before a sequence or a time, for all readers. Returns the room's description after the
+    /// purge.
     ///
     /// An admin of the cluster may purge any room. The audit log records it unless the admin may manage that room.
     pub async fn purge_room(&self, room: impl Into<RoomKey>, before: PurgeBefore) -> Result<v1::Room, Error> {
@@ -389,11 +393,12 @@ impl<P: Platform> Client<P> {
 
     /// Leaves a room.
     pub async fn leave_room(&self, room: impl Into<RoomKey>) -> Result<v1::AppendRosterResponse, Error> {
-        let change = |_| RosterEvent { op: RosterOp::Leave.into(), ..about(&self.identity().handle) };
+        let change = |_| RosterEvent { op: RosterOp::Leave.into(), ..event_about(&self.identity().handle) };
         self.append(room.into(), change).await
     }
 
-    /// Changes a room's policy with `change`, which is called again if another change came first. A room for work stays one.
+    /// Changes a room's policy with `change`, which is called again if a concurrent change came first. A work queue
+    /// remains a work queue.
     #[doc(hidden)]
     pub async fn update_room_policy(
         &self,
@@ -403,8 +408,8 @@ impl<P: Platform> Client<P> {
         self.change_settings(room.into(), |settings| RoomSettings::new(change(settings.policy))).await
     }
 
-    /// Like [`update_room_policy`](Self::update_room_policy), and makes the room one for work if `until_acked` is true, see
-    /// [`create_work_room`](Self::create_work_room); otherwise it is none from then on.
+    /// Like [`update_room_policy`](Self::update_room_policy), and also sets whether the room is a [work
+    /// queue](Self::create_work_room) (`until_acked`).
     #[doc(hidden)]
     pub async fn update_work_room(
         &self,
@@ -474,21 +479,21 @@ impl<P: Platform> Client<P> {
 
 /// Creates a room id that begins with the time, as a UUIDv7 does (RFC 9562, section 5.7): nodes order rows by room,
 /// and so write those of new rooms side by side.
-fn mint(now_ms: u64, mut random: [u8; 16]) -> RoomId {
+fn new_room_id(now_ms: u64, mut random: [u8; 16]) -> RoomId {
     random[..6].copy_from_slice(&now_ms.to_be_bytes()[2..]);
     RoomId(random)
 }
 
-/// Returns whether the caller can only write to an encrypted room, as nodes say.
+/// Returns whether, according to the nodes, the caller is a guest of an encrypted room, who may publish but not read.
 pub(crate) fn is_guest_in(room: &v1::Room) -> bool {
     room.guests && room.own_role() == RoomRole::Unspecified
 }
 
-fn close(_: RoomPolicy) -> RosterEvent {
+fn removal_event(_: RoomPolicy) -> RosterEvent {
     RosterEvent { op: RosterOp::Close.into(), ..RosterEvent::default() }
 }
 
-fn about(user: &Handle) -> RosterEvent {
+fn event_about(user: &Handle) -> RosterEvent {
     RosterEvent { subject_user: user.as_str().into(), ..RosterEvent::default() }
 }
 
@@ -503,7 +508,12 @@ mod tests {
     #[test]
     fn rooms_are_ordered_by_when_they_were_made() {
         let at = 1_797_000_000_000;
-        let ids = [mint(at, [0xff; 16]), mint(at + 1, [0; 16]), mint(at + 1, [1; 16]), mint(at + 256, [0; 16])];
+        let ids = [
+            new_room_id(at, [0xff; 16]),
+            new_room_id(at + 1, [0; 16]),
+            new_room_id(at + 1, [1; 16]),
+            new_room_id(at + 256, [0; 16]),
+        ];
         assert!(ids.is_sorted_by(|a, b| a < b), "{ids:?}");
     }
 }

@@ -1,8 +1,9 @@
-//! Signs changes of rooms, without believing a node's description of the room.
+//! Signs changes of a room's roster without trusting a node's description of the room.
 //!
 //! An event names its room by id, and the previous event by hash. The client follows those hashes back to the room's
-//! creation, and takes the subject and the policy from that [`Chain`]. If a node invents a chain, it gets a signature
-//! that fits no real room. An outdated chain, or another room with the same subject, is left to the device's [`Pins`].
+//! creation, and takes the subject and the policy from that [`RosterChain`]. A node that invents a chain gets a
+//! signature that fits no real room. The device's [`Pins`] detect an outdated chain, or another room with the same
+//! subject.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::room_service_client::RoomServiceClient;
 use unibus_proto::v1::{self, RoomInvitation, RoomPolicy, RosterEntry, RosterEvent, RosterOp, Signed};
 
-use super::rooms::{RESIGNS_MAX, RoomKey};
+use super::rooms::{ROSTER_CONFLICTS_MAX, RoomKey};
 use super::succession::Memberships;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
@@ -24,9 +25,9 @@ use crate::{Client, Error, ErrorCode};
 
 unary!(append_roster, RoomServiceClient, append_roster, v1::AppendRosterRequest, v1::AppendRosterResponse);
 
-/// A room as the hash chain of its roster describes it.
+/// The state of a room, derived from the hash chain of its roster events. The events' signatures are not verified.
 #[derive(Clone)]
-pub(crate) struct Chain {
+pub(crate) struct RosterChain {
     pub room: RoomId,
     pub subject: Subject,
     pub policy: RoomPolicy,
@@ -35,17 +36,18 @@ pub(crate) struct Chain {
     /// SHA-256 of the newest event.
     pub head: Bytes,
     pub keyrings: bool,
-    /// The creator's choice about the spare admin.
+    /// Whether the creator chose to add the spare admin. `None` if the creation states no choice.
     pub spare_admin: Option<bool>,
-    /// The client's root is or was a member.
+    /// True if this client's root of trust is or was a member of the room.
     pub had_root: bool,
-    /// The keys of the users who joined as admins, as every earlier root did.
-    pub appointed: BTreeMap<String, Bytes>,
+    /// The key fingerprint of each user who joined the room as an admin, by handle. Any earlier root is among them.
+    pub admin_keys: BTreeMap<String, Bytes>,
     pub members: Memberships,
 }
 
-impl Chain {
-    /// The chain after one more event of `room`; `None` if the event does not follow `before`.
+impl RosterChain {
+    /// Returns the chain `before` extended by the event `signed`, or a new chain if the event is the room's creation.
+    /// Returns `None` if the event does not belong to `room`, or does not follow `before`.
     fn after(before: Option<Self>, room: RoomId, signed: &Signed, root: Option<Root>) -> Option<Self> {
         let event = signed.decode_unverified::<RosterEvent>().ok().filter(|event| event.room_id == room.0[..])?;
         let head = Bytes::copy_from_slice(&signed.payload_hash());
@@ -62,7 +64,7 @@ impl Chain {
                 keyrings: event.keyrings.unwrap_or(false),
                 spare_admin: event.spare_admin,
                 had_root: names_root,
-                appointed: BTreeMap::new(),
+                admin_keys: BTreeMap::new(),
                 members: Memberships::default().after(&event),
             }),
             Some(before) if height == before.height + 1 && event.previous_hash == before.head => Some(Self {
@@ -76,28 +78,31 @@ impl Chain {
             }),
             _ => None,
         }?;
-        chain.appointed.extend(appoints.then_some((event.subject_user, event.subject_key_fingerprint)));
+        chain.admin_keys.extend(appoints.then_some((event.subject_user, event.subject_key_fingerprint)));
         Some(chain)
     }
 }
 
-/// Remembers an event once the nodes have stored it.
-pub(crate) type Recorder<'a> = Box<dyn FnOnce(RosterEntry) -> BoxFuture<'a, Result<(), Error>> + Send + 'a>;
+/// A callback that pins a roster event on this device after the nodes have stored the event.
+pub(crate) type PinRecorder<'a> = Box<dyn FnOnce(RosterEntry) -> BoxFuture<'a, Result<(), Error>> + Send + 'a>;
 
-/// A device's memory of rooms: its key store and its trust file.
+/// What a device has pinned about rooms and users, in its key store and its trust file. A client consults it before
+/// signing a roster change.
 pub(crate) trait Pins: Send + Sync {
-    /// Refuses to sign `event` on top of `chain` if that contradicts what the device has seen. Returns `None` if the
-    /// roster has newer events.
+    /// Checks `event`, the next event of `chain`, and fails if it contradicts what the device has pinned. Returns the
+    /// callback that pins the event once it is stored, or `None` if the roster has newer events than `chain`.
     fn approve<'a>(
         &'a self,
-        chain: &'a Chain,
+        chain: &'a RosterChain,
         event: &RosterEvent,
-    ) -> BoxFuture<'a, Result<Option<Recorder<'a>>, Error>>;
+    ) -> BoxFuture<'a, Result<Option<PinRecorder<'a>>, Error>>;
 
-    /// The fingerprint that the device accepts for a user; `None` if only the nodes know the user.
+    /// Returns the fingerprint of the key that the device trusts for a user, or `None` if the device knows no key of
+    /// that user.
     fn key_of<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<Option<[u8; 32]>, Error>>;
 
-    /// The latest signed time of creation among the rooms that the device pins, or has pinned, under a subject.
+    /// Returns the latest signed creation time among the rooms that the device pins, or has pinned, under `subject`, in
+    /// milliseconds since the Unix epoch.
     fn latest_creation_ms<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Option<u64>, Error>>;
 
     /// Remembers an encrypted or signed room that the device has created, in this `history` of the cluster.
@@ -105,8 +110,9 @@ pub(crate) trait Pins: Send + Sync {
 }
 
 impl<P: Platform> Client<P> {
-    /// Verifies a node's description of a room, which must have `subject` if one is given.
-    pub(crate) async fn verify_chain(&self, room: &v1::Room, subject: Option<&Subject>) -> Result<Chain, Error> {
+    /// Checks that the roster's hash chain leads to the head that a node reports in `room`, and returns the chain. If
+    /// `subject` is given, the room must have been created with it.
+    pub(crate) async fn verify_chain(&self, room: &v1::Room, subject: Option<&Subject>) -> Result<RosterChain, Error> {
         let id = RoomId::from_bytes(&room.room_id)
             .map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))?;
         let known = self.last_chain.lock().clone().filter(|chain| chain.room == id);
@@ -120,12 +126,14 @@ impl<P: Platform> Client<P> {
         }
 
         let chain = chain.ok_or_else(|| {
-            lie(format!("the roster of room {id} does not lead to the change that the node calls its newest"))
+            node_lie_error(format!(
+                "the roster of room {id} does not lead to the change that the node calls its newest"
+            ))
         })?;
         if let Some(subject) = subject.filter(|subject| **subject != chain.subject)
             && !unibus_machine::mutants::is("other-room-signed")
         {
-            return Err(lie(format!(
+            return Err(node_lie_error(format!(
                 "a node reports room {id} for {subject}, but that room was created as {}",
                 chain.subject
             )));
@@ -133,13 +141,14 @@ impl<P: Platform> Client<P> {
         Ok(chain)
     }
 
-    /// Continues a chain to the head that a node has named; `None` if the roster does not lead there.
+    /// Extends `chain` with fetched events up to the head that `room` names. Returns `None` if the events do not lead
+    /// to that head.
     async fn follow_chain(
         &self,
-        mut chain: Option<Chain>,
+        mut chain: Option<RosterChain>,
         id: RoomId,
         room: &v1::Room,
-    ) -> Result<Option<Chain>, Error> {
+    ) -> Result<Option<RosterChain>, Error> {
         let mut page = Vec::new().into_iter();
         loop {
             let next_height = chain.as_ref().map_or(0, |chain| chain.height + 1);
@@ -149,15 +158,16 @@ impl<P: Platform> Client<P> {
             if page.as_slice().is_empty() {
                 page = self.roster(id, next_height).await?.into_iter();
             }
-            chain = page.next().and_then(|entry: RosterEntry| Chain::after(chain, id, &entry.event?, self.root()));
+            chain =
+                page.next().and_then(|entry: RosterEntry| RosterChain::after(chain, id, &entry.event?, self.root()));
             if chain.is_none() {
                 return Ok(None);
             }
         }
     }
 
-    /// Signs a change on top of a room's roster, and again if another change came first. `change` gets the room's
-    /// verified policy.
+    /// Signs and appends the roster event that `change` builds from the room's verified policy. Repeats this if a
+    /// concurrent change came first.
     pub(super) async fn append(
         &self,
         key: RoomKey,
@@ -177,7 +187,10 @@ impl<P: Platform> Client<P> {
         subject: Option<&Subject>,
         change: impl Fn(RoomPolicy) -> RosterEvent,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        Ok(self.append_if(key, subject, move |chain: &Chain| Some(change(chain.policy))).await?.unwrap_or_default())
+        Ok(self
+            .append_if(key, subject, move |chain: &RosterChain| Some(change(chain.policy)))
+            .await?
+            .unwrap_or_default())
     }
 
     /// Like [`append_to`](Self::append_to), but signs nothing if `change` returns `None`.
@@ -185,9 +198,9 @@ impl<P: Platform> Client<P> {
         &self,
         key: &RoomKey,
         subject: Option<&Subject>,
-        change: impl Fn(&Chain) -> Option<RosterEvent>,
+        change: impl Fn(&RosterChain) -> Option<RosterEvent>,
     ) -> Result<Option<v1::AppendRosterResponse>, Error> {
-        for _ in 0..=RESIGNS_MAX {
+        for _ in 0..=ROSTER_CONFLICTS_MAX {
             let mut room = self.room(key.clone()).await?;
             if let RoomKey::Id(id) = key {
                 room.room_id = id.to_bytes();
@@ -204,12 +217,16 @@ impl<P: Platform> Client<P> {
                 return Ok(Some(answer));
             }
         }
-        let message = format!("other changes of the room came first {RESIGNS_MAX} times in a row; try again");
+        let message = format!("other changes of the room came first {ROSTER_CONFLICTS_MAX} times in a row; try again");
         Err(Error::new(ErrorCode::SequenceMismatch, message))
     }
 
-    /// Signs and sends the next event of a chain; `None` if another change came first.
-    async fn try_append(&self, chain: &Chain, event: RosterEvent) -> Result<Option<v1::AppendRosterResponse>, Error> {
+    /// Signs and sends the next event of a chain. Returns `None` if a concurrent change came first.
+    async fn try_append(
+        &self,
+        chain: &RosterChain,
+        event: RosterEvent,
+    ) -> Result<Option<v1::AppendRosterResponse>, Error> {
         let mut recorder = None;
         if let Some(pins) = &self.pins {
             let Some(approved) = pins.approve(chain, &event).await? else { return Ok(None) };
@@ -225,14 +242,18 @@ impl<P: Platform> Client<P> {
         };
         let Some(answer) = answer else { return Ok(None) };
 
-        *self.last_chain.lock() = Chain::after(Some(chain.clone()), chain.room, &event, self.root());
+        *self.last_chain.lock() = RosterChain::after(Some(chain.clone()), chain.room, &event, self.root());
         if let Some(record) = recorder {
             record(RosterEntry { event: Some(event), actor: Some(actor), sequence: answer.sequence }).await?;
         }
         Ok(Some(answer))
     }
 
-    async fn find_appended(&self, chain: &Chain, event: &Signed) -> Result<Option<v1::AppendRosterResponse>, Error> {
+    async fn find_appended(
+        &self,
+        chain: &RosterChain,
+        event: &Signed,
+    ) -> Result<Option<v1::AppendRosterResponse>, Error> {
         let entries = self.roster(chain.room, chain.height + 1).await?;
         let is_ours = |entry: &&RosterEntry| entry.event.as_ref().is_some_and(|found| found.payload == event.payload);
         let Some(entry) = entries.iter().find(is_ours) else { return Ok(None) };
@@ -241,7 +262,7 @@ impl<P: Platform> Client<P> {
 
     pub(crate) async fn sign_event(&self, event: RosterEvent) -> Result<(Signed, v1::ActorProof), Error> {
         let version = self.own_list_version().await?;
-        let created_ms = self.time_of(&event).await?;
+        let created_ms = self.event_time_ms(&event).await?;
         let (identity, cluster) = (self.identity(), self.cluster_id());
         let prove = || (identity.device_id(), identity.actor_proof(cluster));
         let (device, proof) = self.core.proof.get_or_init(prove);
@@ -255,9 +276,9 @@ impl<P: Platform> Client<P> {
         Ok((Signed::sign(cluster, &event, &[&identity.device_key]), proof.clone()))
     }
 
-    /// The time that an event states. It is that of this device's clock, within the bounds that other devices check, so
-    /// that a wrong clock does not make them refuse the event.
-    async fn time_of(&self, event: &RosterEvent) -> Result<u64, Error> {
+    /// Returns the timestamp for a roster event, in milliseconds since the Unix epoch. It is this machine's time,
+    /// clamped to the bounds that other devices check, so that a wrong clock does not make them refuse the event.
+    async fn event_time_ms(&self, event: &RosterEvent) -> Result<u64, Error> {
         let mut time_ms = self.core.signing_ms();
 
         // Devices take the later of two rooms for the successor. A plaintext room is never dated forward: a stranger's
@@ -270,8 +291,8 @@ impl<P: Platform> Client<P> {
             time_ms = time_ms.max(earlier_ms.saturating_add(1));
         }
 
-        // The nodes decide whether a device or an invitation has expired. Members refuse a whole roster in which an event
-        // is dated after that.
+        // The nodes decide whether a device or an invitation has expired. Members refuse a whole roster in which an
+        // event is dated after that.
         let device_end_ms = Some(self.identity().expires_ms).filter(|end_ms| *end_ms > 0);
         let invitation =
             event.invitation.as_ref().and_then(|proof| proof.invitation.as_ref()?.decode_unverified().ok());
@@ -281,7 +302,7 @@ impl<P: Platform> Client<P> {
     }
 }
 
-pub(crate) fn lie(what: String) -> Error {
+pub(crate) fn node_lie_error(what: String) -> Error {
     let message = format!(
         "{what}. This means that {NODE_LIES} (it is faulty or compromised), so nothing was signed; use another node, \
          and tell the cluster's admins"

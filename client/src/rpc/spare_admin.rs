@@ -5,19 +5,21 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{AppendRosterResponse, Room, RoomRole, RosterEvent, RosterOp};
 
-use super::certificates::wire;
+use super::certificates::root_bytes;
 use super::rooms::{RoomKey, RoomSettings};
-use super::signing::Chain;
+use super::signing::RosterChain;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
-/// Returns whether a subject is that of an agent's answers to one user, a room which allows no third member.
+/// Returns whether `subject` names the room for an agent's answers to one user (`agent.NAME.to.USER`). Such a room
+/// allows no third member.
 pub(crate) fn is_for_answers(subject: &Subject) -> bool {
     subject.as_str().strip_prefix("agent.").is_some_and(|rest| rest.contains(".to."))
 }
 
 impl RoomSettings {
-    /// Returns whether such a room gets the spare admin: it is neither private, forward-secret nor for an agent's answers.
+    /// Returns whether a room with these settings and this subject gets the spare admin. Private rooms, forward-secret
+    /// rooms and rooms for an agent's answers do not.
     #[doc(hidden)]
     pub fn takes_spare_admin(&self, subject: &Subject) -> bool {
         let is_forward_secret = self.policy.encrypt && self.keyrings == Some(false);
@@ -25,27 +27,30 @@ impl RoomSettings {
     }
 }
 
-impl Chain {
-    /// Returns whether the room may be given the spare admin. An admin who has removed the root is not overruled.
+impl RosterChain {
+    /// Returns whether the room qualifies for the spare admin and has never had it. A room from which an admin has
+    /// removed the root does not get it again.
     fn lacks_spare_admin(&self) -> bool {
         let settings = RoomSettings::new(self.policy).keyrings(self.keyrings).private(self.spare_admin == Some(false));
         !self.had_root && settings.takes_spare_admin(&self.subject)
     }
 
-    /// Returns whether the creator meant to add the spare admin, and nothing has happened since the creation.
+    /// Returns whether the room's creation was interrupted: the creator chose to add the spare admin, but the roster
+    /// has no event after the creation.
     fn is_incomplete(&self) -> bool {
         self.height == 0 && self.spare_admin == Some(true)
     }
 }
 
 impl<P: Platform> Client<P> {
-    /// The verified name of the spare admin; `None` if this client has no root, or the team has declined a spare admin.
+    /// Returns the verified handle of the spare admin. Returns `None` if this client has no root, or the root was
+    /// created without that role.
     #[doc(hidden)]
     pub async fn spare_admin(&self) -> Result<Option<Handle>, Error> {
         Ok(self.root_certificate().await?.filter(|root| root.is_spare_admin).map(|root| root.user))
     }
 
-    /// The spare admin that a new room gets.
+    /// Returns the spare admin to add to a new room, or `None` if the room gets none or the caller is the root.
     pub(super) async fn spare_admin_for(
         &self,
         subject: &Subject,
@@ -58,7 +63,8 @@ impl<P: Platform> Client<P> {
         self.spare_admin().await
     }
 
-    /// Adds the spare admin to a room that this client has just created, and returns the room if that has changed it.
+    /// Adds the spare admin to a room that this client has just created. Returns the updated room, or `None` if nothing
+    /// changed.
     pub(super) async fn finish_creation(
         &self,
         subject: &Subject,
@@ -89,10 +95,11 @@ impl<P: Platform> Client<P> {
             return Ok(false);
         }
         let Some(spare) = self.spare_admin().await? else { return Ok(false) };
-        Ok(self.append_spare_admin(subject.into(), subject, &spare, Chain::is_incomplete).await?.is_some())
+        Ok(self.append_spare_admin(subject.into(), subject, &spare, RosterChain::is_incomplete).await?.is_some())
     }
 
-    /// The rooms to which the caller, as their admin, can [add the spare admin](crate::Unibus::add_spare_admin).
+    /// Returns the subjects of the rooms that the caller administers and to which it can [add the spare
+    /// admin](crate::Unibus::add_spare_admin).
     #[doc(hidden)]
     pub async fn rooms_without_spare_admin(&self) -> Result<Vec<Subject>, Error> {
         let mut subjects = Vec::new();
@@ -112,12 +119,12 @@ impl<P: Platform> Client<P> {
     }
 
     /// Returns whether a room lacks the spare admin, and no admin has opted out by removing an earlier root.
-    pub(crate) async fn wants_spare_admin(&self, chain: &Chain) -> Result<bool, Error> {
+    pub(crate) async fn wants_spare_admin(&self, chain: &RosterChain) -> Result<bool, Error> {
         let Some(root) = self.root().filter(|_| chain.lacks_spare_admin()) else { return Ok(false) };
-        if chain.members.awaits(root.0) {
+        if chain.members.awaits_key(root.0) {
             return Ok(true);
         }
-        for (user, key) in &chain.appointed {
+        for (user, key) in &chain.admin_keys {
             let Ok(key) = <[u8; 32]>::try_from(&key[..]) else { continue };
             // Only a root has a certificate under its own key.
             if chain.members.has_left(user) && !self.certificates(Root(key), key).await?.paths.is_empty() {
@@ -134,27 +141,27 @@ impl<P: Platform> Client<P> {
         let removal = RosterEvent {
             op: RosterOp::Remove.into(),
             subject_user: user.to_string(),
-            returning_key: wire(self.root()),
+            returning_key: root_bytes(self.root()),
             ..RosterEvent::default()
         };
         self.append(subject.into(), |_| removal.clone()).await.map(drop)
     }
 
-    /// Adds the spare admin if the room lacks it. The chain that the event continues decides, so a node cannot show one
-    /// room for the decision and another for the signature.
+    /// Adds the spare admin if the room lacks it and `is_wanted` agrees. The decision uses the same chain that the
+    /// signed event continues, so a node cannot show one room for the decision and another for the signature.
     pub(crate) async fn append_spare_admin(
         &self,
         room: RoomKey,
         subject: &Subject,
         spare: &Handle,
-        is_wanted: fn(&Chain) -> bool,
+        is_wanted: fn(&RosterChain) -> bool,
     ) -> Result<Option<AppendRosterResponse>, Error> {
-        let change = |chain: &Chain| {
+        let change = |chain: &RosterChain| {
             (chain.lacks_spare_admin() && is_wanted(chain)).then(|| RosterEvent {
                 op: RosterOp::Add.into(),
                 role: RoomRole::Admin.into(),
                 subject_user: spare.to_string(),
-                subject_key_fingerprint: wire(self.root()),
+                subject_key_fingerprint: root_bytes(self.root()),
                 ..RosterEvent::default()
             })
         };

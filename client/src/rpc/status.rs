@@ -16,45 +16,49 @@ unary!(read status_get, ClusterServiceClient, get_status, v1::GetStatusRequest, 
 unary!(read node_clock, AuthServiceClient, challenge, v1::ChallengeRequest, v1::ChallengeResponse);
 
 /// Time limit for another node's status: enough to connect and ask at a round trip of 300 ms.
-const VIEW_PATIENCE: Duration = Duration::from_secs(3);
-/// Interval and number of the lookups that wait for a feature level: a cluster raises it within 8 s.
-const LEVEL_LOOK: Duration = Duration::from_millis(250);
-const LEVEL_LOOKS_MAX: u32 = 32;
+const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between lookups while waiting for the cluster to raise its feature level. With [`LEVEL_POLLS_MAX`]
+/// lookups it covers the 8 s that a cluster may take.
+const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const LEVEL_POLLS_MAX: u32 = 32;
 
 impl<P: Platform> Client<P> {
-    /// The state of nodes and groups, as `node` (name or address) sees it. Without `node`, any node answers; if that
-    /// one is cut off from nodes that are running, the answer comes from a node that reaches more of them.
+    /// Returns the state of the nodes and Raft groups as `node` (name or address) sees it. Without `node`, any node
+    /// answers. If that node is cut off from other running nodes, the answer comes from a node that reaches more of
+    /// them.
     pub async fn status(&self, node: Option<&str>) -> Result<v1::GetStatusResponse, Error> {
-        let target = self.one(node);
+        let target = self.target_for_node(node);
         let first = self.core.status_get(&target, v1::GetStatusRequest {}).await?;
         if matches!(target, Target::Only(_)) {
             return Ok(first);
         }
 
-        let mut views: FuturesUnordered<_> = better_placed(&first).into_iter().map(|it| self.view_of(it)).collect();
+        let mut views: FuturesUnordered<_> =
+            better_connected_nodes(&first).into_iter().map(|it| self.probe_status(it)).collect();
         while let Some(view) = views.next().await {
-            if let Some(wider) = view.ok().filter(|view| reached(view) > reached(&first)) {
+            if let Some(wider) = view.ok().filter(|view| reachable_count(view) > reachable_count(&first)) {
                 return Ok(wider);
             }
         }
         Ok(first)
     }
 
-    /// Asks the node at `address` for its status, once.
-    async fn view_of(&self, address: String) -> Result<v1::GetStatusResponse, Error> {
+    /// Asks the node at `address` for its status, without retries.
+    async fn probe_status(&self, address: String) -> Result<v1::GetStatusResponse, Error> {
         let attempt = |rpc: Rpc| -> CallFuture<_> {
             let request = rpc.request(v1::GetStatusRequest {});
             Box::pin(async move { ClusterServiceClient::new(rpc.channel).get_status(request).await })
         };
-        self.core.probe(VIEW_PATIENCE, &Target::Only(address), attempt).await
+        self.core.probe(PEER_STATUS_TIMEOUT, &Target::Only(address), attempt).await
     }
 
-    /// The target of a call for the node with this name or address, or else for any node.
-    pub(crate) fn one(&self, node: Option<&str>) -> Target {
+    /// Returns the target for the node with this name or address, or for any node if `node` is `None`.
+    pub(crate) fn target_for_node(&self, node: Option<&str>) -> Target {
         node.map_or_else(|| self.core.target(Target::Any), |node| Target::Only(node.into()))
     }
 
-    /// Checks that all nodes have a feature level: an older one would ignore the fields that ask for `what`.
+    /// Fails with `VERSION_SKEW` if a reachable node is below the feature `level`, because such a node would ignore the
+    /// new fields of a request. `step` and `what` name the operation and the feature in the error.
     pub(crate) async fn check_level(&self, step: &str, level: u32, what: &str) -> Result<(), Error> {
         let nodes = self.status(None).await?.nodes;
         let old = nodes.iter().find(|node| node.reachable && node.feature_level < level);
@@ -67,16 +71,17 @@ impl<P: Platform> Client<P> {
         })
     }
 
-    /// Returns the cluster's feature level, and fails if it is below `level`, which `ids` need. Waits for a cluster that
-    /// is about to raise it.
+    /// Returns the cluster's feature level, and fails with `VERSION_SKEW` if it is below `level`. Waits a few seconds
+    /// for a cluster that is about to raise its level. `ids` names the kind of message ids that need the level, for the
+    /// error.
     pub(crate) async fn require_id_level(&self, room: RoomId, level: u32, ids: &str) -> Result<u32, Error> {
-        for _ in 0..LEVEL_LOOKS_MAX {
+        for _ in 0..LEVEL_POLLS_MAX {
             let found = self.room(room).await?.feature_level;
             if found >= level {
                 return Ok(found);
             }
             self.check_level("message id", level, &format!("remember {ids}")).await?;
-            self.core.platform.sleep(LEVEL_LOOK).await;
+            self.core.platform.sleep(LEVEL_POLL_INTERVAL).await;
         }
         let message = format!(
             "{ids} stay off until every node runs a version that knows them; nothing was stored; start or upgrade the \
@@ -85,8 +90,8 @@ impl<P: Platform> Client<P> {
         Err(Error::new(ErrorCode::VersionSkew, message))
     }
 
-    /// The wall clock of a node, in milliseconds since the Unix epoch. Calculate [`Start::TimeMs`](crate::Start::TimeMs) from it, as the
-    /// clock of this machine may differ.
+    /// Returns the time on a node's wall clock, in milliseconds since the Unix epoch. Calculate
+    /// [`Start::TimeMs`](crate::Start::TimeMs) from it, because this machine's clock may differ.
     #[doc(hidden)]
     pub async fn node_time_ms(&self) -> Result<u64, Error> {
         Ok(self.core.node_clock(&self.core.target(Target::Any), v1::ChallengeRequest {}).await?.now_ms)
@@ -94,14 +99,14 @@ impl<P: Platform> Client<P> {
 }
 
 /// The number of nodes that the answering node reaches, itself included.
-fn reached(status: &v1::GetStatusResponse) -> usize {
+fn reachable_count(status: &v1::GetStatusResponse) -> usize {
     status.nodes.iter().filter(|node| node.reachable).count()
 }
 
-/// Client addresses of the nodes that may reach more nodes than the one that answered: all that it misses if they are
-/// a majority, or else those that hear one of them.
-fn better_placed(status: &v1::GetStatusResponse) -> Vec<String> {
-    let has_majority = 2 * reached(status) > status.nodes.len();
+/// Returns the client addresses of the nodes that may reach more nodes than the one that sent `status`. These are the
+/// reachable nodes that hear an unreachable one and, if the sender reaches no majority, all unreachable nodes.
+fn better_connected_nodes(status: &v1::GetStatusResponse) -> Vec<String> {
+    let has_majority = 2 * reachable_count(status) > status.nodes.len();
     let is_missed = |id: u64| status.nodes.iter().any(|node| node.node_id == id && !node.reachable);
     let hears_more =
         |node: &v1::NodeStatus| node.links.iter().any(|link| link.silent_seconds == 0 && is_missed(link.node_id));

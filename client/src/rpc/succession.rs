@@ -1,5 +1,5 @@
-//! The calls of `SuccessionService`, and the roster events that pass a membership on to another user or key. The role
-//! comes from the chain that an event continues, so a node cannot choose it.
+//! The calls of `SuccessionService`, and the roster events that pass a membership on to another user or key. The new
+//! member's role is taken from the roster chain that the event continues, so a node cannot choose it.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::succession_service_client::SuccessionServiceClient;
 use unibus_proto::v1::{self, RoomRole, RosterEvent, RosterOp};
 
-use super::signing::Chain;
-use crate::transport::core::{CallFuture, Rpc, if_known, unary};
+use super::signing::RosterChain;
+use crate::transport::core::{CallFuture, Rpc, none_if_unimplemented, unary};
 use crate::transport::nodes::Target;
 use crate::{Client, Error, ErrorCode, Platform, RoomKey};
 
@@ -25,25 +25,27 @@ unary!(
 );
 unary!(room_free, SuccessionServiceClient, free_room, v1::FreeRoomRequest, v1::FreeRoomResponse);
 
-/// The changes that a call has made in many rooms, and the rooms that it could not finish.
+/// The result of passing a user's memberships on to a successor or a new key: what has changed, and which rooms failed.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 #[must_use = "some rooms may be left"]
 pub struct Handover {
     /// The rooms whose members have changed.
     pub rooms: Vec<Subject>,
-    /// The schedules that were signed again.
+    /// The schedules that were signed again, each as its room and its name.
     pub schedules: Vec<(Subject, String)>,
-    /// The consumers that have moved.
+    /// The consumers that were moved to the successor, each as its room and its name.
     pub consumers: Vec<(Subject, String)>,
-    /// The rooms with earlier messages whose keys were not passed on: this device lacks them, or they are forward secret.
+    /// The rooms in which the keys of some earlier messages were not passed on, because this device lacks them or the
+    /// room is forward secret.
     pub lacking_keys: Vec<Subject>,
-    /// The failures, of which a room may have several.
+    /// The rooms in which a step failed, each with the error. A room may appear several times.
     pub left: Vec<(Subject, Error)>,
 }
 
 impl Handover {
-    /// Records a failure in one room. An outage ends the whole call, because each further room would wait for it too.
+    /// Records a permanent error of one room in `left`. Returns a transient error instead, which ends the whole
+    /// handover, because each further room would wait for the same outage.
     pub(crate) fn note(&mut self, room: &Subject, result: Result<(), Error>) -> Result<(), Error> {
         match result {
             Err(error) if !error.is_transient() => self.left.push((room.clone(), error)),
@@ -57,16 +59,16 @@ impl Handover {
 struct Membership {
     role: RoomRole,
     key: Bytes,
-    /// The user was removed in order to be added again with `key`.
+    /// True if the user was removed in order to be added again with the new key in `key`.
     is_returning: bool,
 }
 
-/// The members of a room after some events.
+/// The members of a room by handle, as a series of roster events leaves them.
 #[derive(Clone, Default)]
 pub(crate) struct Memberships(BTreeMap<String, Membership>);
 
 impl Memberships {
-    /// The members after one more event.
+    /// Applies a roster event, and returns the resulting members.
     pub(super) fn after(mut self, event: &RosterEvent) -> Self {
         let before = self.0.remove(&event.subject_user);
         let role = event.role();
@@ -84,13 +86,14 @@ impl Memberships {
         self
     }
 
-    /// Returns whether a user is neither a member, nor was removed to make way for another key.
+    /// Returns whether `user` is not a member. A user who was removed only to return with a new key still counts as a
+    /// member.
     pub(super) fn has_left(&self, user: &str) -> bool {
         !self.0.contains_key(user)
     }
 
-    /// Returns whether a member was removed to make way for this key.
-    pub(super) fn awaits(&self, key: [u8; 32]) -> bool {
+    /// Returns whether a member was removed in order to be replaced by the key with this fingerprint.
+    pub(super) fn awaits_key(&self, key: [u8; 32]) -> bool {
         self.0.values().any(|member| member.is_returning && member.key == key[..])
     }
 
@@ -110,8 +113,8 @@ fn event(op: RosterOp, user: &Handle, role: RoomRole, key: &[u8]) -> RosterEvent
 }
 
 impl<P: Platform> Client<P> {
-    /// The rooms in which a user is a member, or has schedules or consumers, as the nodes report them. An admin of the
-    /// cluster sees all rooms, and other callers those that they may read.
+    /// Returns the rooms in which a user is a member, or has schedules or consumers, as the nodes report them. A
+    /// cluster admin sees all such rooms, and other callers see those that they may read.
     #[doc(hidden)]
     pub async fn dependencies(&self, user: &Handle) -> Result<Vec<v1::Dependency>, Error> {
         let mut request = v1::ListDependenciesRequest { user: user.to_string(), page_token: String::new() };
@@ -120,7 +123,7 @@ impl<P: Platform> Client<P> {
             let attempt = |rpc: Rpc| -> CallFuture<Option<v1::ListDependenciesResponse>> {
                 let request = rpc.request(request.clone());
                 let mut client = SuccessionServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
-                Box::pin(async move { if_known(client.list_dependencies(request).await) })
+                Box::pin(async move { none_if_unimplemented(client.list_dependencies(request).await) })
             };
             let page = self.core.read(&self.core.target(Target::Any), attempt).await?.ok_or_else(|| {
                 let message = format!("list the rooms of {user}: the node's version is too old for this; upgrade it");
@@ -134,8 +137,9 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Gives a consumer of `from` to `to`, with its position, waiting jobs and dead letters, but without any keys. The
-    /// caller must manage the room. A consumer that does not exist is no error.
+    /// Transfers the consumer `name` from the user `from` to the user `to`, with its position, waiting jobs and dead
+    /// letters, but without any encryption keys. The caller must manage the room. Succeeds if the consumer does not
+    /// exist.
     #[doc(hidden)]
     pub async fn hand_over_consumer(
         &self,
@@ -163,7 +167,8 @@ impl<P: Platform> Client<P> {
         self.core.room_free(&self.core.target(Target::Any), request).await.map(drop)
     }
 
-    /// Gives `to` at least the role of `from`, and returns whether that has changed the roster.
+    /// Gives the user `to` at least the role that `from` has in a room, adding `to` under `key` if needed. Returns
+    /// whether the roster changed.
     pub(crate) async fn pass_role(
         &self,
         subject: &Subject,
@@ -171,7 +176,7 @@ impl<P: Platform> Client<P> {
         to: &Handle,
         key: [u8; 32],
     ) -> Result<bool, Error> {
-        let change = |chain: &Chain| {
+        let change = |chain: &RosterChain| {
             let role = chain.members.current(from)?.role;
             match chain.members.current(to) {
                 Some(successor) => (successor.role < role).then(|| event(RosterOp::Role, to, role, &key)),
@@ -181,20 +186,21 @@ impl<P: Platform> Client<P> {
         Ok(self.append_if(&subject.into(), Some(subject), change).await?.is_some())
     }
 
-    /// Removes a member who has another key, and adds the member with this key and the same role. Returns whether that
-    /// has changed the roster. The removal names the key, so that a later call can tell it from any other removal.
+    /// Replaces a member's user key in a room, by removing the member and adding them again with `key` and the same
+    /// role. Returns whether the roster changed. The removal names the new key, so that a repeated call can tell it
+    /// from an ordinary removal.
     pub(crate) async fn replace_member_key(
         &self,
         subject: &Subject,
         user: &Handle,
         key: [u8; 32],
     ) -> Result<bool, Error> {
-        let remove = |chain: &Chain| {
+        let remove = |chain: &RosterChain| {
             let earlier = chain.members.current(user).filter(|member| member.key != key[..])?;
             let removal = event(RosterOp::Remove, user, RoomRole::Unspecified, &earlier.key);
             Some(RosterEvent { returning_key: Bytes::copy_from_slice(&key), ..removal })
         };
-        let add = |chain: &Chain| {
+        let add = |chain: &RosterChain| {
             let member = chain.members.0.get(user.as_str()).filter(|member| member.is_returning)?;
             Some(event(RosterOp::Add, user, member.role, &key))
         };
