@@ -1,20 +1,23 @@
-//! The list "Needs attention".
+//! The calls for the list "Needs attention": conditions in the cluster that a person should look at.
 
 use unibus_proto::v1;
 use unibus_proto::v1::attention_service_client::AttentionServiceClient;
 
-use crate::transport::core::{CallFuture, Rpc, if_known};
+use crate::transport::core::{CallFuture, Rpc, none_if_unimplemented};
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 impl<P: Platform> Client<P> {
-    /// The conditions that need a person, as far as the caller may see them; `None` from an older node. It needs no
-    /// quorum. The list is a node's unsigned advice.
+    /// Returns the conditions in the cluster that need a person's attention, as far as the caller may see them. Returns
+    /// `None` if the node is too old for this call. The call needs no quorum, and the list is one node's unsigned
+    /// advice.
     pub async fn attention(&self) -> Result<Option<v1::ListAttentionResponse>, Error> {
         let attempt = |rpc: Rpc| -> CallFuture<Option<v1::ListAttentionResponse>> {
             let request = rpc.request(v1::ListAttentionRequest {});
-            Box::pin(async move { if_known(AttentionServiceClient::new(rpc.channel).list_attention(request).await) })
+            Box::pin(async move {
+                none_if_unimplemented(AttentionServiceClient::new(rpc.channel).list_attention(request).await)
+            })
         };
         self.core.read(&self.core.target(Target::Any), attempt).await
     }
@@ -26,7 +29,9 @@ impl<P: Platform> Client<P> {
         let time_ms = record.source.as_ref().map_or(0, |source| source.time_ms);
         let attempt = |rpc: Rpc| -> CallFuture<Option<v1::RecordBackupResponse>> {
             let request = rpc.request(v1::RecordBackupRequest { time_ms });
-            Box::pin(async move { if_known(AttentionServiceClient::new(rpc.channel).record_backup(request).await) })
+            Box::pin(async move {
+                none_if_unimplemented(AttentionServiceClient::new(rpc.channel).record_backup(request).await)
+            })
         };
         self.core.call(&self.core.target(Target::Any), attempt).await.map(drop)
     }

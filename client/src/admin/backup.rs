@@ -18,11 +18,12 @@ use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 /// Time limit for the snapshot of a group, which a node writes before it answers.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time limit for the next bytes of a file.
-const BYTES_PATIENCE: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A backup whose files can be fetched. The node keeps them until this is dropped.
+/// A backup of the cluster whose files can be downloaded from a node. The node keeps the files until this value is
+/// dropped.
 #[doc(hidden)]
 pub struct Backup<P: Platform> {
     platform: P,
@@ -60,7 +61,7 @@ impl<P: Platform> Client<P> {
 impl<P: Platform> Backup<P> {
     async fn read_record(&mut self) -> Result<(), Error> {
         loop {
-            match self.part(SNAPSHOT_PATIENCE).await? {
+            match self.next_part(SNAPSHOT_TIMEOUT).await? {
                 Part::Source(source) => self.record.source = Some(source),
                 Part::Group(group) => self.record.groups.push(group),
                 Part::Chunk(_) => return Err(Error::lost("the node sent data that was not requested")),
@@ -72,13 +73,13 @@ impl<P: Platform> Backup<P> {
         }
     }
 
-    /// The cluster, its snapshots and their files.
+    /// Returns the description of the backup: the source cluster, and each group's snapshot with its files.
     pub fn record(&self) -> &BackupRecord {
         &self.record
     }
 
-    /// Sets the rate of files that are asked for from now on. 0, the default: the node sends them as fast as it can, and
-    /// slower while the cluster stores messages.
+    /// Limits the download rate of the files that are requested from now on. With 0, the default, the node sends them
+    /// as fast as it can, and slows down while the cluster stores messages.
     pub fn set_rate(&mut self, bytes_per_second: u64) {
         self.bytes_per_second = bytes_per_second;
     }
@@ -90,15 +91,15 @@ impl<P: Platform> Backup<P> {
         let _ = self.requests.send(CreateBackupRequest { file, bytes_per_second });
     }
 
-    /// The next bytes of the file that was asked for first. Not cancel safe.
+    /// Returns the next chunk of the requested files, which arrive in the order of the requests. Not cancel safe.
     pub async fn next(&mut self) -> Result<Bytes, Error> {
-        match self.part(BYTES_PATIENCE).await? {
+        match self.next_part(CHUNK_TIMEOUT).await? {
             Part::Chunk(chunk) => Ok(chunk.data),
             Part::Source(_) | Part::Group(_) => Err(Error::lost("the node sent a snapshot, expected bytes of a file")),
         }
     }
 
-    async fn part(&mut self, patience: Duration) -> Result<Part, Error> {
+    async fn next_part(&mut self, patience: Duration) -> Result<Part, Error> {
         let begun = self.platform.now();
         let answer = until(&self.platform, || self.watch.no_data_at(begun, patience), self.answers.message()).await;
         let answer = answer.ok_or_else(|| Error::lost(format_args!("the node has sent nothing for {patience:?}")))?;

@@ -1,4 +1,4 @@
-//! Creates the root and signs certificates. Each needs the cluster's admin role.
+//! Creates the cluster's root of trust, and signs certificates. All these calls need the cluster's admin role.
 
 use std::slice;
 
@@ -12,7 +12,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, Right, Signed, UserCertificate, UserRole};
 
-use crate::rpc::certificates::{check_same_root, wire};
+use crate::rpc::certificates::{check_same_root, root_bytes};
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
@@ -21,14 +21,15 @@ use crate::{Client, Error, ErrorCode, RoomCreation};
 unary!(certificate_put, TrustServiceClient, put_certificate, v1::PutCertificateRequest, v1::PutCertificateResponse);
 unary!(read uncertified_page, TrustServiceClient, list_uncertified, v1::ListUncertifiedRequest, v1::ListUncertifiedResponse);
 
-/// An unsigned certificate that connects a key with a name, and gives no rights.
-pub(crate) fn certificate_of(user: &Handle, fingerprint: [u8; 32]) -> UserCertificate {
+/// Returns an unsigned certificate that binds a key's fingerprint to a user, and gives no rights.
+pub(crate) fn unsigned_certificate(user: &Handle, fingerprint: [u8; 32]) -> UserCertificate {
     UserCertificate { user: user.to_string(), key_fingerprint: fingerprint.to_vec().into(), ..Default::default() }
 }
 
 impl<P: Platform> Client<P> {
-    /// Makes a new identity the cluster's root, certifies the caller as an admin, and returns the root's client. Save the
-    /// identity first: repeating the call with it completes an interrupted one, and keeps the first `is_spare_admin`.
+    /// Makes the new identity `recovery` the cluster's root of trust, certifies the caller as an admin, and returns a
+    /// client for the root. Save the identity first: repeating the call with it completes an interrupted call, and
+    /// keeps the `is_spare_admin` of the first.
     ///
     /// The error is `ALREADY_EXISTS` if the cluster has a root other than `replaced`.
     pub async fn create_root(
@@ -41,7 +42,7 @@ impl<P: Platform> Client<P> {
         self.check_level("create the root", CERTIFICATES_LEVEL, "keep certificates").await?;
         let found = self.cluster_root().await?;
         let exists = found.as_ref().is_some_and(|found| found.fingerprint == root.0[..]);
-        if let Some(other) = found.filter(|found| !exists && found.fingerprint != wire(replaced)) {
+        if let Some(other) = found.filter(|found| !exists && found.fingerprint != root_bytes(replaced)) {
             let message = format!(
                 "create the root: the cluster has the root {} already; nothing was changed. Ask an admin for its \
                  fingerprint, and run: unibusctl trust root FINGERPRINT",
@@ -53,15 +54,17 @@ impl<P: Platform> Client<P> {
         let client = self.as_user(recovery.clone().with_root(Some(root)));
         if !exists {
             self.register_user(&recovery.public_card(), UserRole::Admin).await?;
-            let own = UserCertificate { is_admin: true, is_spare_admin, ..certificate_of(&recovery.handle, root.0) };
+            let own =
+                UserCertificate { is_admin: true, is_spare_admin, ..unsigned_certificate(&recovery.handle, root.0) };
             client.put_certificate(own, replaced).await?;
         }
-        let caller = certificate_of(&self.identity().handle, sha256(self.identity().user_key.as_bytes()));
+        let caller = unsigned_certificate(&self.identity().handle, sha256(self.identity().user_key.as_bytes()));
         client.certify_change(UserCertificate { is_admin: true, ..caller }).await?;
         Ok(client)
     }
 
-    /// The certificates that active users lack, as a node says. A person must confirm each before it is signed.
+    /// Returns the certificates that active users lack, according to a node. A person must confirm each one before it
+    /// is signed.
     #[doc(hidden)]
     pub async fn list_uncertified(&self) -> Result<Vec<UserCertificate>, Error> {
         let mut missing = Vec::new();
@@ -77,21 +80,24 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Signs and stores a certificate of a user's key and rights. It cannot be withdrawn, so never pass one on from a node
-    /// unconfirmed. Only `user`, `key_fingerprint`, `is_admin` and `creates` are used. Repeating the call is harmless.
+    /// Signs and stores a certificate of a user's key and rights. A certificate cannot be withdrawn, so never sign one
+    /// that a node has suggested unless a person has confirmed it. Only `user`, `key_fingerprint`, `is_admin` and
+    /// `creates` are used. Repeating the call is harmless.
     pub async fn certify(&self, certificate: UserCertificate) -> Result<(), Error> {
         self.put_certificate(UserCertificate { is_invitation: false, is_spare_admin: false, ..certificate }, None).await
     }
 
-    /// Certifies one room, so that all services use it whoever has created it. Its creator's key gains no right. The
-    /// certificate cannot be withdrawn, so never pass a creation on from a node unconfirmed. Repeating the call is harmless.
+    /// Certifies one room, so that all services accept it regardless of its creator. The creator's key gains no right.
+    /// A certificate cannot be withdrawn, so a person must first confirm a creation that a node has reported. Repeating
+    /// the call is harmless.
     pub async fn certify_room(&self, creation: &RoomCreation) -> Result<(), Error> {
         creation.check_certifiable()?;
         let creates = vec![creation.subject.to_string()];
-        self.certify(UserCertificate { creates, ..certificate_of(&creation.creator, creation.hash) }).await
+        self.certify(UserCertificate { creates, ..unsigned_certificate(&creation.creator, creation.hash) }).await
     }
 
-    /// Fails with `FORBIDDEN` if this client has a root, but cannot sign certificates under it. `step` begins the message.
+    /// Fails with `FORBIDDEN` if this client has a root, but cannot sign certificates under it. `step` begins the
+    /// message.
     #[doc(hidden)]
     pub async fn check_can_certify(&self, step: &str) -> Result<(), Error> {
         let Some(root) = self.root() else { return Ok(()) };
@@ -119,8 +125,8 @@ impl<P: Platform> Client<P> {
         Err(Error::new(ErrorCode::Forbidden, message))
     }
 
-    /// Checks that the caller can certify a further right of a user, and returns the certificate to put it in. `None` if
-    /// this client has no root.
+    /// Checks that the caller can certify a new right of `user`, and returns the user's unsigned certificate, to which
+    /// the caller adds that right. Returns `None` if this client has no root.
     pub(super) async fn prepare_certificate(
         &self,
         step: &str,
@@ -138,18 +144,18 @@ impl<P: Platform> Client<P> {
             );
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
-        Ok(Some(certificate_of(user, fingerprint)))
+        Ok(Some(unsigned_certificate(user, fingerprint)))
     }
 
-    /// The certificate of a user's new key. It has the rights that are certified for the `earlier` key, and that the user
-    /// still has, so a node can only take rights away.
+    /// Returns the unsigned certificate for a user's new key. It has those rights of the `earlier` key's certificates
+    /// that the user still has in the cluster, so a node can take rights away but not add any.
     pub(super) async fn inherited_certificate(
         &self,
         card: &PublicCard,
         earlier: [u8; 32],
         role: UserRole,
     ) -> Result<UserCertificate, Error> {
-        let certificate = certificate_of(&card.handle, sha256(&card.user_key));
+        let certificate = unsigned_certificate(&card.handle, sha256(&card.user_key));
         let Some(certified) = self.certified(&card.handle, earlier).await? else { return Ok(certificate) };
         let listed = self.list_grants(Some(&Principal::User(card.handle.clone()))).await?;
         let mut grants: Vec<v1::Grant> = listed.into_iter().flat_map(|own| own.grants).collect();
@@ -160,7 +166,8 @@ impl<P: Platform> Client<P> {
         Ok(UserCertificate { is_admin: certified.is_admin && role == UserRole::Admin, creates, ..certificate })
     }
 
-    /// Certifies a change that the nodes have stored. It does nothing without a root, or for the root, which has all rights.
+    /// Signs and stores the certificate for a change that the nodes have already stored. Does nothing if this client
+    /// has no root, or if the certificate is for the root itself, which has all rights.
     pub(crate) async fn certify_change(&self, certificate: UserCertificate) -> Result<(), Error> {
         if self.root().is_none_or(|root| certificate.key_fingerprint == root.0[..]) {
             return Ok(());
@@ -186,7 +193,7 @@ impl<P: Platform> Client<P> {
 
         let cluster = self.cluster_id();
         let certificate =
-            UserCertificate { root: wire(self.root()), created_ms: self.core.platform.wall_ms(), ..certificate };
+            UserCertificate { root: root_bytes(self.root()), created_ms: self.core.platform.wall_ms(), ..certificate };
         let link = v1::CertificateLink {
             certificate: Some(Signed::sign(cluster, &certificate, &[&self.identity().device_key])),
             issuer: Some(self.identity().actor_proof(cluster)),
@@ -194,7 +201,7 @@ impl<P: Platform> Client<P> {
         let request = v1::PutCertificateRequest {
             request_id: self.request_id(),
             link: Some(link),
-            replaced_root: wire(replaced),
+            replaced_root: root_bytes(replaced),
         };
         self.core.certificate_put(&self.core.target(Target::Any), request).await.map(drop)
     }

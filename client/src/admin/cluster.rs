@@ -1,4 +1,4 @@
-//! The cluster: nodes, groups, leaders.
+//! The calls that inspect and maintain a cluster: its topology, Raft groups, leaders, TLS certificates and audit log.
 
 use std::time::Duration;
 
@@ -24,8 +24,9 @@ unary!(
 );
 unary!(snapshot_build, ClusterServiceClient, snapshot, v1::SnapshotRequest, v1::SnapshotResponse);
 
-/// Time limit for the retries of a leadership transfer: a reason against one does not disappear by asking longer.
-const TRANSFER_PATIENCE: Duration = Duration::from_secs(4);
+/// Time limit for the retries of a leadership transfer. It is short, because what prevents a transfer rarely goes away
+/// by retrying.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl<P: Platform> Client<P> {
     /// The addresses of the nodes, and the leaders of the groups.
@@ -59,8 +60,8 @@ impl<P: Platform> Client<P> {
         self.core.nodes().label(address)
     }
 
-    /// Sends certificates for its keys to `node` (name or address), if there are any; returns the keys that the node
-    /// wants certified.
+    /// Installs the TLS certificates in `files`, if any, on `node` (name or address). Returns the keys for which the
+    /// node wants certificates.
     #[doc(hidden)]
     pub async fn renew_certificates(
         &self,
@@ -68,12 +69,16 @@ impl<P: Platform> Client<P> {
         files: Vec<v1::FolderFile>,
     ) -> Result<v1::RenewCertificatesResponse, Error> {
         self.core
-            .certificates_renew(&self.one(Some(node)), v1::RenewCertificatesRequest { files, new_keys: false })
+            .certificates_renew(
+                &self.target_for_node(Some(node)),
+                v1::RenewCertificatesRequest { files, new_keys: false },
+            )
             .await
     }
 
-    /// Like [`renew_certificates`](Self::renew_certificates), with new keys: the node makes them in a call without files,
-    /// and uses them once it gets their certificates. An older node keeps its keys.
+    /// Like [`renew_certificates`](Self::renew_certificates), but also replaces the node's keys. A call without files
+    /// makes the node generate new keys, which it uses once a second call brings their certificates. An older node
+    /// keeps its keys.
     #[doc(hidden)]
     pub async fn renew_keys(
         &self,
@@ -81,7 +86,10 @@ impl<P: Platform> Client<P> {
         files: Vec<v1::FolderFile>,
     ) -> Result<v1::RenewCertificatesResponse, Error> {
         self.core
-            .certificates_renew(&self.one(Some(node)), v1::RenewCertificatesRequest { files, new_keys: true })
+            .certificates_renew(
+                &self.target_for_node(Some(node)),
+                v1::RenewCertificatesRequest { files, new_keys: true },
+            )
             .await
     }
 
@@ -89,11 +97,11 @@ impl<P: Platform> Client<P> {
     /// any node sees them.
     #[doc(hidden)]
     pub async fn groups(&self, node: Option<&str>) -> Result<v1::ListGroupsResponse, Error> {
-        self.core.groups_list(&self.one(node), v1::ListGroupsRequest {}).await
+        self.core.groups_list(&self.target_for_node(node), v1::ListGroupsRequest {}).await
     }
 
-    /// Moves the leadership of a group; returns the new leader, confirmed by a majority. It stays there for ten
-    /// minutes; then the cluster places it again.
+    /// Moves the leadership of a Raft group to the node `to`, and returns the new leader once a majority has confirmed
+    /// it. The leadership stays there for ten minutes, after which the cluster may move it again.
     #[doc(hidden)]
     pub async fn transfer_leader(&self, group: GroupId, to: NodeId) -> Result<v1::TransferLeaderResponse, Error> {
         let message = v1::TransferLeaderRequest { group: group.0, to: to.0 };
@@ -104,16 +112,17 @@ impl<P: Platform> Client<P> {
                 Box::pin(async move { ClusterServiceClient::new(rpc.channel).transfer_leader(request).await });
             answer
         };
-        self.core.call_within(TRANSFER_PATIENCE, &target, attempt).await
+        self.core.call_within(TRANSFER_TIMEOUT, &target, attempt).await
     }
 
-    /// Compares the replicas of every group at one index.
+    /// Checks that the replicas of each Raft group have the same state at the same log index.
     #[doc(hidden)]
     pub async fn verify(&self) -> Result<v1::VerifyResponse, Error> {
         self.core.replicas_verify(&self.core.target(Target::Any), v1::VerifyRequest {}).await
     }
 
-    /// A page of the audit log from a sequence on; 0 is the oldest entry that is kept.
+    /// Returns one page of the audit log, starting at `from_sequence`. Pass 0 to start at the oldest entry that is
+    /// kept.
     pub async fn audit(&self, from_sequence: u64, page_size: u32) -> Result<v1::ReadAuditResponse, Error> {
         let request = v1::ReadAuditRequest { from_sequence, page_size };
         self.core.audit_read(&self.core.target(Target::Any), request).await
@@ -122,12 +131,12 @@ impl<P: Platform> Client<P> {
     /// The configuration of `node` (name or address), or of any node.
     #[doc(hidden)]
     pub async fn node_config(&self, node: Option<&str>) -> Result<v1::GetConfigResponse, Error> {
-        self.core.config_get(&self.one(node), v1::GetConfigRequest {}).await
+        self.core.config_get(&self.target_for_node(node), v1::GetConfigRequest {}).await
     }
 
     /// Builds a snapshot of each group on `node` (name or address), or on any node.
     #[doc(hidden)]
     pub async fn snapshot(&self, node: Option<&str>) -> Result<v1::SnapshotResponse, Error> {
-        self.core.snapshot_build(&self.one(node), v1::SnapshotRequest {}).await
+        self.core.snapshot_build(&self.target_for_node(node), v1::SnapshotRequest {}).await
     }
 }

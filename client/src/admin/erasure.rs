@@ -11,27 +11,28 @@ use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::{Client, Error, Platform};
 
-/// Interval at which a wipe is asked for.
-const POLL: Duration = Duration::from_millis(500);
-/// Number of answers in a row in which a node must be unreachable before the wait ends without it. A node that only
-/// restarts is back by then.
-const UNREACHABLE_ANSWERS: u32 = 6;
+/// The interval at which the client polls the nodes for a wipe's start or completion.
+const WIPE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The wait for a wipe gives up on unreachable nodes after this many polls in a row have reported some. A node that
+/// only restarts is back by then.
+const UNREACHABLE_POLLS_MAX: u32 = 6;
 
 unary!(erase_message, ErasureServiceClient, erase_message, v1::EraseMessageRequest, v1::EraseMessageResponse);
 unary!(begin_wipe, ErasureServiceClient, begin_wipe, v1::BeginWipeRequest, v1::BeginWipeResponse);
 unary!(get_wipe, ErasureServiceClient, get_wipe, v1::GetWipeRequest, v1::GetWipeResponse);
 
 impl<P: Platform> Client<P> {
-    /// Erases one message of a room that the caller manages. Readers and consumers skip it from then on. Returns the wipe
-    /// that removes its bytes from the nodes, for [`wait_for_wipe`](Self::wait_for_wipe).
+    /// Erases one message of a room that the caller manages. Readers and consumers skip the message from then on.
+    /// Returns the wipe, in which the nodes remove the message's bytes from their files. The call does not wait for the
+    /// wipe to finish.
     pub async fn erase_message(&self, room: impl Into<RoomKey>, sequence: Sequence) -> Result<Wipe, Error> {
         let request = v1::EraseMessageRequest { room: Some(room.into().wire()), sequence: sequence.0 };
         let answer = self.core.erase_message(&self.core.target(Target::Any), request).await?;
         Ok(answer.wipe.unwrap_or_default())
     }
 
-    /// Begins to remove the bytes of everything that was deleted in a room from the nodes, which would otherwise begin
-    /// within half an hour. The caller must manage the room. A removed room is named by its id.
+    /// Starts a wipe, in which the nodes remove the bytes of a room's deleted entries from their files. Without this
+    /// call, a wipe begins within half an hour. The caller must manage the room. Name a removed room by its id.
     #[doc(hidden)]
     pub async fn begin_wipe(&self, room: impl Into<RoomKey>) -> Result<Wipe, Error> {
         let request = v1::BeginWipeRequest { room: Some(room.into().wire()) };
@@ -39,7 +40,7 @@ impl<P: Platform> Client<P> {
             if let Some(wipe) = self.core.begin_wipe(&self.core.target(Target::Any), request.clone()).await?.wipe {
                 return Ok(wipe);
             }
-            self.core.platform.sleep(POLL).await;
+            self.core.platform.sleep(WIPE_POLL_INTERVAL).await;
         }
     }
 
@@ -49,19 +50,19 @@ impl<P: Platform> Client<P> {
         self.core.get_wipe(&self.core.target(Target::Any), v1::GetWipeRequest { wipe: Some(wipe) }).await
     }
 
-    /// Waits until every reachable node has completed a wipe, and returns the names of the others. These complete it by
-    /// themselves when they are back. A running backup or a full disk prolongs the wait; dropping the future does not
-    /// stop the wipe.
+    /// Waits until every reachable node has completed a wipe, and returns the names of the unreachable nodes. Those
+    /// complete the wipe by themselves when they are back. A running backup or a full disk prolongs the wait. Dropping
+    /// the future does not stop the wipe.
     #[doc(hidden)]
     pub async fn wait_for_wipe(&self, wipe: Wipe) -> Result<Vec<String>, Error> {
         let mut unreachable_answers = 0;
         loop {
             let v1::GetWipeResponse { busy, unreachable } = self.wipe_state(wipe).await?;
             unreachable_answers = if unreachable.is_empty() { 0 } else { unreachable_answers + 1 };
-            if busy.is_empty() && (unreachable.is_empty() || unreachable_answers >= UNREACHABLE_ANSWERS) {
+            if busy.is_empty() && (unreachable.is_empty() || unreachable_answers >= UNREACHABLE_POLLS_MAX) {
                 return Ok(unreachable);
             }
-            self.core.platform.sleep(POLL).await;
+            self.core.platform.sleep(WIPE_POLL_INTERVAL).await;
         }
     }
 }

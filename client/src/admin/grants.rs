@@ -1,4 +1,4 @@
-//! Grants: rights on rooms beyond membership. Changing them needs the cluster's admin role.
+//! Grants, which give rights on rooms to users who need not be members. Changing grants needs the cluster's admin role.
 
 use unibus_proto::id::Handle;
 use unibus_proto::limits::PAGE_MAX;
@@ -54,7 +54,7 @@ impl<P: Platform> Client<P> {
         self.core.grant_remove(&self.core.target(Target::Any), request).await
     }
 
-    /// The grants of one principal, or of all.
+    /// Returns the grants of one principal (a user or a cluster role), or of all principals if `principal` is `None`.
     pub async fn list_grants(&self, principal: Option<&Principal>) -> Result<Vec<v1::PrincipalGrants>, Error> {
         let principal = principal.map(Principal::to_string).unwrap_or_default();
         let (mut found, mut page_token) = (Vec::new(), String::new());
@@ -69,8 +69,8 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Checks whether a user has a right, and returns the rule that decides. `None` stands for the caller; checking
-    /// others needs the admin role.
+    /// Checks whether `user` has a right on a subject, and returns the rule that decides it. `None` stands for the
+    /// caller. Checking another user needs the cluster's admin role.
     #[doc(hidden)]
     pub async fn check_access(
         &self,

@@ -8,7 +8,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::invitation_service_client::InvitationServiceClient;
 use unibus_proto::v1::{self, Acceptance, RoomInvitation, RoomInvitationProof, RosterEvent, RosterOp, Signed};
 
-use crate::rpc::rooms::RESIGNS_MAX;
+use crate::rpc::rooms::ROSTER_CONFLICTS_MAX;
 use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
@@ -44,7 +44,8 @@ unary!(
 );
 
 impl<P: Platform> Client<P> {
-    /// All invitations by handle, as nodes report them. Needs the cluster's admin role.
+    /// Returns all invitations as the nodes report them, ordered by the invited user's handle. Needs the cluster's
+    /// admin role.
     pub async fn list_invitations(&self) -> Result<Vec<v1::StoredInvitation>, Error> {
         let mut invitations = Vec::new();
         let mut page_token = String::new();
@@ -59,8 +60,9 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Makes this client's identity the user whom a token invites. It is the first call of that identity, and can be
-    /// repeated with it, so save the identity before. [`Sealer::join_rooms`](crate::e2e::Sealer::join_rooms) follows.
+    /// Accepts an invitation, which registers this client's identity as the invited user. It must be the identity's
+    /// first call. It can be repeated only with the same identity, so save the identity first. Afterwards, call
+    /// [`Sealer::join_rooms`](crate::e2e::Sealer::join_rooms).
     #[doc(hidden)]
     pub async fn accept_invitation(&self, token: &InvitationToken) -> Result<(), Error> {
         let identity = self.identity();
@@ -129,7 +131,9 @@ impl<P: Platform> Client<P> {
             event.add_signature::<RosterEvent>(token.cluster, &token.key);
             let request = v1::AppendRosterRequest { event: Some(event), actor: Some(actor) };
             match self.core.append_roster(&self.core.target(Target::Any), request).await {
-                Err(error) if error.code == ErrorCode::SequenceMismatch && resigns < RESIGNS_MAX => resigns += 1,
+                Err(error) if error.code == ErrorCode::SequenceMismatch && resigns < ROSTER_CONFLICTS_MAX => {
+                    resigns += 1
+                }
                 answer => return answer.map(drop),
             }
         }

@@ -27,8 +27,8 @@ unary!(
 );
 
 impl<P: Platform> Client<P> {
-    /// Serves a join token for a few seconds: a host may use it, and gets `admission` as the answer. Returns the
-    /// host's application; the holder of the token checks who wrote it.
+    /// Keeps a join token usable for a few more seconds, and passes `admission` to the host that uses the token.
+    /// Returns that host's application, if it has sent one. The caller must verify who wrote the application.
     #[doc(hidden)]
     pub async fn attend_enrollment(
         &self,
@@ -39,20 +39,21 @@ impl<P: Platform> Client<P> {
         Ok(self.core.enrollment_attend(&self.core.target(Target::Any), request).await?.application)
     }
 
-    /// The nodes, those that ask to join, and those that were removed. A node that has healed also appears with its
-    /// former ids, under the same name.
+    /// Returns the cluster's nodes, the nodes that ask to join, and the removed ones. A node that has healed also
+    /// appears with its former ids, under the same name.
     pub async fn list_nodes(&self) -> Result<v1::ListNodesResponse, Error> {
         self.core.nodes_list(&self.core.target(Target::Any), v1::ListNodesRequest {}).await
     }
 
-    /// Admits a node (name or id) that asks to join. The groups follow.
+    /// Admits a node (name or id) that asks to join. The Raft groups add the node in the background.
     #[doc(hidden)]
     pub async fn add_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::AddNodeRequest { request_id: self.request_id(), node: node.into() };
         Ok(self.core.node_add(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
     }
 
-    /// Drains a node (name or id): it leads nothing from now on. The leaderships move in the background.
+    /// Drains a node (name or id), so that it leads no Raft group. Its leaderships move to other nodes in the
+    /// background.
     #[doc(hidden)]
     pub async fn drain_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::DrainNodeRequest { request_id: self.request_id(), node: node.into() };
@@ -66,8 +67,8 @@ impl<P: Platform> Client<P> {
         Ok(self.core.node_undrain(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
     }
 
-    /// Changes the addresses (host:port) at which the other nodes and clients reach a node (name or id). For a new host,
-    /// the node also needs [another certificate](Self::renew_certificates).
+    /// Changes the addresses (host:port) at which the other nodes and clients reach a node (name or id). For a new
+    /// host, the node also needs [another certificate](Self::renew_certificates).
     #[doc(hidden)]
     pub async fn move_node(&self, node: &str, peer_address: &str, client_address: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::MoveNodeRequest {
@@ -79,21 +80,22 @@ impl<P: Platform> Client<P> {
         Ok(self.core.node_move(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
     }
 
-    /// Replaces the spare identities under which the named nodes rejoin after the loss of a disk. Ids that were used are
-    /// skipped, and an empty list withdraws a node's spares. Returns the unused spares of these nodes.
+    /// Replaces the spare identities under which the named nodes rejoin after the loss of a disk. Ids that were used
+    /// are skipped, and an empty list withdraws a node's spares. Returns the unused spares of these nodes.
     #[doc(hidden)]
     pub async fn set_spares(&self, nodes: Vec<v1::NodeSpares>) -> Result<v1::SetSparesResponse, Error> {
         let request = v1::SetSparesRequest { request_id: self.request_id(), nodes };
         self.core.spares_set(&self.core.target(Target::Any), request).await
     }
 
-    /// Removes a node (name or id) for good. The groups follow.
+    /// Removes a node (name or id) from the cluster permanently. The Raft groups drop the node in the background.
     pub async fn remove_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::RemoveNodeRequest { request_id: self.request_id(), node: node.into() };
         Ok(self.core.node_remove(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
     }
 
-    /// Replaces `node` by the node `with`, which asks to join (names or ids). The groups follow.
+    /// Replaces `node` by the node `with`, which asks to join (names or ids). The Raft groups make the change in the
+    /// background.
     #[doc(hidden)]
     pub async fn replace_node(&self, node: &str, with: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::ReplaceNodeRequest { request_id: self.request_id(), node: node.into(), with: with.into() };

@@ -1,4 +1,4 @@
-//! The cluster's policy, and the checks of how closed the cluster is.
+//! The cluster's policy for new rooms, and the calls that check the cluster's security posture.
 
 use unibus_proto::feature::POLICY_LEVEL;
 use unibus_proto::files::Identity;
@@ -28,14 +28,16 @@ impl<P: Platform> Client<P> {
         Ok(answer.policy.unwrap_or_default())
     }
 
-    /// Replaces the cluster's policy. It decides on new rooms only. Needs the cluster's admin role.
+    /// Replaces the cluster's policy. The policy applies only to rooms that are created later. Needs the cluster's
+    /// admin role.
     pub async fn set_policy(&self, policy: ClusterPolicy) -> Result<(), Error> {
         self.check_level("change the policy", POLICY_LEVEL, "keep a policy").await?;
         let request = v1::SetPolicyRequest { request_id: self.request_id(), policy: Some(policy) };
         self.core.policy_set(&self.core.target(Target::Any), request).await.map(drop)
     }
 
-    /// All plaintext rooms by subject, also those that the caller may not read. Needs the cluster's admin role.
+    /// Returns all plaintext rooms, ordered by subject, including those that the caller may not read. Needs the
+    /// cluster's admin role.
     #[doc(hidden)]
     pub async fn plaintext_rooms(&self) -> Result<Vec<v1::PlaintextRoom>, Error> {
         let mut rooms = Vec::new();
@@ -51,8 +53,8 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Returns whether the node at an address refuses a call without a token, a sign-in with a new name, and a sign-in
-    /// with this user's name and a new key. Any other error means that the node has not said.
+    /// Returns whether the node at `address` refuses all three of: a call without a token, a sign-in with an unknown
+    /// name, and a sign-in with this user's name and a new key. An error means that the check was inconclusive.
     #[doc(hidden)]
     pub async fn refuses_strangers(&self, address: &str) -> Result<bool, Error> {
         let is_refused = |answer: Result<(), Error>| match answer {
@@ -82,7 +84,8 @@ impl<P: Platform> Client<P> {
     }
 }
 
-/// Returns whether a code refuses a stranger. A device that the user's key has not signed is `INVALID`.
+/// Returns whether an error code means that the node refused the caller's identity. `INVALID` counts, because nodes
+/// return it for a device that the user's key has not signed.
 fn is_refusal(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::Unauthenticated | ErrorCode::Forbidden | ErrorCode::DeviceNotFound | ErrorCode::Invalid)
 }

@@ -6,7 +6,7 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 use unibus_proto::v1::space_service_client::SpaceServiceClient;
 
-use crate::transport::core::{CallFuture, Rpc, if_known, unary};
+use crate::transport::core::{CallFuture, Rpc, none_if_unimplemented, unary};
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
@@ -18,7 +18,9 @@ impl<P: Platform> Client<P> {
     pub async fn quotas(&self) -> Result<v1::Quotas, Error> {
         let attempt = |rpc: Rpc| -> CallFuture<Option<v1::GetQuotasResponse>> {
             let request = rpc.request(v1::GetQuotasRequest {});
-            Box::pin(async move { if_known(SpaceServiceClient::new(rpc.channel).get_quotas(request).await) })
+            Box::pin(
+                async move { none_if_unimplemented(SpaceServiceClient::new(rpc.channel).get_quotas(request).await) },
+            )
         };
         let answer = self.core.read(&self.core.target(Target::Any), attempt).await?;
         Ok(answer.and_then(|answer| answer.quotas).unwrap_or_default())
@@ -26,7 +28,7 @@ impl<P: Platform> Client<P> {
 
     /// Sets or removes one quota, which deletes nothing. Needs the cluster's admin role.
     ///
-    /// Publishers to a full room wait for their time limit, and then fail with `DISK_FULL` and
+    /// A publisher to a full room waits until its time limit ends, and then fails with `DISK_FULL` and
     /// [`Reason::RoomFull`](crate::Reason::RoomFull).
     pub async fn set_quota(&self, change: v1::QuotaChange) -> Result<(), Error> {
         self.check_level("change a quota", QUOTAS_LEVEL, "keep quotas").await?;
@@ -34,8 +36,9 @@ impl<P: Platform> Client<P> {
         self.core.quota_set(&self.core.target(Target::Any), request).await.map(drop)
     }
 
-    /// A page of all rooms by subject, also those that the caller may not read, and the token of the next page. The token
-    /// is empty for the first page and after the last one. Needs the cluster's admin role.
+    /// Returns the sizes of one page of rooms, ordered by subject, and the token of the next page. Rooms that the
+    /// caller may not read are included. The token is empty for the first page and after the last one. Needs the
+    /// cluster's admin role.
     #[doc(hidden)]
     pub async fn room_usage_page(
         &self,
@@ -48,7 +51,7 @@ impl<P: Platform> Client<P> {
         let attempt = |rpc: Rpc| -> CallFuture<Option<v1::ListRoomUsageResponse>> {
             let request = rpc.request(request.clone());
             let mut client = SpaceServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
-            Box::pin(async move { if_known(client.list_room_usage(request).await) })
+            Box::pin(async move { none_if_unimplemented(client.list_room_usage(request).await) })
         };
         let page = self.core.read(&self.core.target(Target::Any), attempt).await?.ok_or_else(|| {
             Error::new(ErrorCode::VersionSkew, "list all rooms: the node's version is too old for this; upgrade it")

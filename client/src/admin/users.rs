@@ -1,6 +1,7 @@
 //! The cluster's users. Changing them needs the cluster's admin role.
 //!
-//! A client with a root certifies the keys and rights that it gives. It fails before any change if it cannot certify.
+//! A client with a root of trust also signs certificates for the keys and rights that it gives to users. If it cannot
+//! sign them, it fails before changing anything.
 
 use unibus_machine::verify_key_change;
 use unibus_proto::files::PublicCard;
@@ -10,7 +11,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{self, Signed, UserCertificate, UserRole, UserStatus};
 
-use super::certify::certificate_of;
+use super::certify::unsigned_certificate;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
@@ -32,13 +33,16 @@ impl<P: Platform> Client<P> {
         let user = added.user.clone().unwrap_or_default();
         if user.status() != UserStatus::Revoked {
             let is_admin = role == UserRole::Admin && user.role() == UserRole::Admin;
-            self.certify_change(UserCertificate { is_admin, ..certificate_of(&card.handle, sha256(&card.user_key)) })
-                .await?;
+            self.certify_change(UserCertificate {
+                is_admin,
+                ..unsigned_certificate(&card.handle, sha256(&card.user_key))
+            })
+            .await?;
         }
         Ok(added)
     }
 
-    /// Adds a user without a certificate.
+    /// Adds a user on the nodes, without signing a certificate for the user's key.
     pub(super) async fn register_user(&self, card: &PublicCard, role: UserRole) -> Result<v1::AddUserResponse, Error> {
         let request = v1::AddUserRequest {
             request_id: self.request_id(),
@@ -50,13 +54,13 @@ impl<P: Platform> Client<P> {
         self.core.user_add(&self.core.target(Target::Any), request).await
     }
 
-    /// One user.
+    /// Looks up a user by handle.
     pub async fn user(&self, handle: &Handle) -> Result<v1::User, Error> {
         let request = v1::GetUserRequest { handle: handle.as_str().into() };
         Ok(self.core.user_get(&self.core.target(Target::Any), request).await?.user.unwrap_or_default())
     }
 
-    /// All users, by handle.
+    /// Returns all users, ordered by handle.
     pub async fn list_users(&self) -> Result<Vec<v1::User>, Error> {
         let (mut users, mut token) = self.list_users_page(PAGE_MAX, "").await?;
         while !token.is_empty() {
@@ -67,8 +71,8 @@ impl<P: Platform> Client<P> {
         Ok(users)
     }
 
-    /// A page of the users, by handle, and the token of the next page. An empty token requests the first page, and is
-    /// returned with the last.
+    /// Returns one page of users, ordered by handle, and the token of the next page. Pass an empty token for the first
+    /// page. The returned token is empty after the last page.
     #[doc(hidden)]
     pub async fn list_users_page(&self, page_size: u32, page_token: &str) -> Result<(Vec<v1::User>, String), Error> {
         let request = v1::ListUsersRequest { page_size, page_token: page_token.into() };
@@ -76,7 +80,8 @@ impl<P: Platform> Client<P> {
         Ok((page.users, page.next_page_token))
     }
 
-    /// Changes a user's role in the cluster. The answer names the places where the change does not hold yet.
+    /// Changes a user's role in the cluster. The response lists the nodes, shards and rooms that have not applied the
+    /// change yet.
     pub async fn set_user_role(&self, handle: &Handle, role: UserRole) -> Result<v1::SetUserRoleResponse, Error> {
         let certificate = match role {
             UserRole::Admin => Box::pin(self.prepare_certificate(&format!("make {handle} an admin"), handle)).await?,
@@ -91,22 +96,26 @@ impl<P: Platform> Client<P> {
         Ok(changed)
     }
 
-    /// Ends a user's access, also on open streams. The answer names the places where that does not hold yet.
+    /// Ends a user's access, including open streams. The response lists the nodes, shards and rooms that have not
+    /// applied the change yet.
     pub async fn revoke_user(&self, handle: &Handle) -> Result<v1::RevokeUserResponse, Error> {
         let request = v1::RevokeUserRequest { request_id: self.request_id(), handle: handle.as_str().into() };
         self.core.user_revoke(&self.core.target(Target::Any), request).await
     }
 
-    /// Gives a revoked user access again. The answer names the places where that does not hold yet.
+    /// Gives a revoked user access again. The response lists the nodes, shards and rooms that have not applied the
+    /// change yet.
     pub async fn reinstate_user(&self, handle: &Handle) -> Result<v1::ReinstateUserResponse, Error> {
         let request = v1::ReinstateUserRequest { request_id: self.request_id(), handle: handle.as_str().into() };
         self.core.user_reinstate(&self.core.target(Target::Any), request).await
     }
 
-    /// Replaces a user's lost or stolen key, by the public card of the user's new identity. All devices of the old
-    /// key lose access, also on open streams. The answer names the places where that does not hold yet.
+    /// Replaces a user's lost or stolen key with the key in `card`, the public card of the user's new identity. All
+    /// devices of the old key lose access, including open streams. The response lists the nodes, shards and rooms that
+    /// have not applied the change yet.
     ///
-    /// The error is `ALREADY_EXISTS` if the user has this key, unless an interrupted call has left it without a certificate.
+    /// The error is `ALREADY_EXISTS` if the user already has this key, unless an interrupted call has left the key
+    /// without a certificate.
     pub async fn rekey_user(&self, card: &PublicCard) -> Result<v1::RekeyUserResponse, Error> {
         self.check_can_certify(&format!("replace the key of {}", card.handle)).await?;
         let before = self.user(&card.handle).await?;
@@ -122,7 +131,8 @@ impl<P: Platform> Client<P> {
         Ok(replaced)
     }
 
-    /// The fingerprint of the earlier key, if the card's key has replaced it and still lacks its certificate.
+    /// Detects an interrupted [`rekey_user`](Self::rekey_user): if the user already has the card's key but no
+    /// certificate for it, returns the fingerprint of the previous key.
     async fn interrupted_rekey(&self, card: &PublicCard, user: &v1::User) -> Result<Option<[u8; 32]>, Error> {
         let is_current = self.root().is_some() && user.user_key == card.user_key[..];
         if !is_current || self.certified(&card.handle, sha256(&card.user_key)).await?.is_some() {
