@@ -11,13 +11,14 @@ use crate::message::outgoing::Outgoing;
 use crate::transport::platform::Platform;
 use crate::{Client, Message, MessageId};
 
-/// The SHA-256 of some content. In an encrypted room it never leaves the device.
+/// The SHA-256 of the headers and bodies that are published under one id. In an encrypted room it never leaves the
+/// device.
 pub(crate) type ContentHash = [u8; 32];
 
 /// The headers that signing, reading and tracing add. They differ between repeats of the same content.
 const IGNORED_HEADERS: [&str; 4] = [message_signature::HEADER, UNVERIFIED, TRACEPARENT, TRACESTATE];
 
-/// Hashes messages as they are sent, apart from the [`IGNORED_HEADERS`].
+/// Hashes the headers and bodies of messages in the form in which they are sent, without the [`IGNORED_HEADERS`].
 pub(crate) fn hash_of(messages: &[Message]) -> ContentHash {
     let mut hash = digest::Context::new(&digest::SHA256);
     let mut add = |part: &[u8]| {
@@ -37,25 +38,26 @@ pub(crate) fn hash_of(messages: &[Message]) -> ContentHash {
     hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// Computes the digests for one room.
+/// Computes the digests with which the nodes detect that a message id is reused for different content in one room.
 pub(crate) enum Digester {
     /// For a plaintext room: all publishers compute the same digest.
     Public,
     /// For an encrypted room: only this device can compute the digest, so nodes cannot test guesses.
     Secret(hmac::Key),
-    /// For a forward-secret room, where somebody who steals the device's key later must not test guesses either.
+    /// For a forward-secret room: no digest is sent, because a later thief of the device's key could test guesses of
+    /// the content against it.
     Disabled,
 }
 
 impl Digester {
-    /// The digester of a client's device for an encrypted room.
+    /// Creates the digester for an encrypted room, with a secret key derived from the client's device key.
     pub fn secret<P: Platform>(client: &Client<P>, room: RoomId) -> Self {
         let key =
             derive(client.identity().device_key.as_bytes(), &[b"content-digest", &client.cluster_id().0, &room.0]);
         Self::Secret(hmac::Key::new(hmac::HMAC_SHA256, &key[..]))
     }
 
-    /// Adds the digest of some content to its id.
+    /// Returns `id` with the digest of `content` attached.
     pub fn attach(&self, mut id: MessageId, content: &ContentHash) -> MessageId {
         let truncated = |hash: &[u8]| u64::from_be_bytes(*hash.first_chunk().expect("a hash is longer"));
         id.0.digest = match self {

@@ -1,9 +1,10 @@
-//! Encrypted rooms: devices seal the messages, nodes order and store them without being able to read them.
+//! End-to-end encryption: devices encrypt the messages, and nodes order and store them without being able to read them.
 //!
-//! A device seals the messages of a room with a Megolm session. In a room with keyrings, the session's key travels in
-//! a ticket under the device's keyring, which nodes keep, wrapped with Olm for each device of each member. In other rooms
-//! the key goes to each of those devices in an Olm letter. The room's roster names the members and is checked here event
-//! by event; each member signs a list of their devices. No node takes part in any of it.
+//! A device encrypts (*seals*) the messages of a room with a Megolm session. In a room with keyrings, the session's key
+//! travels in a ticket, which is encrypted with the device's keyring. The nodes store that keyring, wrapped with Olm
+//! for each device of each member. In other rooms the session's key goes to each of those devices in an Olm letter. The
+//! device verifies the room's roster, which names the members, event by event, and each member signs a list of their
+//! devices. None of this trusts a node.
 //!
 //! Programs use [`Unibus`](crate::Unibus), which encrypts and decrypts by itself. This module has what they configure,
 //! such as a [`Trust`] file, and the reasons why a message may be unreadable ([`Refusal`]). The protocol is in

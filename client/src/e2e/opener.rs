@@ -9,25 +9,25 @@ use unibus_proto::id::RoomId;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 
-use super::messages::ahead::Ahead;
+use super::messages::ahead::ParallelDecryption;
 use super::{Opened, Refusal, Sealer};
 use crate::{Error, ErrorCode, Item, Platform, Reason, Received, Situation, TokioPlatform};
 
-/// Opens the messages of encrypted rooms and passes all others through.
+/// Decrypts the messages of encrypted rooms, verifies those of signed rooms, and passes all others through.
 #[doc(hidden)]
 pub struct Opener<P: Platform = TokioPlatform> {
     sealer: Sealer<P>,
-    /// Rooms that are not encrypted, with their subjects, remembered so that their messages need no lookup.
-    plain: BTreeMap<RoomId, Arc<str>>,
+    /// The rooms known to be neither encrypted nor signed, with their subjects. Their messages need no further lookup.
+    plain_rooms: BTreeMap<RoomId, Arc<str>>,
     has_opened: bool,
-    /// The error about a whole room that the last item's refusal stands for.
-    confined: Option<Error>,
-    /// The reasons why rooms of a wildcard filter are refused for lack of a certificate.
+    /// The error about a whole room, if the last item was refused because of one.
+    room_error: Option<Error>,
+    /// The error text for each room of a wildcard filter that is refused because its creator lacks a certificate.
     uncertified: BTreeMap<RoomId, String>,
-    /// The messages come from the rooms of a wildcard filter.
-    has_many_rooms: AtomicBool,
-    /// The next items that other cores are opening, with their number.
-    begun: Option<(usize, Ahead)>,
+    /// True if the messages come from a wildcard filter, so that an error in one room must not end the reading.
+    is_wildcard: AtomicBool,
+    /// The number of upcoming items that other threads are already decrypting, and the handle of that work.
+    decrypting_ahead: Option<(usize, ParallelDecryption)>,
 }
 
 impl<P: Platform> Opener<P> {
@@ -35,19 +35,19 @@ impl<P: Platform> Opener<P> {
     pub fn new(sealer: Sealer<P>) -> Self {
         Self {
             sealer,
-            plain: BTreeMap::new(),
+            plain_rooms: BTreeMap::new(),
             has_opened: false,
-            confined: None,
+            room_error: None,
             uncertified: BTreeMap::new(),
-            has_many_rooms: AtomicBool::new(false),
-            begun: None,
+            is_wildcard: AtomicBool::new(false),
+            decrypting_ahead: None,
         }
     }
 
     /// Prepares to receive the keys of an encrypted room before its messages arrive. The keys of a wildcard filter's
     /// rooms arrive with their messages.
     pub async fn expect(&self, filter: &SubjectFilter) -> Result<(), Error> {
-        self.has_many_rooms.store(filter.as_subject().is_none(), Ordering::Relaxed);
+        self.is_wildcard.store(filter.as_subject().is_none(), Ordering::Relaxed);
         let ready = match filter.as_str().parse() {
             Ok(subject) => self.sealer.resolve(&subject).await.map(drop),
             Err(_) => self.sealer.expect(filter).await,
@@ -70,21 +70,22 @@ impl<P: Platform> Opener<P> {
         }
     }
 
-    /// Returns whether a message is known to need no opening. A room can become encrypted, and workers are not shown that
-    /// change, so a body that looks sealed is never passed on without a lookup.
+    /// Returns whether a message is known to need no decryption. A room can become encrypted, and workers are not shown
+    /// that change, so a body that looks encrypted always causes a lookup.
     fn is_plain(&self, message: &Received) -> bool {
-        self.plain.get(&message.room_id) == Some(&message.subject) && !looks_sealed(message)
+        self.plain_rooms.get(&message.room_id) == Some(&message.subject) && !looks_sealed(message)
     }
 
-    /// Does the slow part for many items at once, on all cores. Each item must still be [opened](Self::open).
+    /// Decrypts many items in advance, on several cores. Each item must still be passed to [`open`](Self::open), which
+    /// is then fast.
     pub async fn open_ahead(&self, items: &[Item]) {
         self.sealer.open_ahead(self.sealed(items)).await;
     }
 
-    /// Like [`open_ahead`](Self::open_ahead), but only for the first items, whose number it returns. Other cores go on
-    /// with the rest while the caller uses these, and the next call is to begin with that rest.
+    /// Like [`open_ahead`](Self::open_ahead), but waits only for up to `count_max` first items, and returns their
+    /// number. Other threads decrypt the following items meanwhile, so the next call must begin with those.
     pub(crate) async fn open_first(&mut self, items: &[Item], count_max: usize) -> usize {
-        let (count, ahead) = match self.begun.take() {
+        let (count, ahead) = match self.decrypting_ahead.take() {
             Some((count, ahead)) => (count.min(items.len()), ahead),
             None => {
                 let count = count_max.min(items.len());
@@ -93,7 +94,7 @@ impl<P: Platform> Opener<P> {
         };
         let rest = &items[count..items.len().min(count + count_max)];
         if !rest.is_empty() {
-            self.begun = Some((rest.len(), self.sealer.begin_ahead(self.sealed(rest)).await));
+            self.decrypting_ahead = Some((rest.len(), self.sealer.begin_ahead(self.sealed(rest)).await));
         }
         self.sealer.take_ahead(ahead).await;
         count
@@ -107,30 +108,30 @@ impl<P: Platform> Opener<P> {
         sealed.collect()
     }
 
-    /// Opens an item. Also returns the reason why its message cannot be read, or why a change of members is not
-    /// accepted.
+    /// Decrypts or verifies an item. Returns the item, and the refusal if its message is unreadable or its roster
+    /// change is not accepted.
     ///
     /// Not cancel safe: the future must be driven to its end.
     pub async fn open(&mut self, item: Item) -> Result<(Item, Option<Refusal>), Error> {
-        self.confined = None;
+        self.room_error = None;
         match item {
             Item::Message(message) if self.is_plain(&message) => Ok((Item::Message(message), None)),
             Item::Message(message) => {
                 let opened = self.open_message(message).await?;
                 if opened.is_plain {
-                    self.plain.insert(opened.message.room_id, opened.message.subject.clone());
+                    self.plain_rooms.insert(opened.message.room_id, opened.message.subject.clone());
                 } else {
-                    self.plain.remove(&opened.message.room_id);
+                    self.plain_rooms.remove(&opened.message.room_id);
                 }
                 self.has_opened |= !opened.is_plain;
                 Ok((Item::Message(opened.message), opened.refusal))
             }
             Item::Roster(change) => {
                 // It may have become encrypted.
-                self.plain.remove(&change.room_id);
+                self.plain_rooms.remove(&change.room_id);
                 let refusal = match self.sealer.note(&change).await {
                     Ok(refusal) => refusal,
-                    Err(error) => Some(self.confine(error).await?),
+                    Err(error) => Some(self.confine_error_to_room(error).await?),
                 };
                 Ok((Item::Roster(change), refusal))
             }
@@ -139,7 +140,7 @@ impl<P: Platform> Opener<P> {
     }
 
     async fn open_message(&mut self, message: Received) -> Result<Opened, Error> {
-        if !self.has_many_rooms.load(Ordering::Relaxed) {
+        if !self.is_wildcard.load(Ordering::Relaxed) {
             return self.sealer.open(message).await;
         }
         let opened = self.sealer.open(message.clone()).await;
@@ -150,20 +151,23 @@ impl<P: Platform> Opener<P> {
             _ => self.uncertified.remove(&message.room_id),
         };
         match opened {
-            Err(error) => Ok(Opened { message, refusal: Some(self.confine(error).await?), is_plain: false }),
+            Err(error) => {
+                Ok(Opened { message, refusal: Some(self.confine_error_to_room(error).await?), is_plain: false })
+            }
             opened => opened,
         }
     }
 
-    /// The reason why the last message of a room was refused, if its creator lacks a certificate.
+    /// Returns the error text if the last message of `room` was refused because the room's creator lacks a certificate.
     pub(crate) fn uncertified(&self, room: RoomId) -> Option<&str> {
         self.uncertified.get(&room).map(String::as_str)
     }
 
-    /// Turns an error about one of many rooms into a refusal, so that the reading of the other rooms goes on.
-    async fn confine(&mut self, error: Error) -> Result<Refusal, Error> {
+    /// Under a wildcard filter, turns an error about one room into a refusal, so that reading the other rooms
+    /// continues. Returns any other error unchanged.
+    async fn confine_error_to_room(&mut self, error: Error) -> Result<Refusal, Error> {
         let refusal = match error.code {
-            _ if !self.has_many_rooms.load(Ordering::Relaxed) => return Err(error),
+            _ if !self.is_wildcard.load(Ordering::Relaxed) => return Err(error),
             // The room needs a key store, which this program lacks.
             _ if error.situation == Situation::KeyStore && !self.sealer.is_lasting().await? => Refusal::KeyPending,
             // The user has lost the room while the item was on its way.
@@ -174,17 +178,17 @@ impl<P: Platform> Opener<P> {
             _ => return Err(error),
         };
         tracing::warn!(%error, "the messages of a room cannot be decrypted");
-        self.confined = Some(error);
+        self.room_error = Some(error);
         Ok(refusal)
     }
 
-    /// The reason why this device refuses the whole room of the message that it has just refused; `None` if the
-    /// refusal is about that message alone.
+    /// Call it after `message` was refused. Returns the error if this device refuses the message's whole room, and
+    /// `None` if the refusal concerns only that message.
     pub(crate) async fn room_refusal(&mut self, message: &Received) -> Option<Error> {
-        if self.confined.is_none() && self.sealer.knows_other_room(message).await {
+        if self.room_error.is_none() && self.sealer.knows_other_room(message).await {
             return Some(Error::unreadable(message, Refusal::Misbound));
         }
-        self.confined.take()
+        self.room_error.take()
     }
 
     /// Returns whether a message of an encrypted room was opened since the last [`finish`](Self::finish).
@@ -192,15 +196,15 @@ impl<P: Platform> Opener<P> {
         self.has_opened
     }
 
-    /// Saves which messages were seen.
+    /// Saves the record of seen messages in the key store, so that a later run detects their replay.
     pub async fn finish(&mut self) -> Result<(), Error> {
         if std::mem::take(&mut self.has_opened) { self.sealer.flush().await } else { Ok(()) }
     }
 }
 
 fn looks_sealed(message: &Received) -> bool {
-    /// The tag and the length of `SealedBody::session_id`.
-    const BEGINNING: [u8; 2] = [0x0a, 32];
-    message.body.starts_with(&BEGINNING)
+    /// The first two bytes of an encoded `SealedBody`: the protobuf tag and the length of its `session_id`.
+    const SEALED_BODY_PREFIX: [u8; 2] = [0x0a, 32];
+    message.body.starts_with(&SEALED_BODY_PREFIX)
         && v1::SealedBody::decode(message.body.clone()).is_ok_and(|sealed| !sealed.ciphertext.is_empty())
 }

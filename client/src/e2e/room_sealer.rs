@@ -8,10 +8,10 @@ use unibus_proto::v1;
 
 use super::Sealer;
 use super::digest::Digester;
-use super::sealer::Purpose;
+use super::sealer::LookupPurpose;
 use crate::{Error, Platform};
 
-/// A sealer with the encrypted room for which it seals. Clones share all state.
+/// A [`Sealer`] that is bound to one encrypted room. Clones share all state.
 ///
 /// It seals with a [`KeyringSession`](super::KeyringSession) where it can, and otherwise
 /// [with letters](Self::publish_with_letters).
@@ -27,7 +27,7 @@ impl<P: Platform> Clone for RoomSealer<P> {
 }
 
 impl<P: Platform> RoomSealer<P> {
-    /// Seals for a room with the state of `sealer`, which has resolved that room.
+    /// Binds `sealer` to a room that it has already resolved. Both share their state.
     pub fn new(sealer: &Sealer<P>, room: RoomId) -> Self {
         let Sealer { client, shared, state } = sealer;
         Self { sealer: Sealer { client: client.clone(), shared: shared.clone(), state: state.clone() }, room }
@@ -35,16 +35,17 @@ impl<P: Platform> RoomSealer<P> {
 
     /// Verifies the room that a node has just named for a subject. Returns `None` if it is a plaintext room.
     pub async fn resolve(sealer: Sealer<P>, subject: &Subject, room: &v1::Room) -> Result<Option<Self>, Error> {
-        let encrypted = sealer.resolve_for(subject, room, Purpose::Publish).await?;
+        let encrypted = sealer.resolve_for(subject, room, LookupPurpose::Publish).await?;
         Ok(encrypted.map(|room| Self { sealer, room }))
     }
 
-    /// A number that no other sealer's state has while this one exists.
+    /// Returns the memory address of the sealer's state. It identifies the state for as long as this sealer exists.
     pub fn state_address(&self) -> usize {
         Arc::as_ptr(&self.sealer.state).addr()
     }
 
-    /// The digester for message ids. `room` is the room as the nodes describe it.
+    /// Returns the [`Digester`] for the content of this room's messages with ids. `room` is the nodes' description of
+    /// the room.
     pub async fn digester(&self, room: &v1::Room) -> Digester {
         if room.keyrings && self.sealer.has_keyrings(self.room).await {
             Digester::secret(self.sealer.client(), self.room)

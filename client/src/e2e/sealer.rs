@@ -1,5 +1,5 @@
-//! Seals and opens the messages of encrypted rooms for a device, with the state of the nodes, the device's own store
-//! and the signatures that were checked.
+//! The type [`Sealer`], which encrypts and decrypts for one device, and its state in memory: verified rosters, pins and
+//! sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,52 +14,53 @@ use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
 
-use super::backup::saved::Saved;
+use super::backup::saved::BackedUpRoom;
 use super::messages::inbound::InboundSession;
 use super::store::{KeyStore, Records, Store};
-use super::trust::people::Guests;
+use super::trust::people::GuestCache;
 use super::trust::roster::Roster;
 use super::{Refusal, Trust};
-use crate::transport::event::Events;
+use crate::transport::event::EventBroadcaster;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, RoomCreation, RosterChange, Situation};
 
 use super::keyrings::audience::Audience;
-use super::keyrings::tickets::Tickets;
-use super::keyrings::writer::Writer;
-use super::letters::publishing::Checked;
-use super::messages::reading::Absent;
-use super::messages::signed::{SignedRooms, signed_place};
-use super::state::firings::Firings;
+use super::keyrings::tickets::KeyringCache;
+use super::keyrings::writer::WritingKeyring;
+use super::letters::publishing::ReadersCheck;
+use super::messages::reading::MissingKey;
+use super::messages::signed::{SignedRooms, signed_pin_record_name};
+use super::state::firings::SeenFirings;
 
-/// Seals and opens messages for one device. Any number of sealers of a device may run at once, also across programs.
+/// Manages the keys of one device: it encrypts and decrypts messages, keeps the key backup, and decides which user keys
+/// to trust. Any number of sealers of a device may run at once, even in different programs.
 pub struct Sealer<P: Platform> {
     pub(super) client: Client<P>,
-    pub(super) shared: Arc<Shared>,
-    pub(super) state: Arc<Mutex<State>>,
+    pub(super) shared: Arc<SharedByForks>,
+    pub(super) state: Arc<Mutex<SealerState>>,
 }
 
 /// The part of a sealer that its [forks](Sealer::fork) share.
-pub(super) struct Shared {
+pub(super) struct SharedByForks {
     pub(super) keys: KeyStore,
     pub(super) trust: Trust,
     pub(super) store: OnceLock<Store>,
     /// The stored keyring with which this device writes in each room.
-    pub(super) writers: parking_lot::Mutex<BTreeMap<RoomId, Arc<Writer>>>,
-    /// The creations whose creators this program has [accepted](Sealer::check_creator).
+    pub(super) writers: parking_lot::Mutex<BTreeMap<RoomId, Arc<WritingKeyring>>>,
+    /// The verified creation events of the rooms whose creators this program has [accepted](Sealer::check_creator).
     pub(super) creations: parking_lot::Mutex<BTreeMap<RoomId, RoomCreation>>,
-    pub(super) guests: parking_lot::Mutex<Guests>,
+    pub(super) guests: parking_lot::Mutex<GuestCache>,
     /// The newest history of the cluster in which this program has read a roster.
     pub(super) history: AtomicU64,
     /// The number of times that this program has saved a roster's hashes in the store.
     pub(super) saved_rosters: AtomicU64,
     /// The watchers of [`Sealer::uncompared_keys`].
-    pub(super) uncompared: Events<Handle>,
+    pub(super) uncompared: EventBroadcaster<Handle>,
 }
 
-/// The reason why a room is looked up.
+/// The use for which a room is looked up, which determines the checks and the keys that are needed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum LookupPurpose {
     Read,
     Publish,
     /// Reading and writing keys, locks and schedules.
@@ -67,53 +68,56 @@ pub(super) enum Purpose {
 }
 
 #[derive(Default)]
-pub(super) struct State {
-    /// Nodes have one-time keys of this store.
-    pub(super) is_ready: bool,
-    /// This store has offered its one-time keys, unless another store of the device has published some.
-    pub(super) has_offered: bool,
-    /// Time, by a node's clock, at which all letters were known to be read.
+pub(super) struct SealerState {
+    /// True once the nodes hold one-time keys of this key store, so that it can receive letters.
+    pub(super) can_receive_letters: bool,
+    /// True once this sealer has made its one attempt to publish one-time keys for rooms with keyrings.
+    pub(super) has_offered_keys: bool,
+    /// The last time at which the mailbox was found empty, by a node's clock, in milliseconds since the Unix epoch.
     pub(super) letters_read_ms: u64,
-    /// Subjects of encrypted rooms, with the room that each stood for when it was first seen.
+    /// The id of the encrypted room that is pinned under each subject.
     pub(super) rooms: BTreeMap<String, RoomId>,
     pub(super) signed: SignedRooms,
-    /// Rosters that agree with what this device saw before.
+    /// The verified rosters, which agree with everything that this device has seen before.
     pub(super) rosters: BTreeMap<RoomId, Roster>,
-    /// The anchor of each roster when this program last compared it with the store.
+    /// The [anchor](Roster::anchor) of each room's roster when this program last compared the roster with the key
+    /// store.
     pub(super) anchors: BTreeMap<RoomId, [u8; 32]>,
-    /// The audience that came with the lookup of a room, until the first message needs it.
+    /// The audience that was fetched with the lookup of a room. It is kept until the first publish needs it.
     pub(super) audience: Option<Audience>,
-    pub(super) checked: BTreeMap<RoomId, Checked>,
-    /// Inbound sessions, by [`reading::session_name`].
-    pub(super) openings: BTreeMap<Vec<u8>, InboundSession>,
-    pub(super) tickets: Tickets,
-    pub(super) firings: Firings,
-    /// The backup of the cluster whose messages this sealer opens.
-    pub(super) saved: Option<Saved>,
-    /// The range of places that was read of each room without a gap: the first and the last.
-    pub(super) passed: BTreeMap<RoomId, (u64, u64)>,
-    /// The last message that this program sealed for each room: its session and its index.
-    pub(super) sealed: BTreeMap<RoomId, (String, u32)>,
-    /// The last stored message of this program in each room: its session, index and place.
-    pub(super) stored: BTreeMap<RoomId, (String, u32, u64)>,
-    /// The session that this program began last in each room, if it is a further replica of its device.
-    pub(super) begun: BTreeMap<RoomId, Vec<u8>>,
-    /// Sessions whose key was absent at the last attempt to find it.
-    pub(super) absent: BTreeMap<Vec<u8>, Absent>,
-    /// Rooms whose outbound session was compared with the state of the nodes.
-    pub(super) compared: BTreeSet<RoomId>,
-    /// Time of the last look for requests for keys.
-    pub(super) attended: Option<Duration>,
-    /// The store had unanswered requests for keys at the last look.
-    pub(super) has_questions: bool,
-    /// Sessions with seen messages that are not saved yet.
-    pub(super) seen: BTreeSet<Vec<u8>>,
-    /// A session was begun, and its key is not in the backup yet.
+    pub(super) reader_checks: BTreeMap<RoomId, ReadersCheck>,
+    /// The loaded inbound sessions, by [`session_cache_key`](super::messages::reading::session_cache_key).
+    pub(super) inbound_sessions: BTreeMap<Vec<u8>, InboundSession>,
+    pub(super) keyring_cache: KeyringCache,
+    pub(super) firings: SeenFirings,
+    /// The room in a backup of the cluster, if this sealer decrypts messages from a backup.
+    pub(super) backed_up_room: Option<BackedUpRoom>,
+    /// For each room, the first and the last sequence of the latest range that was read without a gap.
+    pub(super) read_ranges: BTreeMap<RoomId, (u64, u64)>,
+    /// For each room, the session id and the index of the last message that this program encrypted.
+    pub(super) last_sealed: BTreeMap<RoomId, (String, u32)>,
+    /// For each room, the session id, index and sequence of this program's last stored message.
+    pub(super) last_stored: BTreeMap<RoomId, (String, u32, u64)>,
+    /// For each room, the id of the outbound session that this program began last. Only an additional replica of a
+    /// device uses it.
+    pub(super) replica_sessions: BTreeMap<RoomId, Vec<u8>>,
+    /// The sessions whose key was missing at the last lookup, by session id.
+    pub(super) missing_keys: BTreeMap<Vec<u8>, MissingKey>,
+    /// The rooms whose stored outbound session was checked against this device's last message on the nodes.
+    pub(super) rollback_checked_rooms: BTreeSet<RoomId>,
+    /// The monotonic time at which the mailbox was last checked for key requests.
+    pub(super) mailbox_checked_at: Option<Duration>,
+    /// True if the key store had unanswered key requests when it was last read.
+    pub(super) has_key_requests: bool,
+    /// The cache keys of the sessions whose record of seen messages is not saved in the key store yet.
+    pub(super) unsaved_sessions: BTreeSet<Vec<u8>>,
+    /// True if an outbound session was begun whose key is not in the key backup yet.
     pub(super) has_new_keys: bool,
 }
 
-/// Names the room for whose letters a key store was needed.
-fn in_room(error: Error, subject: &Subject) -> Error {
+/// Adds a room's subject to an error about the key store, so that the user sees which room needs one. Other errors stay
+/// unchanged.
+fn name_room_in_error(error: Error, subject: &Subject) -> Error {
     if error.situation != Situation::KeyStore {
         return error;
     }
@@ -145,7 +149,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     fn of(client: Client<P>, keys: KeyStore, trust: Trust) -> Self {
-        let shared = Shared {
+        let shared = SharedByForks {
             keys,
             trust,
             store: OnceLock::new(),
@@ -154,13 +158,13 @@ impl<P: Platform> Sealer<P> {
             guests: parking_lot::Mutex::default(),
             history: AtomicU64::new(0),
             saved_rosters: AtomicU64::new(0),
-            uncompared: Events::default(),
+            uncompared: EventBroadcaster::default(),
         };
         Self { client, shared: Arc::new(shared), state: Arc::default() }
     }
 
-    /// A sealer for another reader or publisher of this program. It shares the key store and the keyrings for writing,
-    /// but remembers on its own which messages it has seen.
+    /// Returns a sealer for another reader or publisher of this program. It shares the key store and the keyrings for
+    /// writing, but keeps its own record of seen messages.
     #[doc(hidden)]
     pub fn fork(&self) -> Self {
         Self { client: self.client.clone(), shared: self.shared.clone(), state: Arc::default() }
@@ -171,7 +175,7 @@ impl<P: Platform> Sealer<P> {
         &self.client
     }
 
-    /// This device's store for the cluster, whose id is known once a user has signed in.
+    /// Returns this device's key store for the cluster. Signs in first if the cluster's id is not known yet.
     pub(super) async fn store(&self) -> Result<&Store, Error> {
         if self.client.cluster_id() == ClusterId::default() {
             self.client.who_am_i().await?;
@@ -191,12 +195,12 @@ impl<P: Platform> Sealer<P> {
         Ok(self.store().await?.unwritable()?.is_none())
     }
 
-    /// See [`Store::read`].
+    /// Reads records of the key store in one transaction. See [`Store::read`].
     pub(super) async fn read<T>(&self, read: impl FnOnce(&Records<'_, P>) -> Result<T, Error>) -> Result<T, Error> {
         self.store().await?.read(&self.client.core.platform, read).await
     }
 
-    /// See [`Store::change`].
+    /// Changes records of the key store in one transaction. See [`Store::change`].
     pub(super) async fn change<T>(
         &self,
         change: impl FnOnce(&mut Records<'_, P>) -> Result<T, Error>,
@@ -204,7 +208,7 @@ impl<P: Platform> Sealer<P> {
         self.store().await?.change(&self.client.core.platform, change).await
     }
 
-    /// Saves one record.
+    /// Saves one record in the key store.
     pub(super) async fn put(&self, place: &str, value: &impl Serialize) -> Result<(), Error> {
         self.change(|records| {
             records.put(place, value);
@@ -213,11 +217,12 @@ impl<P: Platform> Sealer<P> {
         .await
     }
 
-    /// The room of a subject, if it is encrypted. A subject that stood for an encrypted room before must stand for
-    /// the same one: otherwise a node could redirect secrets to another room.
+    /// Looks up and verifies the room of a subject, and returns its id if it is encrypted. A subject that belonged to
+    /// an encrypted room before must still belong to the same room, because a node could otherwise redirect secrets to
+    /// another one.
     #[doc(hidden)]
     pub async fn resolve(&self, subject: &Subject) -> Result<Option<RoomId>, Error> {
-        self.resolve_for(subject, &self.client.room(subject).await?, Purpose::Read).await
+        self.resolve_for(subject, &self.client.room(subject).await?, LookupPurpose::Read).await
     }
 
     /// Like [`resolve`](Self::resolve), for the room that a node has just named for the subject.
@@ -225,25 +230,26 @@ impl<P: Platform> Sealer<P> {
         &self,
         subject: &Subject,
         room: &v1::Room,
-        purpose: Purpose,
+        purpose: LookupPurpose,
     ) -> Result<Option<RoomId>, Error> {
         let mut state = self.state.lock().await;
         let Some(id) = self.verify_room(&mut state, subject, room, purpose).await? else { return Ok(None) };
         if !state.rosters[&id].uses_keyrings() {
-            self.get_ready(&mut state).await.map_err(|error| in_room(error, subject))?;
-        } else if purpose == Purpose::Read {
-            self.offer_gently(&mut state).await?;
+            self.ensure_keys_published(&mut state).await.map_err(|error| name_room_in_error(error, subject))?;
+        } else if purpose == LookupPurpose::Read {
+            self.offer_keys_if_first(&mut state).await?;
         }
         Ok(Some(id))
     }
 
-    /// Checks a room that a node has named for a subject, and returns its id if it is encrypted.
+    /// Verifies the room that a node reports for a subject against its signed roster and this device's pins, and pins
+    /// it. Returns the room's id if it is encrypted.
     pub(super) async fn verify_room(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         subject: &Subject,
         room: &v1::Room,
-        purpose: Purpose,
+        purpose: LookupPurpose,
     ) -> Result<Option<RoomId>, Error> {
         let id =
             RoomId::from_bytes(&room.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))?;
@@ -256,7 +262,7 @@ impl<P: Platform> Sealer<P> {
         let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
         if is_encrypted && !state.rosters.contains_key(&id) {
             // The audience brings the roster along, which saves a new publisher a round trip.
-            match room.keyrings && purpose == Purpose::Publish {
+            match room.keyrings && purpose == LookupPurpose::Publish {
                 true => state.audience = Some(self.read_audience(state, id).await?),
                 false => self.read_roster(state, id).await?,
             }
@@ -266,15 +272,15 @@ impl<P: Platform> Sealer<P> {
             self.read_roster(state, id).await?;
         }
         // A publisher loses nothing if it takes a signed room for another kind, so it is spared the look at the store.
-        let is_checked = is_signed || purpose != Purpose::Publish;
+        let is_checked = is_signed || purpose != LookupPurpose::Publish;
         let was_pinned = is_checked && self.check_signed(state, subject, id, is_signed).await?;
-        self.pin(state, subject, id, is_encrypted).await?;
-        if !is_encrypted && purpose != Purpose::Read {
+        self.check_and_pin_room(state, subject, id, is_encrypted).await?;
+        if !is_encrypted && purpose != LookupPurpose::Read {
             Box::pin(self.check_plaintext(subject, id)).await?;
         }
         if is_signed {
             if !was_pinned {
-                self.put(&signed_place(subject.as_str()), &id.to_string()).await?;
+                self.put(&signed_pin_record_name(subject.as_str()), &id.to_string()).await?;
             }
             state.signed.subjects.insert(subject.to_string(), id);
         }
@@ -289,9 +295,9 @@ impl<P: Platform> Sealer<P> {
             rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.encrypt)).collect();
         let mut state = self.state.lock().await;
         if encrypted.iter().any(|room| !room.keyrings) {
-            self.get_ready(&mut state).await?;
+            self.ensure_keys_published(&mut state).await?;
         } else if !encrypted.is_empty() {
-            self.offer_gently(&mut state).await?;
+            self.offer_keys_if_first(&mut state).await?;
         }
         Ok(())
     }
@@ -301,14 +307,16 @@ impl<P: Platform> Sealer<P> {
     #[doc(hidden)]
     pub async fn note(&self, change: &RosterChange) -> Result<Option<Refusal>, Error> {
         let mut state = self.state.lock().await;
-        state.pass(change.room_id, change.sequence.0);
+        state.note_read(change.room_id, change.sequence.0);
         if self.is_misbound(&mut state, &change.subject, change.room_id).await? {
             return Ok(Some(Refusal::Misbound));
         }
-        if !state.rooms.contains_key(&*change.subject) && !state.signed.has(&change.subject, change.room_id) {
+        if !state.rooms.contains_key(&*change.subject) && !state.signed.is_verified(&change.subject, change.room_id) {
             return Ok(None);
         }
-        let stands = |state: &State| state.rosters.get(&change.room_id).is_some_and(|roster| roster.stands(change));
+        let stands = |state: &SealerState| {
+            state.rosters.get(&change.room_id).is_some_and(|roster| roster.confirms_change(change))
+        };
         if let Some(roster) = state.rosters.get_mut(&change.room_id)
             && change.event.as_ref().is_some_and(|event| event.height == roster.next_height())
         {
@@ -323,7 +331,7 @@ impl<P: Platform> Sealer<P> {
             return Ok(Some(Refusal::Forged));
         }
         if state.rosters.get(&change.room_id).is_some_and(Roster::is_closed) {
-            self.let_go(&mut state, &change.subject, change.room_id).await?;
+            self.unpin_room(&mut state, &change.subject, change.room_id).await?;
         }
         Ok(None)
     }

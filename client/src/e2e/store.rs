@@ -1,4 +1,4 @@
-//! The sealed store of a device's keys and sessions: one file per device, each record sealed separately.
+//! The key store: one file per device with its keys, sessions and pins. Each record is encrypted separately.
 //!
 //! Several programs of one device take turns: the file is locked during a transaction, so that no ratchet is used
 //! twice. A transaction is a synchronous closure, so nobody can hold the lock while waiting for a node. Changes are
@@ -27,19 +27,19 @@ use unibus_proto::files::Identity;
 use unibus_proto::id::ClusterId;
 use zeroize::Zeroizing;
 
-use crate::error::reason::KEY_STORE;
+use crate::error::reason::KEY_STORE_PREFIX;
 use crate::transport::platform::{Platform, random};
 use crate::{Error, ErrorCode, Situation};
 
 const RECORDS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
-const CONTEXT: &[u8] = b"unibus/store/v1";
+const KEY_DERIVATION_CONTEXT: &[u8] = b"unibus/store/v1";
 const NONCE_BYTES: usize = 24;
-/// Longest wait for another program of the same device to close the file.
-const PATIENCE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(5);
+/// The maximum time to wait for another program of the same device to unlock the file.
+const FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const FILE_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The place where a device keeps what it has learnt: the rooms and users that it trusts, and the keys of rooms with
-/// letters.
+/// The location of a device's key store, which holds the rooms and user keys that the device trusts, and the keys that
+/// it has received in letters.
 #[derive(Clone, Debug)]
 pub struct KeyStore {
     dir: Option<PathBuf>,
@@ -57,8 +57,8 @@ impl KeyStore {
         Self { dir: None }
     }
 
-    /// The store of a device in one cluster. A cluster that was restored under a new authority has a store of its own,
-    /// which begins as a copy: the original cluster may still be running.
+    /// Returns the store of a device for one cluster. A cluster that was restored under a new certificate authority
+    /// gets a separate store, which begins as a copy, because the original cluster may still be running.
     pub(super) async fn of<P: Platform>(
         &self,
         platform: &P,
@@ -66,7 +66,7 @@ impl KeyStore {
         cluster: ClusterId,
     ) -> Result<Store, Error> {
         let Some(dir) = self.dir.as_ref().map(|dir| dir.join(cluster.to_string())) else {
-            let unwritable = Some(no_directory()).into();
+            let unwritable = Some(no_directory_error()).into();
             return Ok(Store { path: PathBuf::new(), unwritable, ..Store::new(identity, Path::new("")) });
         };
         let of_restore = |history: &u64| Store::new(identity, &dir.join(format!("restored-{history}")));
@@ -93,69 +93,71 @@ impl KeyStore {
 /// Changed records by name; `None` removes the record.
 type Changes = BTreeMap<String, Option<Zeroizing<Vec<u8>>>>;
 
-/// The file of a device's keys and sessions.
+/// A device's key store for one cluster: a file of encrypted records, with a fallback to memory if the file cannot be
+/// written.
 pub(super) struct Store {
-    /// Empty if there is no file.
+    /// The path of the file. Empty if the store exists only in memory.
     path: PathBuf,
     cipher: XChaCha20Poly1305,
-    /// The reason why the file cannot be written, once that was tried.
+    /// The reason why the file cannot be written, or `None` if it can. It is set by the first attempt to write.
     unwritable: OnceLock<Option<Error>>,
-    /// Committed changes that the file cannot take.
+    /// The committed changes that are kept in memory because the file cannot be written.
     memory: Mutex<Changes>,
 }
 
 impl Store {
-    /// The file of a device in `dir`. The first change creates it.
+    /// Creates the handle for a device's file in `dir`. The file itself is created by the first change.
     pub fn new(identity: &Identity, dir: &Path) -> Self {
         let device = hmac::Key::new(hmac::HMAC_SHA256, identity.device_key.as_bytes());
-        let key = hmac::sign(&device, CONTEXT);
+        let key = hmac::sign(&device, KEY_DERIVATION_CONTEXT);
         let key = Key::try_from(key.as_ref()).expect("32 bytes");
         let path = dir.join(format!("{}.keys", identity.device_id()));
         Self { path, cipher: XChaCha20Poly1305::new(&key), unwritable: OnceLock::new(), memory: Mutex::default() }
     }
 
-    /// Returns whether anything may have been stored.
+    /// Returns whether the file exists, or any change is kept in memory.
     pub fn exists(&self) -> bool {
         self.path.exists() || !self.memory.lock().is_empty()
     }
 
-    /// Fails unless changes outlive the program. Creates the file.
+    /// Fails unless the file is writable, so that changes outlive the program. Creates the file if needed.
     pub fn check_lasting(&self) -> Result<(), Error> {
         self.unwritable()?.map_or(Ok(()), Err)
     }
 
-    /// The reason why the file can never be written. A fault that may pass, such as a full disk, is an error instead:
-    /// what this program learns meanwhile must not be lost without a word.
+    /// Returns the reason why the file can never be written, or `None` if it is writable. A temporary fault, such as a
+    /// full disk, is returned as `Err` instead, so that new keys and pins are not lost silently.
     pub fn unwritable(&self) -> Result<Option<Error>, Error> {
         use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
 
         if let Some(known) = self.unwritable.get() {
             return Ok(known.clone());
         }
-        let found = match self.make() {
+        let found = match self.create_file() {
             Ok(()) => None,
             Err(error) if matches!(error.kind(), NotADirectory | NotFound | PermissionDenied | ReadOnlyFilesystem) => {
                 tracing::info!(path = %self.path.display(), %error, "the key store is kept in memory");
-                Some(failed(&self.path, error))
+                Some(store_error(&self.path, error))
             }
-            Err(error) => return Err(failed(&self.path, error)),
+            Err(error) => return Err(store_error(&self.path, error)),
         };
         Ok(self.unwritable.get_or_init(|| found).clone())
     }
 
-    fn make(&self) -> std::io::Result<()> {
+    fn create_file(&self) -> std::io::Result<()> {
         if let Some(dir) = self.path.parent() {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         }
         OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path).map(drop)
     }
 
-    /// Copies the file to `path` by way of `draft`, unless another program does so first.
+    /// Copies the store's file to `path`, through the temporary file of `draft`. Does nothing if another program
+    /// creates `path` first.
     async fn copy<P: Platform>(&self, platform: &P, draft: &Self, path: &Path) -> Result<(), Error> {
         let copy = || fs::copy(&self.path, &draft.path).and_then(|_| fs::File::open(&draft.path)?.sync_all());
-        self.read(platform, |_| copy().map_err(|error| failed(path, error))).await?;
+        self.read(platform, |_| copy().map_err(|error| store_error(path, error))).await?;
         match fs::hard_link(&draft.path, path) {
-            Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => Err(failed(path, error)),
+            Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => Err(store_error(path, error)),
             _ => Ok(()),
         }
     }
@@ -184,64 +186,64 @@ impl Store {
         Ok(result)
     }
 
-    fn records<P: Platform>(&self, platform: &P, file: File) -> Records<'_, P> {
+    fn records<P: Platform>(&self, platform: &P, file: OpenDatabase) -> Records<'_, P> {
         Records { store: self, platform: platform.clone(), file, memory: self.memory.lock(), changes: Changes::new() }
     }
 
-    fn open_to_read(&self) -> Result<File, DatabaseError> {
+    fn open_to_read(&self) -> Result<OpenDatabase, DatabaseError> {
         if !fs::metadata(&self.path).is_ok_and(|file| file.len() > 0) {
-            return Ok(File::Absent);
+            return Ok(OpenDatabase::Absent);
         }
         match ReadOnlyDatabase::open(&self.path) {
-            Ok(database) => Ok(File::ReadOnly(database)),
+            Ok(database) => Ok(OpenDatabase::ReadOnly(database)),
             Err(locked @ DatabaseError::DatabaseAlreadyOpen) => Err(locked),
             // Only a writer repairs the file after a program was killed.
             Err(_) => self.open_to_write(),
         }
     }
 
-    fn open_to_write(&self) -> Result<File, DatabaseError> {
-        self.make()?;
-        Database::create(&self.path).map(File::Writable)
+    fn open_to_write(&self) -> Result<OpenDatabase, DatabaseError> {
+        self.create_file()?;
+        Database::create(&self.path).map(OpenDatabase::Writable)
     }
 
     /// Opens the file once no other program has locked it.
     async fn open<P: Platform>(
         &self,
         platform: &P,
-        open: fn(&Self) -> Result<File, DatabaseError>,
-    ) -> Result<File, Error> {
+        open: fn(&Self) -> Result<OpenDatabase, DatabaseError>,
+    ) -> Result<OpenDatabase, Error> {
         let begun = platform.now();
         loop {
             match open(self) {
                 Ok(file) => return Ok(file),
-                Err(DatabaseError::DatabaseAlreadyOpen) if platform.now() - begun < PATIENCE => {}
+                Err(DatabaseError::DatabaseAlreadyOpen) if platform.now() - begun < FILE_LOCK_TIMEOUT => {}
                 Err(DatabaseError::DatabaseAlreadyOpen) => {
-                    let seconds = PATIENCE.as_secs();
+                    let seconds = FILE_LOCK_TIMEOUT.as_secs();
                     let why = format!("another program of this device has kept the file locked for {seconds} s");
-                    return Err(of_kind(ErrorCode::Overloaded, &self.path, why));
+                    return Err(store_error_with_code(ErrorCode::Overloaded, &self.path, why));
                 }
                 Err(error @ (DatabaseError::UpgradeRequired(_) | DatabaseError::LockProtocolMismatch)) => {
-                    return Err(of_kind(ErrorCode::VersionSkew, &self.path, error));
+                    return Err(store_error_with_code(ErrorCode::VersionSkew, &self.path, error));
                 }
-                Err(error) => return Err(failed(&self.path, error)),
+                Err(error) => return Err(store_error(&self.path, error)),
             }
-            platform.sleep(PAUSE).await;
+            platform.sleep(FILE_LOCK_RETRY_INTERVAL).await;
         }
     }
 }
 
-enum File {
+enum OpenDatabase {
     Absent,
     ReadOnly(ReadOnlyDatabase),
     Writable(Database),
 }
 
-/// The records of a device during a transaction.
+/// A transaction on the key store, through which named records are read and changed.
 pub(super) struct Records<'a, P> {
     store: &'a Store,
     platform: P,
-    file: File,
+    file: OpenDatabase,
     memory: MutexGuard<'a, Changes>,
     /// Uncommitted changes.
     changes: Changes,
@@ -261,33 +263,34 @@ impl<P: Platform> Records<'_, P> {
         // The seal is intact, so the record is not damaged.
         serde_json::from_slice(&opened).map(Some).map_err(|_| {
             let why = format!("record {name} was written in a different format version");
-            of_kind(ErrorCode::VersionSkew, &self.store.path, why)
+            store_error_with_code(ErrorCode::VersionSkew, &self.store.path, why)
         })
     }
 
     fn read(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         let Some(table) = self.table()? else { return Ok(None) };
-        let found = table.get(name).map_err(|error| failed(&self.store.path, error))?;
+        let found = table.get(name).map_err(|error| store_error(&self.store.path, error))?;
         Ok(found.map(|value| value.value().to_vec()))
     }
 
     /// The committed records; `None` if nothing was ever committed.
     fn table(&self) -> Result<Option<ReadOnlyTable<&'static str, &'static [u8]>>, Error> {
         let transaction = match &self.file {
-            File::Absent => return Ok(None),
-            File::ReadOnly(database) => database.begin_read(),
-            File::Writable(database) => database.begin_read(),
+            OpenDatabase::Absent => return Ok(None),
+            OpenDatabase::ReadOnly(database) => database.begin_read(),
+            OpenDatabase::Writable(database) => database.begin_read(),
         };
-        let transaction = transaction.map_err(|error| failed(&self.store.path, error))?;
+        let transaction = transaction.map_err(|error| store_error(&self.store.path, error))?;
         match transaction.open_table(RECORDS) {
             Ok(table) => Ok(Some(table)),
             Err(TableError::TableDoesNotExist(_)) => Ok(None),
-            Err(error) => Err(failed(&self.store.path, error)),
+            Err(error) => Err(store_error(&self.store.path, error)),
         }
     }
 
     fn unseal(&self, name: &str, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
-        let damaged = || failed(&self.store.path, format!("record {name} was damaged, or is another device's record"));
+        let damaged =
+            || store_error(&self.store.path, format!("record {name} was damaged, or is another device's record"));
         let (nonce, msg) = sealed.split_at_checked(NONCE_BYTES).ok_or_else(damaged)?;
         let nonce = XNonce::try_from(nonce).map_err(|_| damaged())?;
         let opened = self.store.cipher.decrypt(&nonce, Payload { msg, aad: name.as_bytes() });
@@ -307,8 +310,8 @@ impl<P: Platform> Records<'_, P> {
     fn names_in_file(&self, prefix: &str) -> Result<Vec<String>, Error> {
         let Some(table) = self.table()? else { return Ok(Vec::new()) };
         let mut names = Vec::new();
-        for row in table.range(prefix..).map_err(|error| failed(&self.store.path, error))? {
-            let name = row.map_err(|error| failed(&self.store.path, error))?.0.value().to_owned();
+        for row in table.range(prefix..).map_err(|error| store_error(&self.store.path, error))? {
+            let name = row.map_err(|error| store_error(&self.store.path, error))?.0.value().to_owned();
             if !name.starts_with(prefix) {
                 break;
             }
@@ -333,14 +336,14 @@ impl<P: Platform> Records<'_, P> {
         if self.changes.is_empty() {
             return Ok(());
         }
-        let File::Writable(database) = &self.file else {
+        let OpenDatabase::Writable(database) = &self.file else {
             self.memory.append(&mut self.changes);
-            if matches!(self.file, File::Absent) {
+            if matches!(self.file, OpenDatabase::Absent) {
                 self.memory.retain(|_, value| value.is_some());
             }
             return Ok(());
         };
-        let fail = |error: &dyn std::fmt::Display| failed(&self.store.path, error);
+        let fail = |error: &dyn std::fmt::Display| store_error(&self.store.path, error);
         let transaction = database.begin_write().map_err(|error| fail(&error))?;
         {
             let mut table = transaction.open_table(RECORDS).map_err(|error| fail(&error))?;
@@ -359,18 +362,18 @@ impl<P: Platform> Records<'_, P> {
     }
 }
 
-fn no_directory() -> Error {
+fn no_directory_error() -> Error {
     let message = "this program keeps its keys only in memory, but keys that travel in letters need a lasting key store; \
          set UNIBUS_KEY_STORE to a writable directory that outlives the program, or ask an admin of the room to switch \
          it to keyrings: unibusctl room update SUBJECT --keyrings";
     Error { situation: Situation::KeyStore, ..Error::new(ErrorCode::Invalid, message) }
 }
 
-fn failed(path: &Path, error: impl std::fmt::Display) -> Error {
-    of_kind(ErrorCode::Corrupt, path, error)
+fn store_error(path: &Path, error: impl std::fmt::Display) -> Error {
+    store_error_with_code(ErrorCode::Corrupt, path, error)
 }
 
-fn of_kind(code: ErrorCode, path: &Path, error: impl std::fmt::Display) -> Error {
-    let error = Error::new(code, format!("{KEY_STORE}{}: {error}", path.display()));
+fn store_error_with_code(code: ErrorCode, path: &Path, error: impl std::fmt::Display) -> Error {
+    let error = Error::new(code, format!("{KEY_STORE_PREFIX}{}: {error}", path.display()));
     Error { situation: Situation::KeyStore, ..error }
 }

@@ -1,5 +1,6 @@
-//! Backups of room keys. Each key is sealed with one that is derived from the user's recovery key, which nodes never
-//! see. Without the recovery key nobody can read a backup, or add an entry that a device would accept.
+//! The recovery key, and the encryption of a user's key backup. Each room key is encrypted with a key derived from the
+//! recovery key, which nodes never see. Without the recovery key nobody can read a backup, or add an entry that a
+//! device would accept.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,18 +17,19 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::{BackedUpKey, KeyBackup, RoomKey};
 use zeroize::Zeroizing;
 
-use crate::e2e::keyrings::keyring::{Keyring, Secret};
+use crate::e2e::keyrings::keyring::{Keyring, KeyringSecret};
 use crate::e2e::messages::inbound::InboundSession;
 use crate::transport::platform::{Platform, random};
 
-const CONTEXT: &[u8] = b"unibus/backup/v1";
-const CHECK: &[u8] = b"unibus/backup/v1/check";
+const KEY_DERIVATION_CONTEXT: &[u8] = b"unibus/backup/v1";
+const KEY_CHECK_LABEL: &[u8] = b"unibus/backup/v1/check";
 const NONCE_BYTES: usize = 24;
-const SUM_BYTES: usize = 4;
-/// Digits between two dashes.
-const GROUP: usize = 8;
+const CHECKSUM_BYTES: usize = 4;
+/// The number of hexadecimal digits between two dashes in the text of a recovery key.
+const DIGITS_PER_GROUP: usize = 8;
 
-/// The key of a backup: 32 random bytes. Whoever holds it can read all that its user can read.
+/// The secret that encrypts a user's key backup: 32 random bytes. Whoever holds it can read everything that the user
+/// can read.
 #[derive(Clone)]
 pub struct RecoveryKey(Zeroizing<[u8; 32]>);
 
@@ -49,15 +51,15 @@ impl fmt::Debug for RecoveryKey {
     }
 }
 
-/// The reason why a text is no recovery key. It repeats none of the text.
+/// The reason why a text is not a valid recovery key. It contains no part of the text, so it is safe to log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BadRecoveryKey {
-    /// It has a wrong number of digits, or other characters.
+    /// The text has the wrong number of hexadecimal digits, or contains other characters.
     Malformed {
-        /// Hexadecimal digits that were found.
+        /// The number of hexadecimal digits that were found.
         digits: usize,
     },
-    /// A digit is wrong.
+    /// The checksum does not match, so a digit is wrong.
     Mistyped,
 }
 
@@ -86,12 +88,12 @@ impl FromStr for RecoveryKey {
             text.chars().filter(plain).map(|c| c.to_digit(16).map_or(u8::MAX, |digit| digit as u8)).collect(),
         );
         let found = digits.iter().filter(|digit| **digit != u8::MAX).count();
-        if found != digits.len() || found != 2 * (32 + SUM_BYTES) {
+        if found != digits.len() || found != 2 * (32 + CHECKSUM_BYTES) {
             return Err(BadRecoveryKey::Malformed { digits: found });
         }
         let bytes: Zeroizing<Vec<u8>> = Zeroizing::new(digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect());
         let key = Self(Zeroizing::new(bytes[..32].try_into().expect("the digits were counted")));
-        if key.sum() == bytes[32..] { Ok(key) } else { Err(BadRecoveryKey::Mistyped) }
+        if key.checksum() == bytes[32..] { Ok(key) } else { Err(BadRecoveryKey::Mistyped) }
     }
 }
 
@@ -101,11 +103,12 @@ impl RecoveryKey {
         Self(Zeroizing::new(random(platform)))
     }
 
-    /// The text that people keep: nine groups of eight hexadecimal digits, the last of which detects typing errors.
+    /// Formats the key for a person to keep: nine groups of eight hexadecimal digits. The last group is a checksum that
+    /// detects typing errors.
     pub fn to_text(&self) -> Zeroizing<String> {
-        let mut text = Zeroizing::new(String::with_capacity(10 * GROUP));
-        for (at, byte) in self.0.iter().chain(&self.sum()).enumerate() {
-            if at > 0 && (2 * at).is_multiple_of(GROUP) {
+        let mut text = Zeroizing::new(String::with_capacity(10 * DIGITS_PER_GROUP));
+        for (at, byte) in self.0.iter().chain(&self.checksum()).enumerate() {
+            if at > 0 && (2 * at).is_multiple_of(DIGITS_PER_GROUP) {
                 text.push('-');
             }
             text.extend([byte >> 4, byte & 15].map(|digit| char::from_digit(digit.into(), 16).expect("below 16")));
@@ -113,31 +116,31 @@ impl RecoveryKey {
         text
     }
 
-    fn sum(&self) -> [u8; SUM_BYTES] {
-        let text = Zeroizing::new([CONTEXT, &self.0[..]].concat());
-        sha256(&text)[..SUM_BYTES].try_into().expect("SHA-256 is longer")
+    fn checksum(&self) -> [u8; CHECKSUM_BYTES] {
+        let text = Zeroizing::new([KEY_DERIVATION_CONTEXT, &self.0[..]].concat());
+        sha256(&text)[..CHECKSUM_BYTES].try_into().expect("SHA-256 is longer")
     }
 
-    /// A tag in the backup's description that shows whether a recovery key belongs to it.
-    pub(in crate::e2e) fn check(&self) -> Bytes {
-        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0[..]), CHECK);
+    /// Returns the tag that a backup's description stores, by which a device recognises the right recovery key.
+    pub(in crate::e2e) fn check_tag(&self) -> Bytes {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0[..]), KEY_CHECK_LABEL);
         Bytes::copy_from_slice(tag.as_ref())
     }
 
-    /// The description of the user's next backup.
-    pub(in crate::e2e) fn begin(&self, user: &Handle, version: u64, created_ms: u64) -> KeyBackup {
-        KeyBackup { user: user.to_string(), version, key_check: self.check(), created_ms }
+    /// Returns the unsigned description of a new backup under this recovery key.
+    pub(in crate::e2e) fn describe_backup(&self, user: &Handle, version: u64, created_ms: u64) -> KeyBackup {
+        KeyBackup { user: user.to_string(), version, key_check: self.check_tag(), created_ms }
     }
 
     fn cipher(&self, session_id: &[u8]) -> XChaCha20Poly1305 {
         let mut key = Zeroizing::new([0; 32]);
-        let derived = hkdf::Salt::new(hkdf::HKDF_SHA256, CONTEXT).extract(&self.0[..]);
+        let derived = hkdf::Salt::new(hkdf::HKDF_SHA256, KEY_DERIVATION_CONTEXT).extract(&self.0[..]);
         let filled = derived.expand(&[session_id], hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut key[..]));
         filled.expect("HKDF gives 32 bytes");
         XChaCha20Poly1305::new(&Key::from(*key))
     }
 
-    /// Seals a session for the backup.
+    /// Encrypts the key of an inbound session for the backup.
     pub(in crate::e2e) fn seal(
         &self,
         of: BackupSlot<'_>,
@@ -161,34 +164,36 @@ impl RecoveryKey {
 
     fn seal_key(&self, of: BackupSlot<'_>, first_index: u32, key: &RoomKey, nonce: [u8; NONCE_BYTES]) -> BackedUpKey {
         let plain = Zeroizing::new(key.encode_to_vec());
-        let payload = Payload { msg: &plain, aad: &of.covered(first_index) };
+        let payload = Payload { msg: &plain, aad: &of.associated_data(first_index) };
         let sealed = self.cipher(of.session_id).encrypt(&XNonce::from(nonce), payload).expect("a key is short");
         let session_id = Bytes::copy_from_slice(of.session_id);
         BackedUpKey { session_id, first_index, sealed: [&nonce[..], &sealed].concat().into(), is_keyring: false }
     }
 
-    /// Opens a session of the backup; `None` if none of the user's devices sealed it for this place.
+    /// Decrypts a session from the backup. Returns `None` unless it was encrypted with this recovery key for this user,
+    /// backup version and session id.
     pub(in crate::e2e) fn open(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<InboundSession> {
         let (session_id, opening) = InboundSession::import(&self.open_key(user, version, key)?)?;
         (session_id[..] == key.session_id[..]).then_some(opening)
     }
 
     /// Like [`open`](Self::open), for the secret of a keyring.
-    pub(in crate::e2e) fn open_keyring(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<Secret> {
+    pub(in crate::e2e) fn open_keyring(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<KeyringSecret> {
         self.open_key(user, version, key)?.key[..].try_into().ok().map(Zeroizing::new)
     }
 
     fn open_key(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<RoomKey> {
         let of = BackupSlot { user, version, session_id: &key.session_id };
         let (nonce, msg) = key.sealed.split_at_checked(NONCE_BYTES)?;
-        let payload = Payload { msg, aad: &of.covered(key.first_index) };
+        let payload = Payload { msg, aad: &of.associated_data(key.first_index) };
         let plain =
             self.cipher(of.session_id).decrypt(&XNonce::try_from(nonce).ok()?, payload).map(Zeroizing::new).ok()?;
         RoomKey::decode(&plain[..]).ok()
     }
 }
 
-/// The place that a backed-up session is bound to.
+/// Identifies an entry of a key backup. The entry's encryption authenticates these fields, so a node cannot move the
+/// entry.
 #[derive(Clone, Copy)]
 pub(in crate::e2e) struct BackupSlot<'a> {
     pub user: &'a Handle,
@@ -198,7 +203,7 @@ pub(in crate::e2e) struct BackupSlot<'a> {
 }
 
 impl BackupSlot<'_> {
-    fn covered(&self, first_index: u32) -> Vec<u8> {
+    fn associated_data(&self, first_index: u32) -> Vec<u8> {
         let (version, first_index) = (self.version.to_be_bytes(), first_index.to_be_bytes());
         [self.user.as_str().as_bytes(), &[0], &version, self.session_id, &first_index].concat()
     }

@@ -1,114 +1,120 @@
-//! The backup of the user's room keys: begun and restored at the user's request, kept up to date automatically.
+//! The backup of a user's room keys. The user begins and restores a backup, and the device then adds new keys to it
+//! automatically.
 
 use serde::{Deserialize, Serialize};
 use unibus_proto::signed::SignatureError;
 use unibus_proto::v1::{BackedUpKey, KeyBackup, ReadBackupResponse, Signed};
 
 use super::recovery_key::{BackupSlot, RecoveryKey};
-use crate::e2e::keyrings::giving::Walk;
-use crate::e2e::keyrings::keyring::{Keyring, Secret};
+use crate::e2e::keyrings::giving::KeyringCursor;
+use crate::e2e::keyrings::keyring::{Keyring, KeyringSecret};
 use crate::e2e::messages::inbound::{Hex, InboundSession};
-use crate::e2e::messages::reading::keep;
+use crate::e2e::messages::reading::save_inbound_session;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
 use crate::transport::platform::{Platform, random};
 use crate::{Error, ErrorCode};
 
-const RECORD: &str = "backup";
-/// Keys sent to a backup in one request.
-const TOGETHER: usize = 250;
+const BACKUP_RECORD_NAME: &str = "backup";
+/// The maximum number of keys that one request adds to a backup.
+const KEYS_PER_REQUEST: usize = 250;
 
-/// The backup as this device's store keeps it.
+/// The key store's record of the backup to which this device adds its keys.
 #[derive(Serialize, Deserialize)]
-struct Kept {
+struct LocalBackupState {
     version: u64,
     key: RecoveryKey,
-    /// Names of the records of sessions that are not in the backup yet.
+    /// The names of the key store's records of the sessions that are not in the backup yet.
     missing: Vec<String>,
-    /// The reason why the last attempt to add them failed.
+    /// The error of the last attempt to add keys to the backup, if that attempt failed.
     trouble: Option<String>,
 }
 
-/// A keyring that is in a backup.
+/// The key store's record of a keyring that is in a backup, with the keyring's secret.
 #[derive(Serialize, Deserialize)]
-struct KeptKeyring {
+struct BackedUpKeyring {
     /// The version of the backup.
     version: u64,
     secret: [u8; 32],
 }
 
-fn keyring_place(id: &[u8]) -> String {
+fn keyring_record_name(id: &[u8]) -> String {
     format!("keyring/{}", Hex(id))
 }
 
-/// Sealed keys for one request to a backup, with the names of their records.
-struct Page {
+/// The encrypted keys that one request adds to a backup, with the names of their records in the key store.
+struct UploadBatch {
     version: u64,
     keys: Vec<BackedUpKey>,
-    places: Vec<String>,
+    record_names: Vec<String>,
 }
 
-/// The state of the user's backup.
+/// The state of the user's key backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupStatus {
     /// Number of the backup; a user's first one is 1.
     pub version: u64,
-    /// Time at which it was begun, in milliseconds since the Unix epoch.
+    /// The time at which the backup was begun, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// Number of keys in it.
+    /// The number of keys in the backup.
     pub keys: u32,
-    /// Keys of this device that are not in it yet; `None` if this device does not know the recovery key, and so adds
-    /// none.
+    /// The number of this device's keys that are not in the backup yet. `None` if this device does not know the
+    /// recovery key, and so adds no keys.
     pub missing: Option<usize>,
     /// The reason why this device's last attempt to add keys failed.
     pub trouble: Option<String>,
-    /// It was begun with a key of the user that was replaced since: restore it, then begin another one.
+    /// True if the backup was begun under a user key that has been replaced since. Restore that backup, and then begin
+    /// a new one.
     pub of_earlier_key: bool,
 }
 
 /// Counts of the keys that were restored from a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
-    /// Keys that this device lacked, or had only from a later message on.
+    /// The number of keys that this device lacked, or that decrypt earlier messages than the device's own copy.
     pub new: u32,
-    /// Keys that this device already had.
+    /// The number of keys that this device already had.
     pub known: u32,
-    /// Keys that the recovery key does not open: a node altered them.
+    /// The number of keys that the recovery key does not decrypt, which means that a node has altered them.
     pub refused: u32,
-    /// The backup was begun with a key of the user that was replaced since: this device adds nothing to it.
+    /// True if the backup was begun under a user key that has been replaced since. This device adds no keys to such a
+    /// backup.
     pub of_earlier_key: bool,
 }
 
-/// Marks a session as missing in the backup, if there is one.
-pub(in crate::e2e) fn note<P: Platform>(records: &mut Records<'_, P>, place: &str) -> Result<(), Error> {
-    if let Some(mut kept) = records.get::<Kept>(RECORD)? {
-        kept.missing.push(place.into());
-        records.put(RECORD, &kept);
+/// Queues the session in the record `record_name` for the key backup. Does nothing if this device has no backup.
+pub(in crate::e2e) fn queue_for_backup<P: Platform>(
+    records: &mut Records<'_, P>,
+    record_name: &str,
+) -> Result<(), Error> {
+    if let Some(mut kept) = records.get::<LocalBackupState>(BACKUP_RECORD_NAME)? {
+        kept.missing.push(record_name.into());
+        records.put(BACKUP_RECORD_NAME, &kept);
     }
     Ok(())
 }
 
 fn is_backed_up<P: Platform>(records: &Records<'_, P>, keyring: &Keyring, version: u64) -> Result<bool, Error> {
-    Ok(records.get::<KeptKeyring>(&keyring_place(&keyring.id()))?.is_some_and(|kept| kept.version == version))
+    Ok(records.get::<BackedUpKeyring>(&keyring_record_name(&keyring.id()))?.is_some_and(|kept| kept.version == version))
 }
 
 /// Saves the secret of a restored keyring, and returns whether the store lacked it.
-fn keep_keyring<P: Platform>(
+fn save_restored_keyring<P: Platform>(
     records: &mut Records<'_, P>,
     sealed: &BackedUpKey,
     version: u64,
-    secret: &Secret,
+    secret: &KeyringSecret,
 ) -> Result<bool, Error> {
-    let place = keyring_place(&sealed.session_id);
-    let is_new = records.get::<KeptKeyring>(&place)?.is_none();
-    records.put(&place, &KeptKeyring { version, secret: **secret });
+    let record_name = keyring_record_name(&sealed.session_id);
+    let is_new = records.get::<BackedUpKeyring>(&record_name)?.is_none();
+    records.put(&record_name, &BackedUpKeyring { version, secret: **secret });
     Ok(is_new)
 }
 
 impl<P: Platform> Sealer<P> {
-    /// The user's backup with its first page, verified by the user's signature, and whether that was made with an
-    /// earlier key of the user. Such a backup opens with its recovery key like any other, but nothing is added to it,
-    /// as somebody else may hold that key.
+    /// Fetches the user's backup and verifies the user's signature on it. Returns the backup's description, its first
+    /// page, and whether it was made under an earlier user key, whose signature is not verified. Such a backup opens
+    /// with its recovery key like any other, but nothing is added to it, because somebody else may hold that key.
     async fn signed_backup(&self) -> Result<Option<(KeyBackup, ReadBackupResponse, bool)>, Error> {
         let answer = self.client.backup_page(&[], true).await?;
         let Some(signed) = &answer.backup else { return Ok(None) };
@@ -131,10 +137,10 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// The state of the user's backup; `None` if there is none.
+    /// Returns the state of the user's key backup, or `None` if the user has none.
     pub async fn backup(&self) -> Result<Option<BackupStatus>, Error> {
         let Some((backup, answer, of_earlier_key)) = self.signed_backup().await? else { return Ok(None) };
-        let kept = self.read(|records| records.get::<Kept>(RECORD)).await?;
+        let kept = self.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await?;
         let kept = kept.filter(|kept| kept.version == backup.version);
         let keyrings = if kept.is_some() { self.missing_keyrings(backup.version).await?.len() } else { 0 };
         Ok(Some(BackupStatus {
@@ -147,8 +153,9 @@ impl<P: Platform> Sealer<P> {
         }))
     }
 
-    /// Begins a backup that replaces the one before, and adds all keys of this device. The recovery key is kept only
-    /// here, so that new keys can be added: if it is lost, so is the backup. Needs the user's key.
+    /// Begins a new key backup, which replaces the previous one, and adds all keys of this device. Returns the recovery
+    /// key. Only this device's key store keeps a copy, in order to add new keys: if the recovery key is lost, so is the
+    /// backup. Needs the user key.
     pub async fn begin_backup(&self) -> Result<RecoveryKey, Error> {
         let identity = self.client.identity();
         let signer = self.client.user_signer()?;
@@ -156,13 +163,14 @@ impl<P: Platform> Sealer<P> {
         let version = self.signed_backup().await?.map_or(0, |(backup, ..)| backup.version) + 1;
         let platform = &self.client.core.platform;
         let key = RecoveryKey::generate(platform);
-        let backup = key.begin(&identity.handle, version, platform.wall_ms());
+        let backup = key.describe_backup(&identity.handle, version, platform.wall_ms());
         self.client.begin_backup(Signed::sign(self.client.cluster_id(), &backup, &[signer])).await?;
-        self.join_backup(version, &key).await?;
+        self.start_adding_to_backup(version, &key).await?;
         Ok(key)
     }
 
-    /// Fails without a lasting store, which keeps the recovery key and the restored keys.
+    /// Fails unless the key store is on disk. It must keep the recovery key and the restored keys after the program
+    /// ends.
     async fn check_store_for_backup(&self) -> Result<(), Error> {
         self.store().await?.check_lasting().map_err(|error| match error.code {
             ErrorCode::Invalid => Error::new(
@@ -175,10 +183,10 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Makes this device add its keys to the backup from now on.
-    async fn join_backup(&self, version: u64, key: &RecoveryKey) -> Result<(), Error> {
+    async fn start_adding_to_backup(&self, version: u64, key: &RecoveryKey) -> Result<(), Error> {
         self.change(|records| {
-            let missing = records.names(InboundSession::PLACES)?;
-            records.put(RECORD, &Kept { version, key: key.clone(), missing, trouble: None });
+            let missing = records.names(InboundSession::RECORD_PREFIX)?;
+            records.put(BACKUP_RECORD_NAME, &LocalBackupState { version, key: key.clone(), missing, trouble: None });
             Ok(())
         })
         .await?;
@@ -189,21 +197,23 @@ impl<P: Platform> Sealer<P> {
     /// added only when a message under it is read or published.
     #[doc(hidden)]
     pub async fn update_backup(&self) -> Result<(), Error> {
-        self.back_up().await?;
-        let Some(kept) = self.read(|records| records.get::<Kept>(RECORD)).await? else { return Ok(()) };
-        for part in self.missing_keyrings(kept.version).await?.chunks(TOGETHER) {
+        self.back_up_sessions().await?;
+        let Some(kept) = self.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await? else {
+            return Ok(());
+        };
+        for part in self.missing_keyrings(kept.version).await?.chunks(KEYS_PER_REQUEST) {
             self.put_keyrings(&kept, part.iter().collect()).await?;
         }
         Ok(())
     }
 
-    /// The keyrings that this device can open and has not put into a backup.
+    /// Returns the keyrings that this device can open and has not added to the backup with this `version`.
     async fn missing_keyrings(&self, version: u64) -> Result<Vec<Keyring>, Error> {
         let mut missing = Vec::new();
         for room in self.client.list_rooms(None).await? {
             let Some((id, _)) = self.room_with_keyrings(&room).await? else { continue };
-            let mut walk = Walk::new(id);
-            while let Some(keyrings) = self.next_keyrings(&mut walk).await? {
+            let mut cursor = KeyringCursor::new(id);
+            while let Some(keyrings) = self.next_keyrings(&mut cursor).await? {
                 self.read(|records| {
                     for keyring in keyrings {
                         missing.extend((!is_backed_up(records, &keyring, version)?).then_some(keyring));
@@ -216,20 +226,20 @@ impl<P: Platform> Sealer<P> {
         Ok(missing)
     }
 
-    /// Adds a keyring to the backup, if there is one. A failure is no error for the caller: [`backup`](Self::backup)
-    /// counts the keyring as missing.
+    /// Adds a keyring to the key backup, if this device has one. A failure is only logged, and [`backup`](Self::backup)
+    /// then counts the keyring as missing.
     pub(in crate::e2e) async fn back_up_keyring(&self, keyring: &Keyring) {
-        let lacking = |records: &Records<'_, P>| match records.get::<Kept>(RECORD)? {
+        let lacking = |records: &Records<'_, P>| match records.get::<LocalBackupState>(BACKUP_RECORD_NAME)? {
             Some(kept) if !is_backed_up(records, keyring, kept.version)? => Ok(Some(kept)),
             _ => Ok(None),
         };
         let Ok(Some(kept)) = self.read(lacking).await else { return };
-        if let Err(error) = self.briefly(self.put_keyrings(&kept, vec![keyring])).await {
+        if let Err(error) = self.with_short_timeout(self.put_keyrings(&kept, vec![keyring])).await {
             tracing::debug!(code = %error.code, "a keyring is backed up later");
         }
     }
 
-    async fn put_keyrings(&self, kept: &Kept, keyrings: Vec<&Keyring>) -> Result<(), Error> {
+    async fn put_keyrings(&self, kept: &LocalBackupState, keyrings: Vec<&Keyring>) -> Result<(), Error> {
         let version = kept.version;
         let seal = |keyring: &&Keyring| {
             let of = BackupSlot { user: &self.client.identity().handle, version, session_id: &keyring.id() };
@@ -239,33 +249,37 @@ impl<P: Platform> Sealer<P> {
         self.client.put_backup(version, keys).await?;
         self.change(|records| {
             for keyring in keyrings {
-                records.put(&keyring_place(&keyring.id()), &KeptKeyring { version, secret: *keyring.secret });
+                records.put(&keyring_record_name(&keyring.id()), &BackedUpKeyring { version, secret: *keyring.secret });
             }
             Ok(())
         })
         .await
     }
 
-    /// The secret of a keyring that was restored from a backup.
-    pub(in crate::e2e) async fn restored_secret(&self, id: &[u8; 32]) -> Result<Option<Secret>, Error> {
-        let kept: Option<KeptKeyring> = self.read(|records| records.get(&keyring_place(id))).await?;
+    /// Returns the secret of the keyring `id`, if the key store has it because of a key backup.
+    pub(in crate::e2e) async fn restored_secret(&self, id: &[u8; 32]) -> Result<Option<KeyringSecret>, Error> {
+        let kept: Option<BackedUpKeyring> = self.read(|records| records.get(&keyring_record_name(id))).await?;
         Ok(kept.map(|kept| kept.secret.into()))
     }
 
-    /// Adds missing keys to the backup. A failure to do so is no error for the caller: [`backup`](Self::backup)
-    /// reports it, and the next key triggers another attempt.
-    pub(in crate::e2e) async fn back_up(&self) -> Result<(), Error> {
-        while let Some(Page { version, keys, places }) = self.read(|records| self.missing_page(records)).await? {
+    /// Uploads the session keys that the backup lacks. A failed upload is not returned as an error:
+    /// [`backup`](Self::backup) reports it, and the next new key triggers another attempt.
+    pub(in crate::e2e) async fn back_up_sessions(&self) -> Result<(), Error> {
+        while let Some(UploadBatch { version, keys, record_names }) =
+            self.read(|records| self.next_upload_batch(records)).await?
+        {
             let failed = self.client.put_backup(version, keys).await.err();
             let note_result = |records: &mut Records<'_, P>| {
-                let Some(mut kept) = records.get::<Kept>(RECORD)?.filter(|kept| kept.version == version) else {
+                let Some(mut kept) =
+                    records.get::<LocalBackupState>(BACKUP_RECORD_NAME)?.filter(|kept| kept.version == version)
+                else {
                     return Ok(false);
                 };
                 kept.trouble = failed.as_ref().map(ToString::to_string);
                 if failed.is_none() {
-                    kept.missing.retain(|place| !places.contains(place));
+                    kept.missing.retain(|record_name| !record_names.contains(record_name));
                 }
-                records.put(RECORD, &kept);
+                records.put(BACKUP_RECORD_NAME, &kept);
                 Ok(failed.is_none())
             };
             let goes_on = self.change(note_result).await?;
@@ -276,27 +290,31 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// The next keys that the backup lacks, if any.
-    fn missing_page(&self, records: &Records<'_, P>) -> Result<Option<Page>, Error> {
-        let Some(kept) = records.get::<Kept>(RECORD)?.filter(|kept| !kept.missing.is_empty()) else { return Ok(None) };
-        let places: Vec<_> = kept.missing.iter().take(TOGETHER).cloned().collect();
-        let mut keys = Vec::with_capacity(places.len());
-        for place in &places {
-            let Some(opening) = records.get::<InboundSession>(place)? else { continue };
-            let session_id = InboundSession::session_of(place);
+    /// Encrypts the next batch of session keys that the backup lacks. Returns `None` if there are none.
+    fn next_upload_batch(&self, records: &Records<'_, P>) -> Result<Option<UploadBatch>, Error> {
+        let Some(kept) = records.get::<LocalBackupState>(BACKUP_RECORD_NAME)?.filter(|kept| !kept.missing.is_empty())
+        else {
+            return Ok(None);
+        };
+        let record_names: Vec<_> = kept.missing.iter().take(KEYS_PER_REQUEST).cloned().collect();
+        let mut keys = Vec::with_capacity(record_names.len());
+        for record_name in &record_names {
+            let Some(opening) = records.get::<InboundSession>(record_name)? else { continue };
+            let session_id = InboundSession::session_id_of_record(record_name);
             let of =
                 BackupSlot { user: &self.client.identity().handle, version: kept.version, session_id: &session_id };
             keys.push(kept.key.seal(of, &opening, random(&self.client.core.platform)));
         }
-        Ok(Some(Page { version: kept.version, keys, places }))
+        Ok(Some(UploadBatch { version: kept.version, keys, record_names }))
     }
 
-    /// Restores the keys of the user's backup, and adds those of this device from now on.
+    /// Restores the keys in the user's backup to this device. From then on, this device also adds its own keys to that
+    /// backup.
     pub async fn restore_backup(&self, key: &RecoveryKey) -> Result<Restored, Error> {
         let handle = &self.client.identity().handle;
         let missing = || Error::new(ErrorCode::Invalid, format!("{handle} has no backup"));
         let (backup, mut answer, of_earlier_key) = self.signed_backup().await?.ok_or_else(missing)?;
-        if key.check() != backup.key_check {
+        if key.check_tag() != backup.key_check {
             let message = format!(
                 "this recovery key does not belong to the latest key backup of {handle}; use the recovery key \
                      that was shown when that backup was created"
@@ -312,10 +330,10 @@ impl<P: Platform> Sealer<P> {
                     let is_new = match sealed.is_keyring {
                         true => key
                             .open_keyring(handle, version, sealed)
-                            .map(|it| keep_keyring(records, sealed, version, &it)),
-                        false => {
-                            key.open(handle, version, sealed).map(|opening| keep(records, &sealed.session_id, opening))
-                        }
+                            .map(|it| save_restored_keyring(records, sealed, version, &it)),
+                        false => key
+                            .open(handle, version, sealed)
+                            .map(|opening| save_inbound_session(records, &sealed.session_id, opening)),
                     };
                     let count = match is_new.transpose()? {
                         None => &mut restored.refused,
@@ -333,13 +351,13 @@ impl<P: Platform> Sealer<P> {
         self.flush().await?;
         {
             let mut state = self.state.lock().await;
-            state.openings.clear();
-            state.absent.clear();
-            state.tickets = Default::default();
-            state.passed.clear();
+            state.inbound_sessions.clear();
+            state.missing_keys.clear();
+            state.keyring_cache = Default::default();
+            state.read_ranges.clear();
         }
         if !of_earlier_key {
-            self.join_backup(backup.version, key).await?;
+            self.start_adding_to_backup(backup.version, key).await?;
         }
         Ok(restored)
     }

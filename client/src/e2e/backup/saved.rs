@@ -1,5 +1,5 @@
-//! Opens the messages of a backup of the cluster. Keys that nodes have deleted since, and the roster of a room that was
-//! removed, come from the backup.
+//! Decrypts the messages in a backup of the cluster. The backup supplies the keys that the nodes have deleted since,
+//! and the roster of a room that was removed.
 
 use std::sync::Arc;
 
@@ -8,35 +8,37 @@ use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomMember, StateEntry};
 
-use crate::e2e::sealer::{Sealer, State};
+use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::roster::Roster;
 use crate::e2e::{Refusal, SavedKeys};
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// A room of a backup.
-pub(in crate::e2e) struct Saved {
+/// The room in a backup of the cluster whose messages a sealer decrypts.
+pub(in crate::e2e) struct BackedUpRoom {
     pub keys: Arc<SavedKeys>,
-    /// Nodes no longer show the room to this user, so only the backup is asked.
+    /// True if the nodes no longer show the room to this user, so that its keys and roster come only from the backup.
     pub is_gone: bool,
 }
 
-impl State {
-    /// Returns whether the roster of a room is that of a backup.
-    pub(in crate::e2e) fn is_only_saved(&self, room: RoomId) -> bool {
-        self.saved.as_ref().is_some_and(|saved| saved.is_gone && saved.keys.room() == room)
+impl SealerState {
+    /// Returns whether a room is gone from the nodes, so that its roster and keys come only from a backup of the
+    /// cluster.
+    pub(in crate::e2e) fn is_only_in_backup(&self, room: RoomId) -> bool {
+        self.backed_up_room.as_ref().is_some_and(|saved| saved.is_gone && saved.keys.room() == room)
     }
 }
 
 impl<P: Platform> Sealer<P> {
-    /// A [fork](Self::fork) that also finds keys in a backup of the cluster.
+    /// Returns a [fork](Self::fork) of this sealer that also looks for keys in a backup of the cluster.
     pub(crate) fn with_saved_keys(&self, keys: Arc<SavedKeys>) -> Self {
-        let state = State { saved: Some(Saved { keys, is_gone: false }), ..State::default() };
+        let state =
+            SealerState { backed_up_room: Some(BackedUpRoom { keys, is_gone: false }), ..SealerState::default() };
         Self { state: Arc::new(state.into()), ..self.fork() }
     }
 
-    /// Verifies the roster of an encrypted room in a backup, and opens its keys and schedules. Returns the members at the
-    /// time of the backup, and the value of each entry.
+    /// Verifies the roster of an encrypted room in a backup, and decrypts the keys and schedules in `stored`. Returns
+    /// the room's members at the time of the backup, and the value or the refusal of each entry.
     pub(crate) async fn verify_saved(
         &self,
         subject: &Subject,
@@ -51,7 +53,7 @@ impl<P: Platform> Sealer<P> {
         }
         let mut state = sealer.state.lock().await;
         let mut saved = Roster::new(room, self.client.cluster_id());
-        saved.take_page(keys.roster())?;
+        saved.apply_page(keys.roster())?;
         if saved.creation() != state.rosters[&room].creation() || saved.subject() != subject.as_str() {
             let message =
                 format!("{subject}: the member list in the backup is that of another room; use another backup");
@@ -66,16 +68,16 @@ impl<P: Platform> Sealer<P> {
         Ok((saved.member_list(), values))
     }
 
-    /// Loads a room's roster from the backup if the `error` of its lookup says that the room is gone, and returns that
-    /// error otherwise. The roster is not pinned: the subject may stand for another room by now.
+    /// Loads a room's roster from the backup if `error`, from the room's lookup, says that the room is gone. Otherwise
+    /// returns `error`. The roster is not pinned, because the subject may belong to another room by now.
     pub(in crate::e2e) async fn load_saved_roster(&self, room: RoomId, error: Error) -> Result<(), Error> {
         let mut state = self.state.lock().await;
         let is_gone = matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed);
-        let Some(saved) = state.saved.as_mut().filter(|saved| is_gone && saved.keys.room() == room) else {
+        let Some(saved) = state.backed_up_room.as_mut().filter(|saved| is_gone && saved.keys.room() == room) else {
             return Err(error);
         };
         let mut roster = Roster::new(room, self.client.cluster_id());
-        roster.take_page(saved.keys.roster())?;
+        roster.apply_page(saved.keys.roster())?;
         if !roster.policy().encrypt {
             return Err(error);
         }

@@ -1,5 +1,5 @@
-//! The keyrings and the roster of a room in a backup of the cluster. Nodes delete a keyring with its last message, and the
-//! roster some time after the room, so the messages of a backup may have no others.
+//! The keyrings and the roster of a room in a backup of the cluster. Nodes delete a keyring with its last message, and
+//! a roster some time after its room, so the backup may hold the only copies that its messages need.
 
 use bytes::Bytes;
 use unibus_machine::key::{Key, ordinal, range_of_room};
@@ -11,7 +11,8 @@ use unibus_proto::v1::{GetKeyringResponse, ReadRosterResponse};
 
 use crate::e2e::trust::roster::Roster;
 
-/// The keyrings, wraps, tickets and roster of a room, as rows of a backup. They are verified like those that a node sends.
+/// The keyrings, wraps, tickets and roster of a room, read from the rows of a cluster backup. They are verified like
+/// those that a node sends.
 #[derive(Clone, Debug)]
 #[doc(hidden)]
 pub struct SavedKeys {
@@ -20,18 +21,19 @@ pub struct SavedKeys {
 }
 
 impl SavedKeys {
-    /// No keys yet.
+    /// Creates an empty set of keys for a room.
     pub fn new(room: RoomId) -> Self {
         Self { room, machine: Machine::new(GroupId(1), ClusterId::default(), MemoryRows::default()) }
     }
 
-    /// The key of the first row that belongs here, for each kind of row.
+    /// Returns, for each kind of row that [`insert`](Self::insert) accepts, the row key at which this room's rows
+    /// begin.
     pub fn first_rows(&self) -> [Vec<u8>; 5] {
         [ordinal::KEYRING, ordinal::WRAP, ordinal::TICKET, ordinal::ROSTER, ordinal::EPOCH_BUMP]
             .map(|kind| range_of_room(kind, self.room).0)
     }
 
-    /// Adds a row of the room's shard, and returns whether it is one of the room's keys.
+    /// Stores a row of the room's shard if it is part of the room's keyrings or roster. Returns whether it was stored.
     pub fn insert(&mut self, key: &[u8], value: &[u8]) -> bool {
         let belongs = matches!(
             Key::parse(key),
@@ -47,10 +49,10 @@ impl SavedKeys {
     /// Returns whether the saved roster is valid and lets guests publish.
     pub fn takes_guests(&self, cluster: ClusterId) -> bool {
         let mut roster = Roster::new(self.room, cluster);
-        roster.take_page(self.roster()).is_ok() && roster.takes_guests_at(u64::MAX)
+        roster.apply_page(self.roster()).is_ok() && roster.takes_guests_at(u64::MAX)
     }
 
-    /// The room.
+    /// Returns the id of the room to which the keys belong.
     pub(in crate::e2e) fn room(&self) -> RoomId {
         self.room
     }
@@ -62,8 +64,9 @@ impl SavedKeys {
         ReadRosterResponse { entries, bumps, is_complete: true, ..ReadRosterResponse::default() }
     }
 
-    /// Adds to a node's answer what the backup has of a keyring and a session.
-    pub(in crate::e2e) fn complete(
+    /// Merges the backup's copy of a keyring, its wraps for `reader` and the ticket of `session` into a node's
+    /// `answer`.
+    pub(in crate::e2e) fn merge_into(
         &self,
         answer: &mut GetKeyringResponse,
         reader: &Identity,

@@ -1,4 +1,4 @@
-//! The audience of a room with keyrings: the keys of all its readers, read in one call and verified here.
+//! The audience of a room with keyrings: the public keys of all its readers, which this module fetches and verifies.
 
 use std::collections::BTreeMap;
 
@@ -12,38 +12,45 @@ use unibus_proto::v1::{
     AudienceMember, DeviceBundle, GetAudienceRequest, GetAudienceResponse, KeyringTerms, RoomInvitationProof,
 };
 
-use super::keyring::Reader;
-use crate::e2e::letters::recipients::{Member, Recipient, live};
-use crate::e2e::sealer::{Purpose, Sealer, State};
-use crate::e2e::trust::acquaintance::{Acquaintance, Devices, ReplacedKey};
+use super::keyring::ReaderKey;
+use crate::e2e::letters::recipients::{Recipient, ReportedMember, active_recipients};
+use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use crate::e2e::trust::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use crate::e2e::trust::roster::Roster;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomKey};
 
-/// Attempts to read a roster and the members of the same moment.
-const ATTEMPTS_MAX: usize = 16;
+/// The maximum number of attempts to read a roster and a list of members that agree, while the room keeps changing.
+const READ_ATTEMPTS_MAX: usize = 16;
 
-/// The verified readers of a room.
+/// The verified readers of a room, for whom this device wraps its keyring.
 pub(in crate::e2e) struct Audience {
     pub room: RoomId,
-    /// The terms of this device's keyring for these readers.
+    /// The terms from which this device derives its keyring for these readers.
     pub terms: KeyringTerms,
-    /// The keys that read the room's state: those of the members and of open invitations.
-    pub state_readers: Vec<Reader>,
-    /// The keys that read messages. Open invitations are among them if the room shares its history.
-    pub readers: Vec<Reader>,
-    /// The devices among them that may run a client without keyrings.
+    /// The readers of the room's keys, locks and schedules: the members' devices and the open invitations.
+    pub state_readers: Vec<ReaderKey>,
+    /// The readers of the room's messages: the members' devices, and the open invitations if the room shares its
+    /// history.
+    pub readers: Vec<ReaderKey>,
+    /// The readers' devices that may run an older client without keyrings, and so need letters.
     pub letter_readers: Vec<Recipient>,
-    /// The id of the keyring that this device stored last, as nodes say.
-    pub stored: Bytes,
+    /// The id of the keyring that this device stored last, according to the nodes.
+    pub stored_keyring_id: Bytes,
 }
 
-/// The key of an invitation, if it is open and the device that has signed it is still among the members' readers.
-fn invitee(roster: &Roster, members: &[Reader], proof: &RoomInvitationProof, now_ms: u64) -> Option<Reader> {
+/// Returns the key of an invitation as a reader, if the invitation is still open and the device that signed it is among
+/// `members`.
+fn invitation_reader(
+    roster: &Roster,
+    members: &[ReaderKey],
+    proof: &RoomInvitationProof,
+    now_ms: u64,
+) -> Option<ReaderKey> {
     let invitation = roster.open_invitation(proof, now_ms)?;
     let signer: DeviceBundle = proof.bundle.as_ref()?.decode_unverified().ok()?;
     members.iter().find(|it| it.user.as_str() == invitation.actor_user && signer.device_id == it.device.0[..])?;
-    Some(Reader {
+    Some(ReaderKey {
         user: invitation.user.parse().ok()?,
         device: stand_in_device(&invitation.invitation_key),
         key: VerifyingKey::try_from(&invitation.invitation_key[..]).ok()?.to_montgomery().to_bytes(),
@@ -52,10 +59,12 @@ fn invitee(roster: &Roster, members: &[Reader], proof: &RoomInvitationProof, now
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Brings a room's roster in `state` up to date, and verifies the devices of its members.
-    pub(in crate::e2e) async fn read_audience(&self, state: &mut State, room: RoomId) -> Result<Audience, Error> {
-        for _ in 0..ATTEMPTS_MAX {
-            // Before nodes are asked: a later device list that another program saves meanwhile is no sign of a lie.
+    /// Updates a room's roster in `state`, verifies the devices of its members, and returns them as the room's
+    /// audience.
+    pub(in crate::e2e) async fn read_audience(&self, state: &mut SealerState, room: RoomId) -> Result<Audience, Error> {
+        for _ in 0..READ_ATTEMPTS_MAX {
+            // Load the known users before asking the nodes: a newer device list that another program saves meanwhile
+            // must not make the nodes' answer look outdated.
             let met = self.read(Acquaintance::all).await?;
             let known = self.acquaintances(&met).await?;
             let Some(mut answer) = self.fetch_audience(state, room).await? else { continue };
@@ -69,14 +78,14 @@ impl<P: Platform> Sealer<P> {
             state.drop_roster(room);
         }
         let message = format!(
-            "room {room}: nothing was sent, because the room's members changed during each of {ATTEMPTS_MAX} attempts to \
+            "room {room}: nothing was sent, because the room's members changed during each of {READ_ATTEMPTS_MAX} attempts to \
              read their keys; try again"
         );
         Err(Error::new(ErrorCode::EpochStale, message))
     }
 
     /// Reads all pages of the audience; `None` if the room changed between them.
-    async fn fetch_audience(&self, state: &State, room: RoomId) -> Result<Option<GetAudienceResponse>, Error> {
+    async fn fetch_audience(&self, state: &SealerState, room: RoomId) -> Result<Option<GetAudienceResponse>, Error> {
         let roster = state.rosters.get(&room);
         let request = GetAudienceRequest {
             room: Some(RoomKey::from(room).wire()),
@@ -100,7 +109,7 @@ impl<P: Platform> Sealer<P> {
 
     async fn verify_audience(
         &self,
-        state: &State,
+        state: &SealerState,
         room: RoomId,
         known: &BTreeMap<Handle, Acquaintance>,
         answer: GetAudienceResponse,
@@ -109,9 +118,9 @@ impl<P: Platform> Sealer<P> {
             answer.members.iter().filter_map(|member| Some((&*member.user.as_ref()?.handle, member))).collect();
         let mut members = Vec::new();
         for (user, fingerprint) in state.rosters[&room].readers() {
-            members.extend(self.shown_member(room, shown.get(user.as_str()).copied(), user, fingerprint)?);
+            members.extend(self.verify_member_devices(room, shown.get(user.as_str()).copied(), user, fingerprint)?);
         }
-        let mut admitted = self.admit(room, known, members).await?;
+        let mut admitted = self.admit_members(room, known, members).await?;
         admitted.sort_by(|one, other| one.user.cmp(&other.user));
 
         let mut hashed = Vec::new();
@@ -125,13 +134,14 @@ impl<P: Platform> Sealer<P> {
             hashed.extend(own.iter().flat_map(|reader| reader.key));
             readers.extend(own);
             let needs_letters = |to: &Recipient| member.letter_devices.iter().any(|id| id[..] == to.device.0[..]);
-            letter_readers.extend(live(room, devices).filter(needs_letters));
+            letter_readers.extend(active_recipients(room, devices).filter(needs_letters));
         }
 
         let roster = &state.rosters[&room];
         let now_ms = self.client.core.platform.wall_ms();
         let proofs = answer.invitations.iter().take(INVITEES_MAX);
-        let mut invitees: Vec<_> = proofs.filter_map(|proof| invitee(roster, &readers, proof, now_ms)).collect();
+        let mut invitees: Vec<_> =
+            proofs.filter_map(|proof| invitation_reader(roster, &readers, proof, now_ms)).collect();
         invitees.sort_by_key(|invitee| invitee.key);
         invitees.dedup_by_key(|invitee| invitee.key);
         hashed.extend(invitees.iter().flat_map(|invitee| invitee.key));
@@ -155,17 +165,18 @@ impl<P: Platform> Sealer<P> {
             audience_hash: Bytes::copy_from_slice(&sha256(&hashed)),
             is_for_state: false,
         };
-        Ok(Audience { room, terms, state_readers, readers, letter_readers, stored: answer.keyring_id })
+        Ok(Audience { room, terms, state_readers, readers, letter_readers, stored_keyring_id: answer.keyring_id })
     }
 
-    /// A member of the signed roster, as a node shows them.
-    fn shown_member(
+    /// Verifies the devices that a node has returned (`shown`) for a member of the signed roster. Returns `None` for a
+    /// revoked user, and fails if the node has left the member out.
+    fn verify_member_devices(
         &self,
         room: RoomId,
         shown: Option<&AudienceMember>,
         user: Handle,
         fingerprint: [u8; 32],
-    ) -> Result<Option<Member>, Error> {
+    ) -> Result<Option<ReportedMember>, Error> {
         let Some(AudienceMember { user: Some(about), devices: Some(answer), .. }) = shown else {
             let message = format!(
                 "room {room}: the node has left out the devices of the member {user}, who could not read your messages, so \
@@ -174,18 +185,18 @@ impl<P: Platform> Sealer<P> {
             return Err(Error::new(ErrorCode::Corrupt, message));
         };
         let cluster = self.client.cluster_id();
-        let devices = Devices::read(cluster, user.clone(), answer, self.client.core.platform.wall_ms())?;
-        let devices = devices.unwrap_or_else(|| Devices::none(user, sha256(&answer.user_key)));
-        Ok(Member::new(about, ReplacedKey::read(cluster, about), devices, fingerprint))
+        let devices = VerifiedDevices::read(cluster, user.clone(), answer, self.client.core.platform.wall_ms())?;
+        let devices = devices.unwrap_or_else(|| VerifiedDevices::none(user, sha256(&answer.user_key)));
+        Ok(ReportedMember::new(about, ReplacedKey::read(cluster, about), devices, fingerprint))
     }
 
-    /// The devices in a room with keyrings that may run a client of version 0.1, and so still get letters. While there
-    /// are any, publishing is slower. Empty for other rooms.
+    /// Returns the devices in a room with keyrings that may run a client of version 0.1, and so still get letters.
+    /// Publishing is slower while there are any. Returns an empty list for other rooms.
     #[doc(hidden)]
     pub async fn letter_readers(&self, subject: &Subject) -> Result<Vec<(Handle, DeviceId)>, Error> {
         let room = self.client.room(subject).await?;
         let mut state = self.state.lock().await;
-        let id = self.verify_room(&mut state, subject, &room, Purpose::Read).await?;
+        let id = self.verify_room(&mut state, subject, &room, LookupPurpose::Read).await?;
         let Some(id) = id.filter(|_| room.keyrings) else { return Ok(Vec::new()) };
         let audience = self.read_audience(&mut state, id).await?;
         Ok(audience.letter_readers.into_iter().map(|to| (to.user, to.device)).collect())

@@ -1,8 +1,8 @@
-//! Keyrings: the secret of one writing device in one room, the wraps that carry it to readers, and the tickets that it
-//! seals.
+//! The cryptography of keyrings. A keyring is the secret of one writing device in one room. Wraps carry that secret to
+//! the readers, and tickets are session keys that are encrypted with it.
 //!
-//! A writer derives the secret from its device key and the readers that it has verified. So all programs of a device
-//! agree on it without a disk, and nobody seals under a key that somebody else chose.
+//! A writer derives the secret from its device key and from the readers that it has verified. All programs of a device
+//! therefore agree on the secret without a disk, and nobody encrypts under a key that somebody else chose.
 
 use bytes::Bytes;
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
@@ -31,48 +31,49 @@ const SALT: &[u8] = b"unibus/keyring/v1";
 const NONCE_BYTES: usize = 24;
 
 /// The secret of a keyring.
-pub(in crate::e2e) type Secret = Zeroizing<[u8; 32]>;
+pub(in crate::e2e) type KeyringSecret = Zeroizing<[u8; 32]>;
 
-/// A key for which keyrings are wrapped: that of a device, of a user who has no devices yet, or of an invitation.
+/// A public key for which keyrings are wrapped. It belongs to a device, to a user who has no devices yet, or to an
+/// invitation.
 #[derive(Clone, Debug)]
-pub(in crate::e2e) struct Reader {
+pub(in crate::e2e) struct ReaderKey {
     pub user: Handle,
     pub device: DeviceId,
-    /// The Curve25519 key.
+    /// The reader's public Curve25519 key.
     pub key: [u8; 32],
-    /// End of the device's validity, milliseconds since the Unix epoch; 0 = never.
+    /// The time at which the device expires, in milliseconds since the Unix epoch, or 0 if it never does.
     pub expires_ms: u64,
 }
 
-/// A signed keyring, without its secret.
-pub(in crate::e2e) struct Locked {
+/// A keyring whose signature was verified, but whose secret is not known yet.
+pub(in crate::e2e) struct LockedKeyring {
     pub verified: VerifiedKeyring,
     pub signed: Signed,
     pub actor: ActorProof,
 }
 
-/// A keyring with its secret.
+/// A verified keyring together with its secret, ready to encrypt and decrypt tickets and state entries.
 pub(in crate::e2e) struct Keyring {
-    pub locked: Locked,
-    pub secret: Secret,
-    tickets: XChaCha20Poly1305,
-    entries: XChaCha20Poly1305,
+    pub locked: LockedKeyring,
+    pub secret: KeyringSecret,
+    ticket_cipher: XChaCha20Poly1305,
+    entry_cipher: XChaCha20Poly1305,
 }
 
-pub(in crate::e2e) fn derive(input: &[u8], info: &[&[u8]]) -> Secret {
-    let mut output = Secret::default();
+pub(in crate::e2e) fn derive(input: &[u8], info: &[&[u8]]) -> KeyringSecret {
+    let mut output = KeyringSecret::default();
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(input);
     let filled = extracted.expand(info, hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut output[..]));
     filled.expect("HKDF gives 32 bytes");
     output
 }
 
-fn own_secret(identity: &Identity, cluster: ClusterId, terms: &KeyringTerms) -> Secret {
+fn derive_own_secret(identity: &Identity, cluster: ClusterId, terms: &KeyringTerms) -> KeyringSecret {
     derive(identity.device_key.as_bytes(), &[&cluster.0, &terms.encode_to_vec()])
 }
 
-/// The terms of a keyring that seals one schedule with one body. Only this device can compute their `audience_hash`, so
-/// nobody can test a guess of the body against it.
+/// Returns the terms of a keyring that encrypts only one schedule with one body. Only this device can compute their
+/// `audience_hash`, so nobody can test a guess of the body against it.
 pub(in crate::e2e) fn schedule_terms(
     identity: &Identity,
     of_state: &KeyringTerms,
@@ -84,16 +85,16 @@ pub(in crate::e2e) fn schedule_terms(
     KeyringTerms { audience_hash: Bytes::copy_from_slice(&hash[..]), ..of_state.clone() }
 }
 
-/// The associated data of an entry's body.
-fn entry_data(place: Place<'_>) -> Vec<u8> {
+/// Returns the associated data that binds the encrypted body of a key, lock or schedule to its kind and name.
+fn entry_associated_data(place: Place<'_>) -> Vec<u8> {
     [&[place.kind as u8], place.name.as_bytes()].concat()
 }
 
-fn check_of(secret: &Secret) -> [u8; 32] {
+fn secret_check_value(secret: &KeyringSecret) -> [u8; 32] {
     *derive(&secret[..], &[b"check"])
 }
 
-impl Locked {
+impl LockedKeyring {
     /// Verifies a keyring that a node has returned; `None` unless its writer's device has signed it.
     pub fn verify(cluster: ClusterId, stored: &StoredKeyring) -> Option<Self> {
         let signed = stored.keyring.clone()?;
@@ -101,32 +102,45 @@ impl Locked {
         Some(Self { verified: verify_keyring(cluster, &signed, &actor).ok()?, signed, actor })
     }
 
-    /// Finds the secret: this device derives that of its own keyrings, and takes any other from the first good wrap.
-    pub fn secret(&self, identity: &Identity, cluster: ClusterId, wraps: &[Bytes]) -> Option<Secret> {
+    /// Finds the keyring's secret. This device derives the secret of its own keyrings, and takes that of any other from
+    /// the first valid wrap.
+    pub fn secret(&self, identity: &Identity, cluster: ClusterId, wraps: &[Bytes]) -> Option<KeyringSecret> {
         let is_own = self.verified.device.bundle.ed25519_key == identity.device_key.verifying_key().as_bytes()[..];
-        let own = is_own.then(|| own_secret(identity, cluster, &self.verified.terms));
+        let own = is_own.then(|| derive_own_secret(identity, cluster, &self.verified.terms));
         let unwrapped =
-            wraps.iter().filter_map(|wrap| unwrap(identity, identity.user_signer(), &self.verified.id, wrap));
-        own.into_iter().chain(unwrapped).find(|secret| check_of(secret) == self.verified.check)
+            wraps.iter().filter_map(|wrap| open_wrap(identity, identity.user_signer(), &self.verified.id, wrap));
+        own.into_iter().chain(unwrapped).find(|secret| secret_check_value(secret) == self.verified.check)
     }
 
     /// Opens the keyring with a wrap for this device, or for the key of its user's invitation.
     pub fn unlock_invited(self, identity: &Identity, invitation: &SigningKey, wraps: &[Bytes]) -> Option<Keyring> {
-        let mut unwrapped = wraps.iter().filter_map(|wrap| unwrap(identity, Some(invitation), &self.verified.id, wrap));
-        let secret = unwrapped.find(|secret| check_of(secret) == self.verified.check)?;
+        let mut unwrapped =
+            wraps.iter().filter_map(|wrap| open_wrap(identity, Some(invitation), &self.verified.id, wrap));
+        let secret = unwrapped.find(|secret| secret_check_value(secret) == self.verified.check)?;
         self.unlock(secret)
     }
 
-    /// Joins the keyring with its secret; `None` if that is the secret of another one.
-    pub fn unlock(self, secret: Secret) -> Option<Keyring> {
-        let tickets = XChaCha20Poly1305::new(&Key::from(*derive(&secret[..], &[b"seal"])));
-        let entries = XChaCha20Poly1305::new(&Key::from(*derive(&secret[..], &[b"state"])));
-        (check_of(&secret) == self.verified.check).then_some(Keyring { locked: self, secret, tickets, entries })
+    /// Combines the keyring with its secret. Returns `None` if `secret` belongs to another keyring.
+    pub fn unlock(self, secret: KeyringSecret) -> Option<Keyring> {
+        let ticket_cipher = XChaCha20Poly1305::new(&Key::from(*derive(&secret[..], &[b"seal"])));
+        let entry_cipher = XChaCha20Poly1305::new(&Key::from(*derive(&secret[..], &[b"state"])));
+        (secret_check_value(&secret) == self.verified.check).then_some(Keyring {
+            locked: self,
+            secret,
+            ticket_cipher,
+            entry_cipher,
+        })
     }
 }
 
-/// Opens a wrap with the device's key, or else with the key that stood in for it.
-fn unwrap(identity: &Identity, stand_in: Option<&SigningKey>, keyring: &[u8; 32], wrap: &[u8]) -> Option<Secret> {
+/// Decrypts a wrap and returns the keyring's secret. Uses the device's key if the wrap is for that key, and otherwise
+/// `stand_in`: the user key or an invitation's key.
+fn open_wrap(
+    identity: &Identity,
+    stand_in: Option<&SigningKey>,
+    keyring: &[u8; 32],
+    wrap: &[u8],
+) -> Option<KeyringSecret> {
     let message = PreKeyMessage::from_bytes(wrap).ok()?;
     let reader_key = message.one_time_key().to_bytes();
     let key = match reader_key == identity.curve25519_key() {
@@ -140,19 +154,19 @@ fn unwrap(identity: &Identity, stand_in: Option<&SigningKey>, keyring: &[u8; 32]
     is_its_own.then_some(Zeroizing::new(content.secret[..].try_into().ok()?))
 }
 
-/// Wraps keyrings for readers.
-pub(in crate::e2e) struct Giver(Account);
+/// Encrypts the secrets of keyrings for readers.
+pub(in crate::e2e) struct KeyringWrapper(Account);
 
-impl Giver {
-    /// The giver of this device.
+impl KeyringWrapper {
+    /// Creates a wrapper with the keys of this device.
     pub fn new(identity: &Identity) -> Self {
         Self(account_for_wraps(identity, identity.curve25519_secret()))
     }
 
-    /// Wraps a keyring's secret in the first and only message of a new Olm session. The reader's lasting key stands in
-    /// for the one-time key, so any program with that key opens the wrap, as often as it likes. `None` if the key is of
-    /// low order, so that anybody could.
-    pub fn wrap(&self, keyring: &Keyring, reader: &Reader) -> Option<Wrap> {
+    /// Encrypts a keyring's secret for `reader`, as the only message of a new Olm session. The reader's long-term key
+    /// takes the place of the one-time key, so any program with that key can open the wrap any number of times. Returns
+    /// `None` if the reader's key is of low order, because anybody could then open the wrap.
+    pub fn wrap(&self, keyring: &Keyring, reader: &ReaderKey) -> Option<Wrap> {
         let keyring_id = Bytes::copy_from_slice(&keyring.id());
         let key = Curve25519PublicKey::from_bytes(reader.key);
         let mut session = self.0.create_outbound_session(SessionConfig::version_1(), key, key).ok()?;
@@ -168,66 +182,67 @@ impl Giver {
 }
 
 impl Keyring {
-    /// This device's keyring for these terms. `None` if the identity's bundle is not valid in this cluster.
+    /// Derives and signs this device's keyring for these terms. Returns `None` if the device's bundle is not valid in
+    /// this cluster.
     pub fn derive(identity: &Identity, cluster: ClusterId, terms: KeyringTerms) -> Option<Self> {
-        let secret = own_secret(identity, cluster, &terms);
-        let keyring = v1::Keyring { terms: Some(terms), check: Bytes::copy_from_slice(&check_of(&secret)) };
+        let secret = derive_own_secret(identity, cluster, &terms);
+        let keyring = v1::Keyring { terms: Some(terms), check: Bytes::copy_from_slice(&secret_check_value(&secret)) };
         let stored = StoredKeyring {
             keyring: Some(Signed::sign(cluster, &keyring, &[&identity.device_key])),
             actor: Some(identity.actor_proof(cluster)),
             wraps: Vec::new(),
         };
-        Locked::verify(cluster, &stored)?.unlock(secret)
+        LockedKeyring::verify(cluster, &stored)?.unlock(secret)
     }
 
-    /// SHA-256 of the signed payload.
+    /// Returns the keyring's id, which is the SHA-256 of its signed payload.
     pub fn id(&self) -> [u8; 32] {
         self.locked.verified.id
     }
 
-    /// Its terms.
+    /// Returns the keyring's signed terms: its room, its writer, and the roster and readers for which it was made.
     pub fn terms(&self) -> &KeyringTerms {
         &self.locked.verified.terms
     }
 
     /// Seals the body of a key, a lock or a schedule.
     pub fn seal_entry(&self, place: Place<'_>, body: &[u8], nonce: [u8; NONCE_BYTES]) -> Bytes {
-        let payload = Payload { msg: body, aad: &entry_data(place) };
-        let sealed = self.entries.encrypt(&XNonce::from(nonce), payload).expect("a value is short");
+        let payload = Payload { msg: body, aad: &entry_associated_data(place) };
+        let sealed = self.entry_cipher.encrypt(&XNonce::from(nonce), payload).expect("a value is short");
         [&nonce[..], &sealed].concat().into()
     }
 
     /// Opens the body of an entry. Every reader could seal one, so the caller must verify the entry's signature.
     pub fn open_entry(&self, place: Place<'_>, sealed: &[u8]) -> Option<Bytes> {
         let (nonce, msg) = sealed.split_at_checked(NONCE_BYTES)?;
-        let payload = Payload { msg, aad: &entry_data(place) };
-        self.entries.decrypt(&XNonce::try_from(nonce).ok()?, payload).ok().map(Bytes::from)
+        let payload = Payload { msg, aad: &entry_associated_data(place) };
+        self.entry_cipher.decrypt(&XNonce::try_from(nonce).ok()?, payload).ok().map(Bytes::from)
     }
 
-    /// Seals the key of a session.
+    /// Encrypts the key of a session with this keyring, and returns the resulting ticket.
     pub fn ticket(&self, session_id: &[u8], key: &SessionKey, nonce: [u8; NONCE_BYTES]) -> Bytes {
         let plain = Zeroizing::new(key.encode_to_vec());
         let payload = Payload { msg: &plain, aad: &[&self.id(), session_id].concat() };
-        let sealed = self.tickets.encrypt(&XNonce::from(nonce), payload).expect("a key is short");
+        let sealed = self.ticket_cipher.encrypt(&XNonce::from(nonce), payload).expect("a key is short");
         [&nonce[..], &sealed].concat().into()
     }
 
-    /// Opens the ticket of a session. Every reader could seal one, so the writer's device must have certified the
-    /// session, for the room, the epoch and the roster of this keyring.
+    /// Decrypts a ticket, and returns its inbound session. Any reader of the keyring could make a ticket, so this fails
+    /// unless the writer's device has certified the session for this keyring's room, epoch and roster.
     pub fn session(&self, cluster: ClusterId, session_id: &[u8], ticket: &[u8]) -> Result<InboundSession, Refusal> {
         let open = || {
             let (nonce, msg) = ticket.split_at_checked(NONCE_BYTES)?;
             let payload = Payload { msg, aad: &[&self.id(), session_id].concat() };
-            let plain = Zeroizing::new(self.tickets.decrypt(&XNonce::try_from(nonce).ok()?, payload).ok()?);
+            let plain = Zeroizing::new(self.ticket_cipher.decrypt(&XNonce::try_from(nonce).ok()?, payload).ok()?);
             let key = SessionKey::decode(&plain[..]).ok().filter(|key| key.exported.is_empty())?;
 
-            let Locked { verified: VerifiedKeyring { terms, device, .. }, actor, .. } = &self.locked;
+            let LockedKeyring { verified: VerifiedKeyring { terms, device, .. }, actor, .. } = &self.locked;
             let cert: SessionCert = key.cert.as_ref()?.decode_unverified().ok()?;
             let agrees =
                 cert.room_id == terms.room_id && cert.epoch == terms.epoch && cert.roster_hash == terms.roster_hash;
             let from = Some(DeviceName { user: terms.user.clone(), device_id: terms.device_id.clone() });
             let sender = DeviceLetter { from, user_key: actor.user_key.clone(), ..DeviceLetter::default() };
-            let (id, session) = InboundSession::of(&sender, &key, cluster, &device.bundle.ed25519_key)?;
+            let (id, session) = InboundSession::from_letter(&sender, &key, cluster, &device.bundle.ed25519_key)?;
             (agrees && id == session_id).then_some(session)
         };
         open().ok_or(Refusal::BadCert)

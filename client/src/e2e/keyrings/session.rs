@@ -9,36 +9,39 @@ use prost::Message as _;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{DeviceName, SealedBody};
 
-use super::writer::Writer;
+use super::writer::WritingKeyring;
 use crate::e2e::RoomSealer;
-use crate::e2e::messages::attached::Body;
+use crate::e2e::messages::attached::SplitBody;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::message::outgoing::Outgoing;
 use crate::transport::platform::{Platform, random};
 use crate::{Error, Message};
 
-/// Messages of a session in memory. Readers remember each in order to detect replays, and forget whole sessions.
+/// The maximum number of messages in one in-memory session. Readers remember each message to detect replays, and can
+/// forget only whole sessions.
 const SESSION_MESSAGES_MAX: u32 = 10_000;
-/// Messages that carry their session's ticket. The last of them asks nodes to keep it, so that a short run leaves no row.
-const TICKETS_CARRIED: u32 = 32;
-/// Interval at which a session's keyring is compared with what other programs of the device have seen.
-pub(in crate::e2e) const COMPARE_EVERY: Duration = Duration::from_secs(1);
+/// The number of messages at the start of a session that carry its ticket. The last of them asks the nodes to store the
+/// ticket, so a shorter session leaves no stored ticket.
+const MESSAGES_WITH_TICKET: u32 = 32;
+/// The interval at which a writer checks the key store for a newer roster that another program of this device has seen.
+pub(in crate::e2e) const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An outbound session whose key reaches the readers in a ticket.
 pub(crate) struct KeyringSession {
-    writer: Arc<Writer>,
-    /// When the keyring was last compared with the key store.
-    compared_at: Duration,
+    writer: Arc<WritingKeyring>,
+    /// The monotonic time at which the key store was last checked for a newer roster.
+    store_checked_at: Duration,
     outbound: OutboundSession,
     author: DeviceName,
     keyring_id: Bytes,
     ticket: Bytes,
-    /// Whether the room stores its messages. If not, nodes keep no ticket either.
+    /// Whether the room stores its messages. If not, the nodes do not store the ticket either.
     is_stored: bool,
 }
 
 impl<P: Platform> RoomSealer<P> {
-    /// Begins a session. Returns `None` if any reader of the room needs letters instead.
+    /// Begins an in-memory session under the room's keyring. Returns `None` if the room has no keyrings, or any of its
+    /// readers needs letters.
     pub async fn begin_session(&self, is_stored: bool, now_ms: u64) -> Result<Option<KeyringSession>, Error> {
         let writer = self.sealer.writer(self.room).await?;
         let Some(writer) = writer.filter(|writer| writer.letter_readers.is_empty()) else { return Ok(None) };
@@ -46,12 +49,12 @@ impl<P: Platform> RoomSealer<P> {
         let client = &self.sealer.client;
         let terms = writer.keyring.terms();
         let roster = (terms.epoch, terms.roster_hash.clone());
-        let outbound = OutboundSession::under(client.identity(), client.cluster_id(), self.room, roster, now_ms);
+        let outbound = OutboundSession::for_epoch(client.identity(), client.cluster_id(), self.room, roster, now_ms);
         let ticket = writer.keyring.ticket(&outbound.id(), &outbound.key(), random(&client.core.platform));
         Ok(Some(KeyringSession {
             keyring_id: Bytes::copy_from_slice(&writer.keyring.id()),
             writer,
-            compared_at: client.core.platform.now(),
+            store_checked_at: client.core.platform.now(),
             outbound,
             author: client.identity().device_name(),
             ticket,
@@ -59,13 +62,13 @@ impl<P: Platform> RoomSealer<P> {
         }))
     }
 
-    /// Makes the session unusable if another program of this device has seen newer readers. Looks at the key store once
-    /// in [`COMPARE_EVERY`].
+    /// Makes the session unusable if another program of this device has seen a newer roster. Reads the key store at
+    /// most once per [`STORE_CHECK_INTERVAL`].
     pub async fn recheck_session(&self, session: &mut KeyringSession) -> Result<(), Error> {
         let now = self.sealer.client.core.platform.now();
-        if now - session.compared_at >= COMPARE_EVERY {
-            self.sealer.compare_writer(self.room, &session.writer).await?;
-            session.compared_at = now;
+        if now - session.store_checked_at >= STORE_CHECK_INTERVAL {
+            self.sealer.retire_writer_if_outdated(self.room, &session.writer).await?;
+            session.store_checked_at = now;
         }
         Ok(())
     }
@@ -75,18 +78,18 @@ impl<P: Platform> RoomSealer<P> {
         self.sealer.retire_writer(self.room, &session.writer);
     }
 
-    /// Seals a message, and returns it with its index in the session.
+    /// Encrypts a message, and returns the encrypted message with its index in the session.
     pub fn seal(&self, session: &mut KeyringSession, plaintext: &Outgoing, now_ms: u64) -> (Outgoing, u32) {
         let index = session.outbound.next_index();
         let Message { headers, body } = &plaintext.message;
-        let body = Body::of(&self.sealer.client.core.platform, body.clone());
+        let body = SplitBody::of(&self.sealer.client.core.platform, body.clone());
         let sealed = session.outbound.seal(&session.author, self.room, headers, body, now_ms);
 
-        let carries_ticket = !session.is_stored || index < TICKETS_CARRIED;
+        let carries_ticket = !session.is_stored || index < MESSAGES_WITH_TICKET;
         let sealed = SealedBody {
             keyring_id: session.keyring_id.clone(),
             ticket: if carries_ticket { session.ticket.clone() } else { Bytes::new() },
-            keeps_ticket: session.is_stored && index == TICKETS_CARRIED - 1,
+            keeps_ticket: session.is_stored && index == MESSAGES_WITH_TICKET - 1,
             in_memory: true,
             ..sealed
         };
@@ -99,7 +102,7 @@ impl KeyringSession {
     pub fn is_usable(&self, now_ms: u64) -> bool {
         self.outbound.next_index() < SESSION_MESSAGES_MAX
             && self.outbound.is_recent(now_ms)
-            && self.writer.suffices(now_ms)
+            && self.writer.allows_in_memory_session(now_ms)
     }
 
     /// Records the sequence of the stored message with this index. Later messages name it, so that readers notice if a

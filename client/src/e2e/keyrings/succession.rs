@@ -1,4 +1,5 @@
-//! Gives a member's keyrings to a successor, and accepts the room that follows one without an admin.
+//! Passes a member's keyrings on to a successor, and accepts a new room in place of one that was removed for lack of an
+//! admin.
 
 use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
@@ -6,16 +7,16 @@ use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, RoomMember, RoomRole};
 
-use super::giving::{Walk, head_of};
+use super::giving::{KeyringCursor, roster_event_of};
 use super::keyring::Keyring;
-use crate::e2e::messages::signed::signed_place;
-use crate::e2e::sealer::{Purpose, Sealer, State};
-use crate::e2e::trust::pins::room_place;
+use crate::e2e::messages::signed::signed_pin_record_name;
+use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use crate::e2e::trust::pins::room_pin_record_name;
 use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
 use crate::{Error, ErrorCode, Platform};
 
-/// A room whose subject this device has pinned to another room.
+/// A room that the nodes report under a subject for which this device has pinned another room.
 #[doc(hidden)]
 pub struct Replacement {
     /// The members of an encrypted or signed room, by its verified roster. Empty for other rooms.
@@ -27,20 +28,23 @@ pub struct Replacement {
     new: Option<(RoomId, Roster)>,
 }
 
-/// Returns whether the successor of `from` gets the keyrings that were made under an event.
+/// Returns whether the successor of `from` gets the keyrings that were made under the roster event with the hash
+/// `event`.
 fn is_passed_on(roster: &Roster, from: &Handle, event: &[u8; 32]) -> bool {
-    roster.belonged_after(from, event) || (roster.policy().share_history && roster.shares(event))
+    roster.belonged_after(from, event) || (roster.policy().share_history && roster.shares_history_after(event))
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Returns whether the consumers of `from` may have unfinished jobs whose keys neither a handover to `to` nor a
-    /// readmission passes on, such as jobs that `from` has inherited. Only the nodes know the jobs, so this is a reason to
-    /// ask a person, and never a reason to [give keys](Self::share_all_history).
+    /// Returns whether the consumers of `from` may have unfinished jobs that `to` could not decrypt after a handover or
+    /// a readmission, such as jobs that `from` has inherited. The answer relies on the nodes' word, so use it only to
+    /// ask a person, and never to [share keys](Self::share_all_history) automatically.
     #[doc(hidden)]
     pub async fn has_outside_jobs(&self, subject: &Subject, from: &Handle, to: &Handle) -> Result<bool, Error> {
         let found = self.client.room(subject).await?;
-        let mut state = State::default();
-        let Some(room) = self.verify_room(&mut state, subject, &found, Purpose::Read).await? else { return Ok(false) };
+        let mut state = SealerState::default();
+        let Some(room) = self.verify_room(&mut state, subject, &found, LookupPurpose::Read).await? else {
+            return Ok(false);
+        };
         let consumers = self.client.list_consumers(Some(room.into()), true).await?.consumers;
         let roster = &state.rosters[&room];
 
@@ -55,8 +59,9 @@ impl<P: Platform> Sealer<P> {
         Ok(roster.uses_keyrings() && consumers.iter().filter(|it| it.user == from.as_str()).any(has_job))
     }
 
-    /// Gives a member all keyrings of a room that this device can open, even if the room does not share its history. The
-    /// caller must be an admin of the room. Returns false if some keys were not passed on. Repeating it is harmless.
+    /// Gives a member all keyrings of a room that this device can open, even if the room does not share its history.
+    /// The caller must be an admin of the room. Returns false if some keys were not passed on. Repeating it is
+    /// harmless.
     #[doc(hidden)]
     pub async fn share_all_history(&self, subject: &Subject, user: &Handle) -> Result<bool, Error> {
         let (_, members) = Box::pin(self.room_with_members(subject)).await?;
@@ -75,8 +80,8 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Gives `to` the keyrings of a room's state, of its shared history, and of the time in which `from` was a member.
-    /// Returns false if this device lacks some keys of that time. A user who is not a member is given nothing.
-    /// Without `from`, that time is the whole life of the room.
+    /// Without `from`, that time is the room's whole life. Returns false if this device lacks some keys of that time.
+    /// If `to` is not a member, nothing is given.
     pub(crate) async fn pass_keyrings(
         &self,
         subject: &Subject,
@@ -84,8 +89,10 @@ impl<P: Platform> Sealer<P> {
         to: &Handle,
     ) -> Result<bool, Error> {
         let found = self.client.room(subject).await?;
-        let mut state = State::default();
-        let Some(room) = self.verify_room(&mut state, subject, &found, Purpose::Read).await? else { return Ok(true) };
+        let mut state = SealerState::default();
+        let Some(room) = self.verify_room(&mut state, subject, &found, LookupPurpose::Read).await? else {
+            return Ok(true);
+        };
         if state.rosters[&room].standing_at(to.as_str(), u64::MAX).is_none() {
             return Ok(true);
         }
@@ -108,17 +115,18 @@ impl<P: Platform> Sealer<P> {
 
         let roster = &state.rosters[&room];
         let may_read = |keyring: &Keyring| {
-            let head = head_of(keyring);
+            let head = roster_event_of(keyring);
             // A roster without the keyring's event may lack the removal of `to`.
             roster.contains(&head) && from.is_none_or(|from| is_passed_on(roster, from, &head))
         };
-        let mut walk = Walk::new(room);
-        self.give(&mut walk, &readers, may_read).await?;
+        let mut cursor = KeyringCursor::new(room);
+        self.give_chosen_keyrings(&mut cursor, &readers, may_read).await?;
         let is_wanted = |head: &[u8; 32]| from.is_none_or(|from| roster.belonged_after(from, head));
-        Ok(roster.uses_keyrings() && !walk.unopened.iter().any(is_wanted))
+        Ok(roster.uses_keyrings() && !cursor.unopened_roster_events.iter().any(is_wanted))
     }
 
-    /// The room that nodes show for a subject, if the key store pins another one. Changes nothing.
+    /// Returns the room that the nodes report for `subject`, if the key store pins a different room under that subject.
+    /// Changes nothing.
     #[doc(hidden)]
     pub async fn replacement(&self, subject: &Subject) -> Result<Option<Replacement>, Error> {
         let found = self.client.room(subject).await?;
@@ -144,16 +152,16 @@ impl<P: Platform> Sealer<P> {
         Ok(Some(Replacement { members, is_encrypted: policy.encrypt, new: Some((id, roster)), ..plaintext }))
     }
 
-    /// Pins a [replacement](Self::replacement) in place of the earlier room. A lying node looks the same as a room that an
-    /// admin of the cluster has removed, so a person must confirm the removal and the members.
+    /// Pins a [replacement](Self::replacement) in place of the earlier room. The device cannot tell a removal by a
+    /// cluster admin from a node's lie, so a person must first confirm the removal and the new members.
     #[doc(hidden)]
     pub async fn accept_replacement(&self, replacement: Replacement) -> Result<(), Error> {
         let Replacement { subject, old, new, is_encrypted, .. } = replacement;
         let mut state = self.state.lock().await;
-        self.let_go(&mut state, subject.as_str(), old).await?;
+        self.unpin_room(&mut state, subject.as_str(), old).await?;
         let Some((room, mut roster)) = new else { return Ok(()) };
         let now_ms = self.client.core.platform.wall_ms();
-        let place = if is_encrypted { room_place } else { signed_place }(subject.as_str());
+        let place = if is_encrypted { room_pin_record_name } else { signed_pin_record_name }(subject.as_str());
         self.change(|records| {
             rosters::save_created(records, room, &mut roster, now_ms)?;
             records.put(&place, &room.to_string());

@@ -1,5 +1,6 @@
-//! Reading under keyrings: a message names its keyring, nodes have that keyring's wrap for this device, and the keyring
-//! opens the ticket with the session's key. All of it stays in memory, within fixed bounds.
+//! Finds the keys for reading in rooms with keyrings. A message names its keyring, the nodes return that keyring's wrap
+//! for this device, and the keyring decrypts the ticket with the session's key. All keys stay in bounded caches in
+//! memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,67 +10,69 @@ use bytes::Bytes;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{GetKeyringRequest, SealedBody, StoredKeyring};
 
-use super::keyring::{Keyring, Locked};
+use super::keyring::{Keyring, LockedKeyring};
 use crate::e2e::Refusal;
-use crate::e2e::messages::reading::session_name;
-use crate::e2e::sealer::{Sealer, State};
+use crate::e2e::messages::reading::session_cache_key;
+use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::roster::Roster;
 use crate::transport::platform::Platform;
 use crate::{Error, Received, RoomKey};
 
-/// Keyrings that a reader remembers, and those of which it remembers that it cannot open them.
-const KEYRINGS_MAX: usize = 1_024;
-/// Sessions that a reader remembers, and their messages: about 20 MiB together. The replay of a message is detected only
-/// while its session is remembered.
-const SESSIONS_MAX: usize = 4_096;
-const SEEN_MAX: usize = 250_000;
-/// Messages between two counts of the remembered ones.
-const COUNT_EVERY: usize = 1_024;
-/// Pause before a keyring that did not open is fetched again.
-const FETCH_AGAIN: Duration = Duration::from_secs(1);
-/// An admin shares the history right after adding a member, which takes a few round trips. A reader waits this long for
-/// it, once for each membership, and looks for it at this interval.
+/// The maximum number of keyrings that a reader caches. The same limit applies to the keyrings that it failed to open.
+const CACHED_KEYRINGS_MAX: usize = 1_024;
+/// The maximum number of sessions that a reader caches. With [`SEEN_MESSAGES_MAX`] remembered messages they take about
+/// 20 MiB. The replay of a message is detected only while its session is cached.
+const CACHED_SESSIONS_MAX: usize = 4_096;
+const SEEN_MESSAGES_MAX: usize = 250_000;
+/// The size of the session cache is checked each time that this many messages were decrypted.
+const MESSAGES_PER_EVICTION_CHECK: usize = 1_024;
+/// The minimum time before a keyring that could not be opened is fetched again.
+const KEYRING_REFETCH_DELAY: Duration = Duration::from_secs(1);
+/// The time for which a new member waits for the keys of a room's shared history, once per membership. The admin shares
+/// them right after adding the member, which takes a few round trips.
 const HISTORY_WAIT: Duration = Duration::from_secs(5);
-const HISTORY_INTERVAL: Duration = Duration::from_millis(100);
-/// Age in milliseconds up to which a membership counts as new: the wait, and ten seconds for clocks that differ.
-const NEW_MEMBER_MS: u64 = 15_000;
+const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A membership counts as new up to this age, in milliseconds: [`HISTORY_WAIT`] plus ten seconds for clock skew.
+const NEW_MEMBER_AGE_MAX_MS: u64 = 15_000;
 
-/// The keys that a reader has taken from keyrings.
+/// A reader's cache of keyrings, and the bookkeeping for the sessions that it has loaded from tickets.
 #[derive(Default)]
-pub(in crate::e2e) struct Tickets {
+pub(in crate::e2e) struct KeyringCache {
     keyrings: BTreeMap<[u8; 32], Arc<Keyring>>,
-    /// Keyrings that did not open, with the time of the attempt.
-    absent: BTreeMap<[u8; 32], Duration>,
-    /// The place of this user's new membership in each room, and the end of the wait for its history.
+    /// The ids of the keyrings that could not be opened, each with the monotonic time of the last attempt.
+    unopened_keyrings: BTreeMap<[u8; 32], Duration>,
+    /// For each room that this user has just joined: the sequence of the join, and the deadline of the wait for the
+    /// shared history.
     history_waits: BTreeMap<RoomId, (u64, Duration)>,
-    /// The names of the loaded sessions, oldest first.
+    /// The cache keys of the sessions that were loaded from tickets, oldest first.
     sessions: VecDeque<Vec<u8>>,
-    opened: usize,
-    has_dropped: bool,
+    messages_opened: usize,
+    has_evicted_sessions: bool,
 }
 
-impl State {
-    /// Counts a message under a keyring, and drops the oldest sessions once too much is remembered.
+impl SealerState {
+    /// Counts a message that was read under a keyring. Now and then, evicts the oldest sessions if the cache exceeds
+    /// its limits.
     pub(in crate::e2e) fn count_opened(&mut self) {
-        let Tickets { sessions, opened, has_dropped, .. } = &mut self.tickets;
-        *opened += 1;
-        if !opened.is_multiple_of(COUNT_EVERY) {
+        let KeyringCache { sessions, messages_opened, has_evicted_sessions, .. } = &mut self.keyring_cache;
+        *messages_opened += 1;
+        if !messages_opened.is_multiple_of(MESSAGES_PER_EVICTION_CHECK) {
             return;
         }
         let mut seen: usize =
-            sessions.iter().filter_map(|name| self.openings.get(name)).map(|it| it.seen_count()).sum();
-        while (sessions.len() > SESSIONS_MAX || seen > SEEN_MAX)
+            sessions.iter().filter_map(|name| self.inbound_sessions.get(name)).map(|it| it.seen_count()).sum();
+        while (sessions.len() > CACHED_SESSIONS_MAX || seen > SEEN_MESSAGES_MAX)
             && let Some(oldest) = sessions.pop_front()
         {
-            seen -= self.openings.remove(&oldest).map_or(0, |session| session.seen_count());
-            *has_dropped = true;
+            seen -= self.inbound_sessions.remove(&oldest).map_or(0, |session| session.seen_count());
+            *has_evicted_sessions = true;
         }
     }
 }
 
 fn insert_bounded<T>(map: &mut BTreeMap<[u8; 32], T>, id: [u8; 32], value: T) {
     // Ids are hashes, so this drops an arbitrary one.
-    if map.len() >= KEYRINGS_MAX {
+    if map.len() >= CACHED_KEYRINGS_MAX {
         map.pop_first();
     }
     map.insert(id, value);
@@ -79,24 +82,30 @@ impl<P: Platform> Sealer<P> {
     /// Loads the session of a message from its ticket, or returns the reason why that is not possible.
     pub(in crate::e2e) async fn open_ticket(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Result<(), Refusal>, Error> {
         let mut found = self.find_ticket(state, message, sealed).await?;
         while matches!(found, Err(Refusal::KeyPending)) && self.awaits_history(state, message, sealed).await? {
-            self.client.core.platform.sleep(HISTORY_INTERVAL).await;
-            state.tickets.absent.remove(&sealed.keyring_id[..]);
+            self.client.core.platform.sleep(HISTORY_POLL_INTERVAL).await;
+            state.keyring_cache.unopened_keyrings.remove(&sealed.keyring_id[..]);
             found = self.find_ticket(state, message, sealed).await?;
         }
         Ok(found.and_then(|(keyring, ticket)| self.load_session(state, message, sealed, (&keyring, &ticket))))
     }
 
     /// Returns whether the admin who has just added this user may still be sharing the keyring of a message.
-    async fn awaits_history(&self, state: &mut State, message: &Received, sealed: &SealedBody) -> Result<bool, Error> {
+    async fn awaits_history(
+        &self,
+        state: &mut SealerState,
+        message: &Received,
+        sealed: &SealedBody,
+    ) -> Result<bool, Error> {
         let room = message.room_id;
         let own = self.client.identity().handle.as_str();
-        let is_shared = |roster: &&Roster| state.saved.is_none() && roster.shares_at(message.sequence.0);
+        let is_shared =
+            |roster: &&Roster| state.backed_up_room.is_none() && roster.shares_history_at(message.sequence.0);
         let Some(roster) = state.rosters.get(&room).filter(is_shared) else { return Ok(false) };
         // A user who returns to a room gets its earlier messages before the event that has added them again.
         let has_left = roster.joined(own).is_some() && roster.standing_at(own, u64::MAX).is_none();
@@ -108,31 +117,32 @@ impl<P: Platform> Sealer<P> {
             return Ok(false);
         };
         let platform = &self.client.core.platform;
-        if message.sequence.0 > since || platform.wall_ms().abs_diff(joined_ms) > NEW_MEMBER_MS {
+        if message.sequence.0 > since || platform.wall_ms().abs_diff(joined_ms) > NEW_MEMBER_AGE_MAX_MS {
             return Ok(false);
         }
-        let wait = state.tickets.history_waits.entry(room).or_default();
+        let wait = state.keyring_cache.history_waits.entry(room).or_default();
         if wait.0 != since {
             *wait = (since, platform.now() + HISTORY_WAIT);
         }
         Ok(platform.now() < wait.1)
     }
 
-    /// Loads the session of a message if that needs no call, and returns whether it did.
+    /// Loads a message's session from the ticket that the message carries, if its keyring is cached. Makes no call to a
+    /// node. Returns whether the session was loaded.
     pub(in crate::e2e) fn load_carried_ticket(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         message: &Received,
         sealed: &SealedBody,
     ) -> bool {
         let id = <[u8; 32]>::try_from(&sealed.keyring_id[..]).ok().filter(|_| !sealed.ticket.is_empty());
-        let keyring = id.and_then(|id| state.tickets.keyrings.get(&id).cloned());
+        let keyring = id.and_then(|id| state.keyring_cache.keyrings.get(&id).cloned());
         keyring.is_some_and(|keyring| self.load_session(state, message, sealed, (&keyring, &sealed.ticket)).is_ok())
     }
 
     fn load_session(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         message: &Received,
         sealed: &SealedBody,
         (keyring, ticket): (&Keyring, &Bytes),
@@ -142,23 +152,24 @@ impl<P: Platform> Sealer<P> {
         let opened = keyring.session(self.client.cluster_id(), &sealed.session_id, ticket);
         let (true, Ok(mut session)) = (is_senders, opened) else { return Err(Refusal::BadCert) };
 
-        let name = session_name(message, sealed);
-        if let Some(known) = state.openings.get_mut(&name) {
+        let name = session_cache_key(message, sealed);
+        if let Some(known) = state.inbound_sessions.get_mut(&name) {
             known.extend(session);
             return Ok(());
         }
-        if state.tickets.has_dropped {
+        if state.keyring_cache.has_evicted_sessions {
             session.seen_from = message.sequence.0;
         }
-        state.tickets.sessions.push_back(name.clone());
-        state.openings.insert(name, session);
+        state.keyring_cache.sessions.push_back(name.clone());
+        state.inbound_sessions.insert(name, session);
         Ok(())
     }
 
-    /// The keyring and the ticket of a message, from memory and the message itself, or else from nodes.
+    /// Returns the keyring and the ticket of a message. They are fetched from the nodes unless the keyring is cached
+    /// and the message carries its ticket.
     async fn find_ticket(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Result<(Arc<Keyring>, Bytes), Refusal>, Error> {
@@ -170,23 +181,24 @@ impl<P: Platform> Sealer<P> {
         }))
     }
 
-    /// A keyring from memory or from nodes, with the stored ticket of a session unless `session_id` is empty.
+    /// Returns a keyring from the cache or from the nodes. Unless `session_id` is empty, also fetches the stored ticket
+    /// of that session.
     pub(in crate::e2e) async fn find_keyring(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         room: RoomId,
         keyring_id: &Bytes,
         session_id: Bytes,
     ) -> Result<Result<(Arc<Keyring>, Bytes), Refusal>, Error> {
         let Ok(id) = <[u8; 32]>::try_from(&keyring_id[..]) else { return Ok(Err(Refusal::BadCert)) };
-        let is_only_saved = state.is_only_saved(room);
-        let tickets = &mut state.tickets;
+        let is_only_in_backup = state.is_only_in_backup(room);
+        let tickets = &mut state.keyring_cache;
         let known = tickets.keyrings.get(&id).cloned();
         if let Some(known) = known.clone().filter(|_| session_id.is_empty()) {
             return Ok(Ok((known, Bytes::new())));
         }
         let now = self.client.core.platform.now();
-        if tickets.absent.get(&id).is_some_and(|at| now - *at < FETCH_AGAIN) {
+        if tickets.unopened_keyrings.get(&id).is_some_and(|at| now - *at < KEYRING_REFETCH_DELAY) {
             return Ok(Err(Refusal::KeyPending));
         }
 
@@ -195,9 +207,9 @@ impl<P: Platform> Sealer<P> {
             keyring_id: keyring_id.clone(),
             session_id: session_id.clone(),
         };
-        let mut answer = if is_only_saved { Default::default() } else { self.client.keyring(request).await? };
-        if let Some(saved) = &state.saved {
-            saved.keys.complete(&mut answer, self.client.identity(), &id, &session_id);
+        let mut answer = if is_only_in_backup { Default::default() } else { self.client.keyring(request).await? };
+        if let Some(saved) = &state.backed_up_room {
+            saved.keys.merge_into(&mut answer, self.client.identity(), &id, &session_id);
         }
         let keyring = match (known, &answer.keyring) {
             (Some(known), _) => Ok(known),
@@ -212,7 +224,9 @@ impl<P: Platform> Sealer<P> {
                 self.back_up_keyring(keyring).await;
                 insert_bounded(&mut tickets.keyrings, id, keyring.clone());
             }
-            Err(Refusal::KeyPending) => insert_bounded(&mut tickets.absent, id, self.client.core.platform.now()),
+            Err(Refusal::KeyPending) => {
+                insert_bounded(&mut tickets.unopened_keyrings, id, self.client.core.platform.now())
+            }
             _ => {}
         }
         Ok(keyring.map(|keyring| (keyring, answer.ticket)))
@@ -221,7 +235,7 @@ impl<P: Platform> Sealer<P> {
     /// Verifies a keyring, and opens it with its wraps or with a secret that was restored from the key backup.
     pub(in crate::e2e) async fn unlock(&self, stored: &StoredKeyring) -> Result<Result<Keyring, Refusal>, Error> {
         let cluster = self.client.cluster_id();
-        let Some(locked) = Locked::verify(cluster, stored) else { return Ok(Err(Refusal::BadCert)) };
+        let Some(locked) = LockedKeyring::verify(cluster, stored) else { return Ok(Err(Refusal::BadCert)) };
         let secret = match locked.secret(self.client.identity(), cluster, &stored.wraps) {
             Some(secret) => Some(secret),
             None => self.restored_secret(&locked.verified.id).await?,

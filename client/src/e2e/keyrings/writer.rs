@@ -1,6 +1,7 @@
-//! The keyring with which this device writes in a room: derived from the verified audience, and stored on the nodes
-//! before a message uses it. Nodes refuse messages under an outdated keyring, so a writer never polls them for
-//! changes. It does not rely on that, though: it gives a keyring up once this device has seen a later roster.
+//! The keyring with which this device writes in a room. It is derived from the verified audience, and stored on the
+//! nodes before a message uses it. Nodes refuse messages under an outdated keyring, so a writer never polls for
+//! changes. A writer does not rely on that refusal, though: it retires a keyring as soon as this device has seen a
+//! later roster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,38 +12,41 @@ use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::v1::{KeyringTerms, PutKeyringRequest};
 
 use super::audience::Audience;
-use super::keyring::{Giver, Keyring, Reader};
+use super::keyring::{Keyring, KeyringWrapper, ReaderKey};
 use crate::e2e::letters::recipients::Recipient;
-use crate::e2e::sealer::{Sealer, State};
+use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// Rooms whose keyrings a program remembers. A forgotten one costs its next publisher one read.
-const WRITERS_MAX: usize = 1_024;
-/// Attempts to store a keyring; the readers may change again during each.
-const PUTS_MAX: u32 = 16;
+/// The maximum number of rooms whose keyring for writing a program caches. An evicted one costs the room's next
+/// publisher one read.
+const CACHED_WRITERS_MAX: usize = 1_024;
+/// The maximum number of attempts to store a keyring while the room's readers keep changing.
+const PUT_ATTEMPTS_MAX: u32 = 16;
 
-/// A stored keyring of this device.
-pub(in crate::e2e) struct Writer {
+/// The keyring with which this device publishes in one room, after it was stored on the nodes.
+pub(in crate::e2e) struct WritingKeyring {
     pub keyring: Keyring,
-    /// The devices that can open it.
+    /// The ids of the devices that can open the keyring.
     pub readers: BTreeSet<String>,
-    /// The devices among them that need letters as well.
+    /// The readers that run an older client, and so also need the session keys in letters.
     pub letter_readers: Vec<Recipient>,
-    /// Time at which the first of its readers expires, in milliseconds since the Unix epoch.
-    until_ms: u64,
-    /// The anchor of the roster that it was made under.
+    /// The time at which the first of the keyring's readers expires, in milliseconds since the Unix epoch.
+    first_expiry_ms: u64,
+    /// The [anchor](Roster::anchor) of the roster under which the keyring was made.
     anchor: Option<[u8; 32]>,
-    /// Its readers are no longer the room's, or the program no longer watches them.
+    /// True once the keyring must no longer be used, because the room's readers have changed or it was evicted from the
+    /// cache.
     is_retired: AtomicBool,
 }
 
-impl Writer {
-    /// Returns whether messages may be sealed with a session in memory: no reader needs letters, and none has expired.
-    pub fn suffices(&self, now_ms: u64) -> bool {
-        self.letter_readers.is_empty() && now_ms < self.until_ms && !self.is_retired.load(Ordering::Relaxed)
+impl WritingKeyring {
+    /// Returns whether an in-memory session may use this keyring: it is not retired, no reader needs letters, and no
+    /// reader has expired.
+    pub fn allows_in_memory_session(&self, now_ms: u64) -> bool {
+        self.letter_readers.is_empty() && now_ms < self.first_expiry_ms && !self.is_retired.load(Ordering::Relaxed)
     }
 
     fn retire(&self) {
@@ -56,13 +60,13 @@ impl Writer {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// The keyring that this program stored or found last in a room.
-    fn known_writer(&self, room: RoomId) -> Option<Arc<Writer>> {
+    /// Returns this program's cached keyring for writing in a room.
+    fn cached_writer(&self, room: RoomId) -> Option<Arc<WritingKeyring>> {
         self.shared.writers.lock().get(&room).cloned()
     }
 
-    /// Makes all publishers of this program give up a keyring.
-    pub(in crate::e2e) fn retire_writer(&self, room: RoomId, writer: &Arc<Writer>) {
+    /// Retires a keyring, so that no publisher of this program uses it any more.
+    pub(in crate::e2e) fn retire_writer(&self, room: RoomId, writer: &Arc<WritingKeyring>) {
         writer.retire();
         let mut writers = self.shared.writers.lock();
         if writers.get(&room).is_some_and(|known| Arc::ptr_eq(known, writer)) {
@@ -70,15 +74,20 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Gives up a room's keyring, unless it is made for this roster.
-    pub(in crate::e2e) fn retire_unless_for(&self, room: RoomId, roster: Option<&Roster>) {
-        if let Some(known) = self.known_writer(room).filter(|known| !roster.is_some_and(|it| known.is_made_for(it))) {
+    /// Retires the cached keyring of a room, unless that keyring was made for `roster`.
+    pub(in crate::e2e) fn retire_writer_unless_for(&self, room: RoomId, roster: Option<&Roster>) {
+        if let Some(known) = self.cached_writer(room).filter(|known| !roster.is_some_and(|it| known.is_made_for(it))) {
             self.retire_writer(room, &known);
         }
     }
 
-    /// Gives up a keyring if another program of this device has seen a removal since it was made.
-    pub(in crate::e2e) async fn compare_writer(&self, room: RoomId, writer: &Arc<Writer>) -> Result<(), Error> {
+    /// Retires a keyring if the key store shows that another program of this device has since seen a roster change that
+    /// may remove a reader.
+    pub(in crate::e2e) async fn retire_writer_if_outdated(
+        &self,
+        room: RoomId,
+        writer: &Arc<WritingKeyring>,
+    ) -> Result<(), Error> {
         let seen = self.read(|records| rosters::anchor(records, room)).await?;
         if seen.is_some() && seen != writer.anchor {
             self.retire_writer(room, writer);
@@ -86,15 +95,17 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// The keyring for the next messages of a room; `None` if the room has only letters.
-    pub(in crate::e2e) async fn writer(&self, room: RoomId) -> Result<Option<Arc<Writer>>, Error> {
+    /// Returns the keyring for the next messages of a room, and stores a new one if needed. Returns `None` if the room
+    /// uses only letters.
+    pub(in crate::e2e) async fn writer(&self, room: RoomId) -> Result<Option<Arc<WritingKeyring>>, Error> {
         let mut state = self.state.lock().await;
         if !state.rosters.contains_key(&room) {
             self.read_roster(&mut state, room).await?;
         }
         let now_ms = self.client.core.platform.wall_ms();
-        let is_usable = |known: &Arc<Writer>| known.is_made_for(&state.rosters[&room]) && now_ms < known.until_ms;
-        let known = self.known_writer(room).filter(is_usable);
+        let is_usable =
+            |known: &Arc<WritingKeyring>| known.is_made_for(&state.rosters[&room]) && now_ms < known.first_expiry_ms;
+        let known = self.cached_writer(room).filter(is_usable);
         match known {
             Some(known) => {
                 state.audience = None;
@@ -104,12 +115,13 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Reads the audience of a room, and stores this device's keyring for it unless nodes have that already.
+    /// Reads a room's audience, and stores this device's keyring for that audience unless the nodes have it already.
+    /// Returns `None` if the room uses only letters.
     pub(in crate::e2e) async fn renew_writer(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         room: RoomId,
-    ) -> Result<Option<Arc<Writer>>, Error> {
+    ) -> Result<Option<Arc<WritingKeyring>>, Error> {
         let mut puts = 0;
         while state.rosters.get(&room).is_some_and(|roster| roster.uses_keyrings()) {
             let audience = match state
@@ -125,28 +137,31 @@ impl<P: Platform> Sealer<P> {
             }
             puts += 1;
             match self.store_keyring(audience, state.rosters[&room].anchor()).await {
-                Err(error) if error.code == ErrorCode::EpochStale && puts < PUTS_MAX => {}
+                Err(error) if error.code == ErrorCode::EpochStale && puts < PUT_ATTEMPTS_MAX => {}
                 stored => return stored.map(Some),
             }
         }
         Ok(None)
     }
 
-    async fn store_keyring(&self, audience: Audience, anchor: Option<[u8; 32]>) -> Result<Arc<Writer>, Error> {
-        let Audience { room, terms, readers, letter_readers, stored, .. } = audience;
+    async fn store_keyring(&self, audience: Audience, anchor: Option<[u8; 32]>) -> Result<Arc<WritingKeyring>, Error> {
+        let Audience { room, terms, readers, letter_readers, stored_keyring_id, .. } = audience;
         let keyring = self.derive_keyring(room, terms)?;
-        if stored != keyring.id()[..] {
+        if stored_keyring_id != keyring.id()[..] {
             self.put_keyring(&keyring, &readers).await?;
         }
         self.back_up_keyring(&keyring).await;
 
         let expiries = readers.iter().map(|reader| reader.expires_ms).filter(|at_ms| *at_ms > 0);
-        let until_ms = expiries.min().unwrap_or(u64::MAX);
+        let first_expiry_ms = expiries.min().unwrap_or(u64::MAX);
         let readers = readers.iter().map(|reader| reader.device.to_string()).collect();
-        Ok(self.remember(room, Writer { keyring, readers, letter_readers, until_ms, anchor, is_retired: false.into() }))
+        Ok(self.cache_writer(
+            room,
+            WritingKeyring { keyring, readers, letter_readers, first_expiry_ms, anchor, is_retired: false.into() },
+        ))
     }
 
-    /// This device's keyring for these terms.
+    /// Derives this device's keyring for these terms. Fails if the device belongs to another cluster.
     pub(in crate::e2e) fn derive_keyring(&self, room: RoomId, terms: KeyringTerms) -> Result<Keyring, Error> {
         Keyring::derive(self.client.identity(), self.client.cluster_id(), terms).ok_or_else(|| {
             let message =
@@ -155,17 +170,18 @@ impl<P: Platform> Sealer<P> {
         })
     }
 
-    /// Makes a keyring the one of its room. Publishers go on with an equal one, and give up any other.
-    fn remember(&self, room: RoomId, writer: Writer) -> Arc<Writer> {
+    /// Caches `writer` as the keyring of its room, and returns the cached keyring. An equal keyring that is already
+    /// cached stays in use, and any other is retired.
+    fn cache_writer(&self, room: RoomId, writer: WritingKeyring) -> Arc<WritingKeyring> {
         let mut writers = self.shared.writers.lock();
-        let needs_no_letters = |writer: &Writer| writer.letter_readers.is_empty();
+        let needs_no_letters = |writer: &WritingKeyring| writer.letter_readers.is_empty();
         if let Some(known) = writers.remove(&room) {
             if known.keyring.id() == writer.keyring.id() && needs_no_letters(&known) && needs_no_letters(&writer) {
                 return writers.entry(room).or_insert(known).clone();
             }
             known.retire();
         }
-        if writers.len() >= WRITERS_MAX
+        if writers.len() >= CACHED_WRITERS_MAX
             && let Some((_, forgotten)) = writers.pop_first()
         {
             forgotten.retire();
@@ -173,17 +189,17 @@ impl<P: Platform> Sealer<P> {
         writers.entry(room).or_insert(Arc::new(writer)).clone()
     }
 
-    /// Stores a keyring with a wrap for each reader but this device, which derives it.
-    pub(in crate::e2e) async fn put_keyring(&self, keyring: &Keyring, readers: &[Reader]) -> Result<(), Error> {
+    /// Stores a keyring on the nodes, with a wrap for each reader except this device, which derives the secret.
+    pub(in crate::e2e) async fn put_keyring(&self, keyring: &Keyring, readers: &[ReaderKey]) -> Result<(), Error> {
         let own = self.client.identity().device_id();
-        let giver = Giver::new(self.client.identity());
+        let wrapper = KeyringWrapper::new(self.client.identity());
         let mut rest = readers;
         loop {
             let (part, later) = rest.split_at(rest.len().min(WRAPS_PER_REQUEST_MAX));
             rest = later;
             // A member whose device has a malformed key does not hold up the others.
             let wraps =
-                part.iter().filter(|reader| reader.device != own).filter_map(|reader| giver.wrap(keyring, reader));
+                part.iter().filter(|reader| reader.device != own).filter_map(|reader| wrapper.wrap(keyring, reader));
             let request = PutKeyringRequest {
                 keyring: Some(keyring.locked.signed.clone()),
                 actor: Some(keyring.locked.actor.clone()),

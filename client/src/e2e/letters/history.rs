@@ -1,6 +1,6 @@
-//! The history of a room for new members, where the room's policy shares it: a member who can read it passes on the
-//! keys that they have, each with its owner's certificate. The keys are a blob of the room, so that any number fits
-//! into one letter.
+//! Shares a room's history with new members, if the room's policy allows it. An existing member passes on the session
+//! keys that they have, each with the certificate of the session's owner. The keys are stored as a blob in the room, so
+//! that one letter can refer to any number of them.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
@@ -11,37 +11,42 @@ use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, S
 
 use super::sessions;
 use crate::e2e::backup::room_keys;
-use crate::e2e::keyrings::giving::Walk;
+use crate::e2e::keyrings::giving::KeyringCursor;
 use crate::e2e::messages::inbound::{Hex, InboundSession};
-use crate::e2e::messages::reading::keep;
-use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::e2e::messages::reading::save_inbound_session;
+use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::Roster;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// Prefix of the records of histories that were announced but not fetched yet.
-const PLACES: &str = "history/";
-/// Largest history in bytes: more than a million sessions. A larger one is an attempt to exhaust memory.
-const BYTES_MAX: u64 = 1 << 30;
+/// The prefix of the key store's records for shared histories that a letter has announced and that are not downloaded
+/// yet.
+const RECORD_PREFIX: &str = "history/";
+/// The maximum size of a shared history in bytes, which holds more than a million sessions. A larger one is taken for
+/// an attempt to exhaust memory.
+const HISTORY_BYTES_MAX: u64 = 1 << 30;
 
-/// Counts of what a member was given of a room's history.
+/// The result of sharing a room's history with a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GivenHistory {
-    /// Number of keys. Each opens the messages that one device sealed in one session, or under one keyring.
+    /// The number of keys that were shared. Each decrypts the messages that one device published in one session, or
+    /// under one keyring.
     pub keys: usize,
-    /// Number of devices that were given them.
+    /// The number of the member's devices that were given the keys.
     pub devices: usize,
-    /// Number of devices that cannot be sent keys yet: they were never used with an encrypted room.
+    /// The number of the member's devices that cannot be sent keys yet, because they have never been used with an
+    /// encrypted room.
     pub missed: usize,
 }
 
-fn proof_place(session_id: &[u8]) -> String {
+fn proof_record_name(session_id: &[u8]) -> String {
     format!("proof/{}", Hex(session_id))
 }
 
-/// Saves the proof of a session's owner that came with the key: devices that are given the key later need it.
-pub(in crate::e2e) fn keep_proof<P: Platform>(
+/// Saves the certificate and the sender's bundle that came with a session key. They prove who owns the session when the
+/// key is later shared as history.
+pub(in crate::e2e) fn save_ownership_proof<P: Platform>(
     records: &mut Records<'_, P>,
     session_id: &[u8],
     letter: &DeviceLetter,
@@ -49,21 +54,21 @@ pub(in crate::e2e) fn keep_proof<P: Platform>(
 ) {
     let session = Some(SessionKey { cert: key.cert.clone(), ..SessionKey::default() });
     let proof = SharedKey { session, user_key: letter.user_key.clone(), bundle: letter.bundle.clone() };
-    records.put(&proof_place(session_id), &text(&proof));
+    records.put(&proof_record_name(session_id), &to_base64(&proof));
 }
 
-/// Records an announced history; it is fetched after the letters are read.
-pub(in crate::e2e) fn note<P: Platform>(records: &mut Records<'_, P>, history: &RoomHistory) {
+/// Records that a letter has announced a shared history. The history is downloaded after the letters are read.
+pub(in crate::e2e) fn save_announcement<P: Platform>(records: &mut Records<'_, P>, history: &RoomHistory) {
     let hash = history.keys.as_ref().map(|blob| blob.hash.clone()).unwrap_or_default();
-    records.put(&format!("{PLACES}{}", Hex(&hash)), &text(history));
+    records.put(&format!("{RECORD_PREFIX}{}", Hex(&hash)), &to_base64(history));
 }
 
-/// Text of a message, for records, which are JSON and have no bytes.
-fn text(message: &impl prost::Message) -> String {
+/// Encodes a protobuf message as base64, because the key store's records are JSON, which has no type for bytes.
+fn to_base64(message: &impl prost::Message) -> String {
     vodozemac::base64_encode(message.encode_to_vec())
 }
 
-fn message<M: prost::Message + Default>(text: &str) -> M {
+fn from_base64<M: prost::Message + Default>(text: &str) -> M {
     let bytes = vodozemac::base64_decode(text).ok();
     bytes.and_then(|bytes| M::decode(&*bytes).ok()).unwrap_or_default()
 }
@@ -76,9 +81,10 @@ impl<P: Platform> Sealer<P> {
         self.share(subject, user, None).await
     }
 
-    /// Like [`share_history`](Self::share_history), and also gives the member the keyrings of their own membership, which
-    /// repairs devices that lack them. With `earlier_key` that includes the time before their user key was replaced: make
-    /// sure first that the new key is really theirs. `None` if the room neither shares its history nor has keyrings.
+    /// Like [`share_history`](Self::share_history), and also gives the member the keyrings from their own time as a
+    /// member, which repairs devices that lack them. With `earlier_key`, that includes the time before their user key
+    /// was replaced: first make sure that the new key is really theirs. Returns `None` if the room neither shares its
+    /// history nor has keyrings.
     #[doc(hidden)]
     pub async fn share_with_member(
         &self,
@@ -89,7 +95,8 @@ impl<P: Platform> Sealer<P> {
         self.share(subject, user, Some(earlier_key)).await
     }
 
-    /// Shares the history, and the keyrings of the membership if `earlier_key` is set.
+    /// Shares a room's history with a member. If `earlier_key` is `Some`, it acts as
+    /// [`share_with_member`](Self::share_with_member), and otherwise as [`share_history`](Self::share_history).
     async fn share(
         &self,
         subject: &Subject,
@@ -98,7 +105,9 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<Option<GivenHistory>, Error> {
         let found = self.client.room(subject).await?;
         let mut state = self.state.lock().await;
-        let Some(room) = self.verify_room(&mut state, subject, &found, Purpose::Read).await? else { return Ok(None) };
+        let Some(room) = self.verify_room(&mut state, subject, &found, LookupPurpose::Read).await? else {
+            return Ok(None);
+        };
         self.read_roster(&mut state, room).await?;
         if found.feature_level >= STATE_LEVEL {
             self.share_state(&mut state, room).await?;
@@ -123,7 +132,7 @@ impl<P: Platform> Sealer<P> {
         // Keyrings come first: they need no file, so they also reach the members of a work queue.
         if has_keyrings {
             let (keyrings, readers) =
-                self.give_to_member(&mut state, &mut Walk::new(room), user, earlier_key == Some(true)).await?;
+                self.give_to_member(&mut state, &mut KeyringCursor::new(room), user, earlier_key == Some(true)).await?;
             if readers == 0 && earlier_key.is_some() {
                 let message = format!(
                     "{user} cannot be given keys of room {subject}: the user is revoked, has no active device, has a new \
@@ -147,12 +156,12 @@ impl<P: Platform> Sealer<P> {
     /// Sends a member's devices the keys that this device has received in letters.
     async fn share_sessions(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         room: RoomId,
         found: &Room,
         user: &Handle,
     ) -> Result<GivenHistory, Error> {
-        self.get_ready(state).await?;
+        self.ensure_keys_published(state).await?;
         while self.read_letters(state).await? {}
         let own = self.client.identity().device_id();
         let mut devices = self.member_devices(state, room, user.as_str()).await?;
@@ -175,9 +184,9 @@ impl<P: Platform> Sealer<P> {
         blob.write(&keys.encode_to_vec()).await?;
         let history = RoomHistory { room_id: room.to_bytes(), keys: Some(blob.finish().await?) };
         for device in devices {
-            let is_stranger = !self.read(sessions::partners).await?.contains(&device.device);
+            let is_stranger = !self.read(sessions::devices_with_session).await?.contains(&device.device);
             let content = Content::RoomHistory(history.clone());
-            match self.write(&device, content, is_stranger).await {
+            match self.send_letter(&device, content, is_stranger).await {
                 Ok(true) => given.devices += 1,
                 Ok(false) => given.missed += 1,
                 // Its one-time key is malformed.
@@ -188,12 +197,13 @@ impl<P: Platform> Sealer<P> {
         Ok(given)
     }
 
-    /// Fetches the announced histories. One that cannot be fetched now is tried again with the next letters.
-    pub(in crate::e2e) async fn take_histories(&self) -> Result<(), Error> {
-        let told = self.read(|records| records.names(PLACES)).await?;
+    /// Downloads the shared histories that letters have announced, and saves their keys. After a transient failure, a
+    /// history is tried again when letters are next read.
+    pub(in crate::e2e) async fn download_histories(&self) -> Result<(), Error> {
+        let told = self.read(|records| records.names(RECORD_PREFIX)).await?;
         for place in told {
             let Some(history) = self.read(|records| records.get::<String>(&place)).await? else { continue };
-            let keys = match self.fetch_history(message(&history)).await {
+            let keys = match self.fetch_history(from_base64(&history)).await {
                 Ok(keys) => keys,
                 Err(error) => {
                     tracing::debug!(code = %error.code, "the history of a room is not there");
@@ -204,7 +214,7 @@ impl<P: Platform> Sealer<P> {
                 }
             };
             self.change(|records| {
-                keys.keys.iter().try_for_each(|key| self.take_shared(records, key))?;
+                keys.keys.iter().try_for_each(|key| self.save_shared_key(records, key))?;
                 records.remove(&place);
                 Ok(())
             })
@@ -216,7 +226,7 @@ impl<P: Platform> Sealer<P> {
     async fn fetch_history(&self, history: RoomHistory) -> Result<SharedKeys, Error> {
         let invalid = |error: String| Error::new(ErrorCode::Invalid, error);
         let room = RoomId::from_bytes(&history.room_id).map_err(|error| invalid(error.to_string()))?;
-        let blob = history.keys.filter(|blob| blob.size <= BYTES_MAX);
+        let blob = history.keys.filter(|blob| blob.size <= HISTORY_BYTES_MAX);
         let mut parts = self.client.read_blob(room, blob.ok_or_else(|| invalid("too large".into()))?)?;
         let mut keys = BytesMut::new();
         while let Some(part) = parts.next().await? {
@@ -225,34 +235,35 @@ impl<P: Platform> Sealer<P> {
         SharedKeys::decode(keys.freeze()).map_err(|error| invalid(error.to_string()))
     }
 
-    /// Saves a key that its owner's device has certified, with the proof of that, so that it can be passed on again.
-    fn take_shared(&self, records: &mut Records<'_, P>, key: &SharedKey) -> Result<(), Error> {
-        let Some((id, opening)) = InboundSession::passed_on(key, self.client.cluster_id()) else { return Ok(()) };
-        if keep(records, &id, opening)? {
-            room_keys::note(records, &InboundSession::place(&id))?;
-            records.put(&proof_place(&id), &text(&with_key(key.clone(), Bytes::new())));
+    /// Saves a key from a shared history if its owner's device has certified it. The certificate is saved too, so that
+    /// the key can be shared again.
+    fn save_shared_key(&self, records: &mut Records<'_, P>, key: &SharedKey) -> Result<(), Error> {
+        let Some((id, opening)) = InboundSession::from_shared_key(key, self.client.cluster_id()) else { return Ok(()) };
+        if save_inbound_session(records, &id, opening)? {
+            room_keys::queue_for_backup(records, &InboundSession::record_name(&id))?;
+            records.put(&proof_record_name(&id), &to_base64(&with_key(key.clone(), Bytes::new())));
         }
         Ok(())
     }
 }
 
-/// The keys of a room's sessions that may be passed on, each with the proof of its owner.
+/// Returns the keys of a room's sessions that may be shared as history, each with the proof of its owner.
 fn shared_keys<P: Platform>(records: &Records<'_, P>, room: RoomId, roster: &Roster) -> Result<SharedKeys, Error> {
     let mut keys = SharedKeys::default();
-    for place in records.names(InboundSession::PLACES)? {
+    for place in records.names(InboundSession::RECORD_PREFIX)? {
         let opening = records.get::<InboundSession>(&place)?;
         let Some(opening) = opening.filter(|opening| opening.is_of(room) && opening.is_shared(roster)) else {
             continue;
         };
-        let proof: Option<String> = records.get(&proof_place(&InboundSession::session_of(&place)))?;
-        keys.keys.extend(proof.map(|proof| with_key(message(&proof), opening.exported())));
+        let proof: Option<String> = records.get(&proof_record_name(&InboundSession::session_id_of_record(&place)))?;
+        keys.keys.extend(proof.map(|proof| with_key(from_base64(&proof), opening.exported())));
     }
     Ok(keys)
 }
 
-/// Returns whether the store has a session of a room.
+/// Returns whether the key store has any inbound session of `room`.
 fn has_sessions<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<bool, Error> {
-    for place in records.names(InboundSession::PLACES)? {
+    for place in records.names(InboundSession::RECORD_PREFIX)? {
         if records.get::<InboundSession>(&place)?.is_some_and(|opening| opening.is_of(room)) {
             return Ok(true);
         }
@@ -287,10 +298,10 @@ mod tests {
         let passed_on = pass_on(&scene, scene.opening.exported());
         let bobs = identity("bob").actor_proof(CLUSTER);
         let as_bobs = SharedKey { user_key: bobs.user_key, bundle: bobs.bundle, ..passed_on.clone() };
-        assert!(InboundSession::passed_on(&as_bobs, CLUSTER).is_none());
+        assert!(InboundSession::from_shared_key(&as_bobs, CLUSTER).is_none());
         let another = pass_on(&scene, Scene::new().opening.exported());
-        assert!(InboundSession::passed_on(&another, CLUSTER).is_none(), "alice did not certify it");
-        scene.opening = InboundSession::passed_on(&passed_on, CLUSTER).expect("hers").1;
+        assert!(InboundSession::from_shared_key(&another, CLUSTER).is_none(), "alice did not certify it");
+        scene.opening = InboundSession::from_shared_key(&passed_on, CLUSTER).expect("hers").1;
         assert_eq!(scene.read(&message), Ok(Bytes::from_static(b"one")));
     }
 
@@ -300,7 +311,7 @@ mod tests {
         let (first, second) = (scene.say("one", 5), scene.say("two", 6));
         let mut altered = scene.opening.exported().to_vec();
         altered[20] ^= 1;
-        let passed_on = InboundSession::passed_on(&pass_on(&scene, altered.into()), CLUSTER);
+        let passed_on = InboundSession::from_shared_key(&pass_on(&scene, altered.into()), CLUSTER);
         let hers = std::mem::replace(&mut scene.opening, passed_on.expect("nothing shows yet that the key is wrong").1);
         assert_eq!(scene.read(&first), Err(Refusal::Forged));
         assert!(scene.opening.extend(hers));

@@ -14,30 +14,34 @@ use unibus_proto::v1::{DeviceLetter, DeviceName, Mail, OneTimeKey, PublishKeysRe
 use vodozemac::Curve25519PublicKey;
 use vodozemac::olm::{Account, AccountPickle, OlmMessage, SessionConfig};
 
-use super::sessions::Sessions;
+use super::sessions::OlmSessions;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// One-time keys that nodes should hold for this device, and the number below which more are made.
-const KEYS_WANTED: u32 = 50;
-const KEYS_LOW: u32 = 25;
-/// Number of earlier one-time keys that a renewed account keeps: those of four uploads. Each slows every load.
-const KEYS_INHERITED_MAX: usize = 4 * KEYS_WANTED as usize;
-const ACCOUNT: &str = "account";
+/// The number of one-time keys that the nodes should hold for this device. More are made once fewer than
+/// [`ONE_TIME_KEYS_MIN`] remain.
+const ONE_TIME_KEYS_WANTED: u32 = 50;
+const ONE_TIME_KEYS_MIN: u32 = 25;
+/// The maximum number of earlier one-time keys that a renewed account keeps: those of four uploads. Each one makes
+/// loading the account slower.
+const KEYS_INHERITED_MAX: usize = 4 * ONE_TIME_KEYS_WANTED as usize;
+const ACCOUNT_RECORD_NAME: &str = "account";
 
-/// The Olm account, and how far the mailbox was read.
-pub(in crate::e2e) struct Olm {
+/// This device's Olm account, and its read position in the device's mailbox.
+pub(in crate::e2e) struct OlmAccount {
     account: Account,
     /// Sequence of the last letter that was read.
     pub read: u64,
-    /// Nodes must forget the keys that they hold, because this store may lack their secret halves.
+    /// True if the next upload must replace all keys that the nodes hold, because this key store may lack their private
+    /// halves.
     replaces: bool,
 }
 
-/// The keys that an account has made. It changes when a program makes keys or has published them.
+/// A summary of the keys that an account has generated. Comparing two summaries shows whether another program has
+/// generated or published keys in between.
 #[derive(PartialEq, Eq)]
-pub(in crate::e2e) struct Stock {
+pub(in crate::e2e) struct KeySummary {
     next_one_time_id: u64,
     next_fallback_id: u64,
     unpublished: BTreeSet<[u8; 32]>,
@@ -45,16 +49,16 @@ pub(in crate::e2e) struct Stock {
 
 /// Selects the Olm session in which a letter is sealed.
 #[derive(Clone, Copy)]
-pub(in crate::e2e) enum Route<'a> {
-    /// A new session that starts from this one-time key of the recipient.
+pub(in crate::e2e) enum OlmRoute<'a> {
+    /// A new session, which starts from this one-time key of the recipient.
     NewSession(&'a [u8]),
     NewestSession,
-    /// The session with this id. Only the key store at its other end can open the letter.
+    /// The existing session with this id. Only the key store at the other end of that session can decrypt the letter.
     Session(&'a str),
 }
 
-impl<'a> Route<'a> {
-    /// A new session if there is a one-time key, and otherwise the newest one.
+impl<'a> OlmRoute<'a> {
+    /// Returns the route through a new session if `one_time_key` is given, and otherwise through the newest session.
     pub fn with(one_time_key: Option<&'a [u8]>) -> Self {
         one_time_key.map_or(Self::NewestSession, Self::NewSession)
     }
@@ -63,10 +67,10 @@ impl<'a> Route<'a> {
 /// An encrypted letter.
 #[derive(Debug)]
 pub(in crate::e2e) struct SealedLetter {
-    /// Olm's message type.
+    /// The Olm message type: 0 for a pre-key message, and 1 for a normal one.
     pub kind: u32,
     pub ciphertext: Bytes,
-    /// Id of the Olm session in which it was sealed.
+    /// The id of the Olm session in which the letter was encrypted.
     pub session_id: String,
 }
 
@@ -78,10 +82,10 @@ struct AccountRecord {
     replaces: bool,
 }
 
-impl Olm {
+impl OlmAccount {
     /// Loads this device's account, or creates one with the keys of its identity.
     pub fn load<P: Platform>(records: &Records<'_, P>, identity: &Identity) -> Result<Self, Error> {
-        Ok(match records.get(ACCOUNT)? {
+        Ok(match records.get(ACCOUNT_RECORD_NAME)? {
             Some(AccountRecord { account, read, replaces }) => {
                 Self { account: Account::from_pickle(account), read, replaces }
             }
@@ -89,9 +93,9 @@ impl Olm {
         })
     }
 
-    /// Renews the account of a store that is out of date: its key ids continue after the highest one that nodes
-    /// remember. The secret halves of its earlier keys stay, because letters under them may still arrive.
-    pub fn anew(self, identity: &Identity, pool: &PublishKeysResponse) -> Self {
+    /// Returns a new account for a key store that is out of date. Its key ids continue after the highest one that the
+    /// nodes remember. The private halves of earlier keys are kept, because letters for them may still arrive.
+    pub fn renewed(self, identity: &Identity, pool: &PublishKeysResponse) -> Self {
         // vodozemac counts on from this id, so a false one must not make it overflow.
         let next_key_id = pool.highest_id.min(u64::MAX / 2);
 
@@ -105,27 +109,28 @@ impl Olm {
         let fallback_keys = ["fallback_key", "previous_fallback_key"].map(|name| &earlier["fallback_keys"][name]);
         let fallback_key = fallback_keys.into_iter().find(|key| key["published"] == true).cloned().unwrap_or_default();
 
-        let account = restore(identity, identity.curve25519_secret(), next_key_id, one_time_keys, fallback_key);
+        let account =
+            account_from_keys(identity, identity.curve25519_secret(), next_key_id, one_time_keys, fallback_key);
         Self { account, read: pool.letters_taken, replaces: true }
     }
 
-    /// Returns whether nodes remember more of this device than its own store does. State is saved before it is sent,
-    /// so that means that the store was set back.
+    /// Returns whether the nodes know of more keys or read letters than this key store does. State is saved before it
+    /// is sent, so this means that the key store was rolled back.
     pub fn is_behind(&self, pool: &PublishKeysResponse) -> bool {
-        self.read < pool.letters_taken || self.stock().next_one_time_id < pool.highest_id
+        self.read < pool.letters_taken || self.key_summary().next_one_time_id < pool.highest_id
     }
 
-    /// Returns whether the account was made [anew](Self::anew), and its keys are not published yet.
+    /// Returns whether the account was [renewed](Self::renewed), and its new keys are not published yet.
     pub fn is_replacing(&self) -> bool {
         self.replaces
     }
 
-    /// The keys that this account has made.
-    pub fn stock(&self) -> Stock {
+    /// Returns a summary of the keys that this account has generated.
+    pub fn key_summary(&self) -> KeySummary {
         let pickle = serde_json::to_value(self.account.pickle()).expect("a pickle is data");
         let id = |keys: &str, name: &str| pickle[keys][name].as_u64().expect("the format of vodozemac 0.11");
         let unpublished = self.account.one_time_keys().into_values().chain(self.account.fallback_key().into_values());
-        Stock {
+        KeySummary {
             next_one_time_id: id("one_time_keys", "next_key_id"),
             next_fallback_id: id("fallback_keys", "key_id"),
             unpublished: unpublished.map(|key| key.to_bytes()).collect(),
@@ -134,19 +139,22 @@ impl Olm {
 
     /// Saves the account.
     pub fn save<P: Platform>(&self, records: &mut Records<'_, P>) {
-        records
-            .put(ACCOUNT, &AccountRecord { account: self.account.pickle(), read: self.read, replaces: self.replaces });
+        records.put(
+            ACCOUNT_RECORD_NAME,
+            &AccountRecord { account: self.account.pickle(), read: self.read, replaces: self.replaces },
+        );
     }
 
-    /// Returns whether nodes hold enough keys of this account, and none waits to be published.
-    pub fn is_settled(&self, pool: &PublishKeysResponse) -> bool {
-        let is_wanting = pool.highest_id == 0 || pool.available < KEYS_LOW || pool.fallback_used;
-        !is_wanting && !self.is_behind(pool) && self.stock().unpublished.is_empty()
+    /// Returns whether no upload is needed: the nodes hold enough keys of this account, and no key is unpublished.
+    pub fn needs_no_upload(&self, pool: &PublishKeysResponse) -> bool {
+        let is_wanting = pool.highest_id == 0 || pool.available < ONE_TIME_KEYS_MIN || pool.fallback_used;
+        !is_wanting && !self.is_behind(pool) && self.key_summary().unpublished.is_empty()
     }
 
-    /// The keys to publish, given what nodes hold: none, or keys that must be saved before they are sent. The same
-    /// ones are returned until they are [`published`](Self::published).
-    pub fn unpublished(
+    /// Generates the keys that the nodes' `pool` lacks, and returns the request that publishes them, or `None` if
+    /// nothing is needed. Save the account before sending the request. The same keys are returned until
+    /// [`mark_published`](Self::mark_published) is called.
+    pub fn keys_to_publish(
         &mut self,
         identity: &Identity,
         cluster: ClusterId,
@@ -154,8 +162,8 @@ impl Olm {
     ) -> Option<PublishKeysRequest> {
         let is_new = pool.highest_id == 0 || self.replaces;
         let available = if self.replaces { 0 } else { pool.available };
-        if available < KEYS_LOW && self.account.one_time_keys().is_empty() {
-            self.account.generate_one_time_keys((KEYS_WANTED - available) as usize);
+        if available < ONE_TIME_KEYS_MIN && self.account.one_time_keys().is_empty() {
+            self.account.generate_one_time_keys((ONE_TIME_KEYS_WANTED - available) as usize);
         }
         if (is_new || pool.fallback_used) && self.account.fallback_key().is_empty() {
             self.account.generate_fallback_key();
@@ -179,32 +187,33 @@ impl Olm {
         (!request.one_time_keys.is_empty() || request.fallback_key.is_some()).then_some(request)
     }
 
-    /// Marks the keys as published: nodes have them.
-    pub fn published(&mut self) {
+    /// Marks the account's keys as published, after the nodes have stored them.
+    pub fn mark_published(&mut self) {
         self.account.mark_keys_as_published();
         self.replaces = false;
     }
 
-    /// Seals a letter to a device, which is given with its Curve25519 key. `None` if the route has no session.
+    /// Encrypts a letter for the device `to`, given as its id and its Curve25519 key. Returns `None` if the Olm session
+    /// that `route` selects does not exist.
     pub fn seal<P: Platform>(
         &self,
         records: &mut Records<'_, P>,
         to: (DeviceId, &[u8]),
-        route: Route<'_>,
+        route: OlmRoute<'_>,
         letter: &DeviceLetter,
     ) -> Result<Option<SealedLetter>, Error> {
         let broken =
             |what: &dyn std::fmt::Display| Error::new(ErrorCode::Invalid, format!("letter to device {}: {what}", to.0));
-        let mut sessions = Sessions::load(records, to.0)?;
-        if let Route::NewSession(one_time_key) = route {
+        let mut sessions = OlmSessions::load(records, to.0)?;
+        if let OlmRoute::NewSession(one_time_key) = route {
             let [identity, one_time] =
                 [to.1, one_time_key].map(|key| Curve25519PublicKey::from_slice(key).map_err(|error| broken(&error)));
             let session = self.account.create_outbound_session(SessionConfig::version_1(), identity?, one_time?);
             sessions.live.push(session.map_err(|error| broken(&error))?);
         }
         let session = match route {
-            Route::NewSession(_) | Route::NewestSession => sessions.live.last_mut(),
-            Route::Session(id) => sessions.live.iter_mut().find(|session| session.session_id() == id),
+            OlmRoute::NewSession(_) | OlmRoute::NewestSession => sessions.live.last_mut(),
+            OlmRoute::Session(id) => sessions.live.iter_mut().find(|session| session.session_id() == id),
         };
         let Some(session) = session else { return Ok(None) };
 
@@ -229,7 +238,7 @@ impl Olm {
         let from = mail.from.clone().unwrap_or_default();
         let Ok(device) = DeviceId::from_bytes(&from.device_id) else { return Ok(None) };
         let Ok(message) = OlmMessage::from_parts(mail.kind as usize, &mail.ciphertext) else { return Ok(None) };
-        let mut sessions = Sessions::load(records, device)?;
+        let mut sessions = OlmSessions::load(records, device)?;
 
         let (session_id, plaintext, begun_by) = match (sessions.decrypt(&message), &message) {
             (Some((session_id, plaintext)), _) => (session_id, plaintext, None),
@@ -244,7 +253,7 @@ impl Olm {
             (None, _) => return Ok(None),
         };
         let Ok(letter) = DeviceLetter::decode(&*plaintext) else { return Ok(None) };
-        if !is_sound(&letter, &from, identity, cluster, begun_by) {
+        if !is_authentic(&letter, &from, identity, cluster, begun_by) {
             return Ok(None);
         }
 
@@ -262,7 +271,7 @@ fn carries_key(letter: &DeviceLetter) -> bool {
 
 /// Returns whether a letter comes from the stated sender, by a device that its user vouches for, and is addressed to
 /// this device.
-fn is_sound(
+fn is_authentic(
     letter: &DeviceLetter,
     from: &DeviceName,
     identity: &Identity,
@@ -279,19 +288,19 @@ fn is_sound(
         && begun_by.is_none_or(|key| key.as_bytes()[..] == device.bundle.curve25519_key[..])
 }
 
-/// An account with the keys of the device's identity.
+/// Creates an Olm account from the keys of the device's identity.
 fn account(identity: &Identity) -> Account {
-    restore(identity, identity.curve25519_secret(), 0, Map::new(), Value::Null)
+    account_from_keys(identity, identity.curve25519_secret(), 0, Map::new(), Value::Null)
 }
 
-/// An account whose Curve25519 key is also its fallback key, which is never used up. The account for letters has no
-/// such key, so a wrap never opens as a letter, nor a letter as a wrap.
+/// Creates the Olm account for wraps. Its Curve25519 key is also its fallback key, which is never used up. The account
+/// for letters has no such key, so a wrap never decrypts as a letter, nor a letter as a wrap.
 pub(in crate::e2e) fn account_for_wraps(identity: &Identity, secret: &[u8; 32]) -> Account {
-    restore(identity, secret, 1, Map::new(), json!({ "key_id": 0, "key": secret, "published": true }))
+    account_from_keys(identity, secret, 1, Map::new(), json!({ "key_id": 0, "key": secret, "published": true }))
 }
 
-/// vodozemac takes given keys only through its pickle.
-fn restore(
+/// Builds an Olm account from given keys. It goes through a pickle, because vodozemac has no other way to import keys.
+fn account_from_keys(
     identity: &Identity,
     secret: &[u8; 32],
     next_key_id: u64,

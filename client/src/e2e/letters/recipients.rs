@@ -1,42 +1,49 @@
-//! The devices that are given the keys of a room: the live devices of its members, as each member has signed them.
+//! Determines the devices that are given a room's keys: the active devices of its members, according to each member's
+//! signed device list.
 
 use std::collections::BTreeMap;
 
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::v1::{DeviceBundle, DeviceName, User, UserStatus};
 
-use crate::e2e::sealer::{Sealer, State};
-use crate::e2e::trust::acquaintance::{Acquaintance, Devices, ReplacedKey};
+use crate::e2e::sealer::{Sealer, SealerState};
+use crate::e2e::trust::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use crate::e2e::trust::roster::Roster;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// A device that is given keys.
+/// A member's device to which this device sends a room's keys in letters.
 #[derive(Clone)]
 pub(in crate::e2e) struct Recipient {
-    /// A room of which its user is a member.
+    /// The room whose keys the device is sent. The device's user is a member of it.
     pub room: RoomId,
     pub user: Handle,
     pub device: DeviceId,
     pub bundle: DeviceBundle,
 }
 
-/// A member of a room, as nodes show them.
-pub(in crate::e2e) struct Member {
-    devices: Devices,
-    /// The room's admins have signed this key.
-    is_pinned: bool,
-    /// An admin of the cluster has signed the replacement of the earlier key.
+/// A room member's devices and user key as the nodes report them, before they are compared with this device's pins.
+pub(in crate::e2e) struct ReportedMember {
+    devices: VerifiedDevices,
+    /// True if the reported user key is the one that the room's admins have signed in the roster.
+    has_roster_key: bool,
+    /// The change that gave the user the reported key, if a cluster admin has signed one.
     replaced: Option<ReplacedKey>,
 }
 
-impl Member {
-    /// A member whose key, by the room's admins, has this fingerprint. `None` for a user who was revoked in the cluster,
-    /// who is given no keys, though the roster may still name them.
-    pub fn new(about: &User, replaced: Option<ReplacedKey>, devices: Devices, fingerprint: [u8; 32]) -> Option<Self> {
-        let is_pinned = devices.fingerprint == fingerprint;
+impl ReportedMember {
+    /// Combines the nodes' report about a member with `fingerprint`, the member's key in the signed roster. Returns
+    /// `None` for a user who was revoked in the cluster. Such a user gets no keys, although the roster may still name
+    /// them.
+    pub fn new(
+        about: &User,
+        replaced: Option<ReplacedKey>,
+        devices: VerifiedDevices,
+        fingerprint: [u8; 32],
+    ) -> Option<Self> {
+        let has_roster_key = devices.fingerprint == fingerprint;
         let replaced = replaced.filter(|replaced| replaced.fingerprint == devices.fingerprint);
-        (about.status() != UserStatus::Revoked).then_some(Self { devices, is_pinned, replaced })
+        (about.status() != UserStatus::Revoked).then_some(Self { devices, has_roster_key, replaced })
     }
 }
 
@@ -47,42 +54,47 @@ impl Recipient {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// The live devices of the room's members, as each member has signed them.
-    pub(in crate::e2e) async fn recipients(&self, state: &mut State, room: RoomId) -> Result<Vec<Recipient>, Error> {
+    /// Updates a room's roster, and returns the verified active devices of its members.
+    pub(in crate::e2e) async fn recipients(
+        &self,
+        state: &mut SealerState,
+        room: RoomId,
+    ) -> Result<Vec<Recipient>, Error> {
         self.read_roster(state, room).await?;
         let members = state.rosters[&room].readers();
-        // Before nodes are asked: a later device list that another program saves meanwhile is no sign of a lie.
+        // Load the known users before asking the nodes: a newer device list that another program saves meanwhile must
+        // not make the nodes' answer look outdated.
         let known = self.acquaintances(members.iter().map(|(user, _)| user)).await?;
-        let found = members.into_iter().map(|(user, fingerprint)| self.member(user, fingerprint));
+        let found = members.into_iter().map(|(user, fingerprint)| self.fetch_member(user, fingerprint));
         let found = futures::future::try_join_all(found).await?;
-        let admitted = self.admit(room, &known, found.into_iter().flatten().collect()).await?;
-        Ok(admitted.into_iter().flat_map(|devices| live(room, devices)).collect())
+        let admitted = self.admit_members(room, &known, found.into_iter().flatten().collect()).await?;
+        Ok(admitted.into_iter().flat_map(|devices| active_recipients(room, devices)).collect())
     }
 
-    /// The devices of those members who may be given keys. Fails if a member contradicts the roster, or what was `known`
-    /// before nodes were asked.
-    pub(in crate::e2e) async fn admit(
+    /// Returns the devices of those members who may be given keys. Fails if a member's key or device list contradicts
+    /// the roster, or contradicts `known`, which must have been loaded before the nodes were asked.
+    pub(in crate::e2e) async fn admit_members(
         &self,
         room: RoomId,
         known: &BTreeMap<Handle, Acquaintance>,
-        members: Vec<Member>,
-    ) -> Result<Vec<Devices>, Error> {
-        let (usual, others): (Vec<Member>, Vec<Member>) =
-            members.into_iter().partition(|member| member.is_pinned && member.replaced.is_none());
+        members: Vec<ReportedMember>,
+    ) -> Result<Vec<VerifiedDevices>, Error> {
+        let (usual, others): (Vec<ReportedMember>, Vec<ReportedMember>) =
+            members.into_iter().partition(|member| member.has_roster_key && member.replaced.is_none());
 
-        let mut admitted: Vec<Devices> = usual.into_iter().map(|member| member.devices).collect();
-        self.meet(known, &mut admitted, None).await?;
+        let mut admitted: Vec<VerifiedDevices> = usual.into_iter().map(|member| member.devices).collect();
+        self.check_and_pin_users(known, &mut admitted, None).await?;
 
-        for Member { mut devices, is_pinned, replaced } in others {
+        for ReportedMember { mut devices, has_roster_key, replaced } in others {
             let replaced = match replaced {
                 Some(replaced) => self.note_replaced(&devices.user, replaced).await?,
                 None => None,
             };
-            if is_pinned {
-                self.meet(known, std::slice::from_mut(&mut devices), replaced.as_ref()).await?;
+            if has_roster_key {
+                self.check_and_pin_users(known, std::slice::from_mut(&mut devices), replaced.as_ref()).await?;
                 admitted.push(devices);
             } else if replaced.is_none() {
-                return Err(other_key(&devices.user));
+                return Err(key_mismatch_error(&devices.user));
             } else if devices.user == self.client.identity().handle {
                 let message = format!(
                     "room {room}: you cannot publish here, because your user key was replaced and the room's member \
@@ -99,10 +111,10 @@ impl<P: Platform> Sealer<P> {
         Ok(admitted)
     }
 
-    /// Finds a device if it is live and its user is a member, by the roster as it was read last.
+    /// Looks up a device. Returns `None` unless it is active and its user is a member according to the loaded roster.
     pub(in crate::e2e) async fn member_device(
         &self,
-        state: &State,
+        state: &SealerState,
         room: RoomId,
         name: &DeviceName,
     ) -> Result<Option<Recipient>, Error> {
@@ -110,10 +122,10 @@ impl<P: Platform> Sealer<P> {
         Ok(devices.into_iter().find(|live| live.device.0[..] == name.device_id[..]))
     }
 
-    /// The live devices of a user if they are a member, by the roster as it was read last.
+    /// Returns the active devices of a user, or none if the user is not a member according to the loaded roster.
     pub(in crate::e2e) async fn member_devices(
         &self,
-        state: &State,
+        state: &SealerState,
         room: RoomId,
         user: &str,
     ) -> Result<Vec<Recipient>, Error> {
@@ -122,38 +134,42 @@ impl<P: Platform> Sealer<P> {
             return Ok(Vec::new());
         };
         let known = self.acquaintances([&user]).await?;
-        let Some(Member { mut devices, is_pinned, replaced }) = self.member(user, fingerprint).await? else {
+        let Some(ReportedMember { mut devices, has_roster_key, replaced }) =
+            self.fetch_member(user, fingerprint).await?
+        else {
             return Ok(Vec::new());
         };
         known.values().for_each(|known| devices.exclude_ended(known));
-        match (is_pinned, replaced) {
-            (true, _) => Ok(live(room, devices).collect()),
+        match (has_roster_key, replaced) {
+            (true, _) => Ok(active_recipients(room, devices).collect()),
             (false, Some(_)) => Ok(Vec::new()),
-            (false, None) => Err(other_key(&devices.user)),
+            (false, None) => Err(key_mismatch_error(&devices.user)),
         }
     }
 
-    /// A member with the key of this fingerprint, which the room's admins have signed. `None` if there are no devices
-    /// to seal for.
-    async fn member(&self, user: Handle, fingerprint: [u8; 32]) -> Result<Option<Member>, Error> {
+    /// Fetches the devices of a member whose key in the signed roster has this `fingerprint`. Returns `None` if the
+    /// user is revoked or has no devices.
+    async fn fetch_member(&self, user: Handle, fingerprint: [u8; 32]) -> Result<Option<ReportedMember>, Error> {
         let (about, devices) = futures::future::try_join(self.client.user(&user), self.devices(&user)).await?;
         let replaced = ReplacedKey::read(self.client.cluster_id(), &about);
         let devices = match (devices, &replaced) {
             (Some(devices), _) => devices,
             // Nobody has signed in with the new key yet. The others are shown the change all the same.
-            (None, Some(replaced)) if replaced.fingerprint != fingerprint => Devices::none(user, replaced.fingerprint),
+            (None, Some(replaced)) if replaced.fingerprint != fingerprint => {
+                VerifiedDevices::none(user, replaced.fingerprint)
+            }
             (None, _) => return Ok(None),
         };
-        Ok(Member::new(&about, replaced, devices, fingerprint))
+        Ok(ReportedMember::new(&about, replaced, devices, fingerprint))
     }
 }
 
-fn other_key(user: &Handle) -> Error {
+fn key_mismatch_error(user: &Handle) -> Error {
     let what = "a node reports a different key for this user than the one the room's admins signed; nothing was sent";
     Error::new(ErrorCode::Corrupt, format!("devices of {user}: {what}"))
 }
 
-pub(in crate::e2e) fn live(room: RoomId, devices: Devices) -> impl Iterator<Item = Recipient> {
-    let Devices { user, live, .. } = devices;
+pub(in crate::e2e) fn active_recipients(room: RoomId, devices: VerifiedDevices) -> impl Iterator<Item = Recipient> {
+    let VerifiedDevices { user, live, .. } = devices;
     live.into_iter().map(move |device| Recipient { room, user: user.clone(), device: device.id, bundle: device.bundle })
 }

@@ -8,43 +8,44 @@ use vodozemac::olm::{OlmMessage, Session, SessionPickle};
 use crate::e2e::store::Records;
 use crate::{Error, Platform};
 
-/// Number of the newest sessions that are kept with one device, and likewise of the newest that have carried a key.
-const SESSIONS_MAX: usize = 4;
+/// The number of newest Olm sessions that are kept per device. The same number of the newest sessions that have carried
+/// a key is kept too.
+const SESSIONS_PER_DEVICE_MAX: usize = 4;
 
-/// Prefix of the records of sessions in use.
-const LIVE: &str = "olm/";
-/// Prefix of the records of sessions that only decrypt.
-const RETIRED: &str = "olm-retired/";
-/// Prefix of the records that list the ids of the sessions that have carried a key.
-const CARRIERS: &str = "olm-carriers/";
+/// The prefix of the key store's records for Olm sessions that encrypt and decrypt.
+const LIVE_RECORD_PREFIX: &str = "olm/";
+/// The prefix of the key store's records for retired Olm sessions, which only decrypt.
+const RETIRED_RECORD_PREFIX: &str = "olm-retired/";
+/// The prefix of the key store's records that list the Olm sessions in which a session key was sent or received.
+const CARRIERS_RECORD_PREFIX: &str = "olm-carriers/";
 
-/// The sessions with one device, oldest first.
-pub(super) struct Sessions {
+/// This device's Olm sessions with one other device, oldest first.
+pub(super) struct OlmSessions {
     device: DeviceId,
     pub live: Vec<Session>,
     /// Sessions from before this store was found to be out of date. A copy of the store may have sent in them, so they
     /// must never encrypt again.
     retired: Vec<Session>,
-    /// Ids of the sessions that have carried a key. Each request for a key begins a session, and those must not push out
-    /// the session in which that key is repeated.
+    /// The ids of the Olm sessions that have carried a session key. They are kept longer, because a key is sent again
+    /// only in its original Olm session, and each key request begins a new session that could evict it.
     carriers: Vec<String>,
 }
 
-impl Sessions {
+impl OlmSessions {
     pub fn load<P: Platform>(records: &Records<'_, P>, device: DeviceId) -> Result<Self, Error> {
         let load = |prefix: &str| {
             let pickles: Vec<SessionPickle> = records.get(&format!("{prefix}{device}"))?.unwrap_or_default();
             Ok::<_, Error>(pickles.into_iter().map(Session::from_pickle).collect())
         };
-        let carriers = records.get(&format!("{CARRIERS}{device}"))?.unwrap_or_default();
-        Ok(Self { device, live: load(LIVE)?, retired: load(RETIRED)?, carriers })
+        let carriers = records.get(&format!("{CARRIERS_RECORD_PREFIX}{device}"))?.unwrap_or_default();
+        Ok(Self { device, live: load(LIVE_RECORD_PREFIX)?, retired: load(RETIRED_RECORD_PREFIX)?, carriers })
     }
 
-    /// Saves the sessions, without the oldest ones.
+    /// Saves the sessions, and drops the oldest ones above the limit.
     pub fn save<P: Platform>(self, records: &mut Records<'_, P>) {
         let device = self.device;
-        for (prefix, sessions) in [(LIVE, &self.live), (RETIRED, &self.retired)] {
-            let first_recent = sessions.len().saturating_sub(SESSIONS_MAX);
+        for (prefix, sessions) in [(LIVE_RECORD_PREFIX, &self.live), (RETIRED_RECORD_PREFIX, &self.retired)] {
+            let first_recent = sessions.len().saturating_sub(SESSIONS_PER_DEVICE_MAX);
             let is_kept = |at: usize| at >= first_recent || self.carriers.contains(&sessions[at].session_id());
             let pickles: Vec<_> =
                 (0..sessions.len()).filter(|at| is_kept(*at)).map(|at| sessions[at].pickle()).collect();
@@ -53,7 +54,7 @@ impl Sessions {
             }
         }
         if !self.carriers.is_empty() {
-            records.put(&format!("{CARRIERS}{device}"), &self.carriers);
+            records.put(&format!("{CARRIERS_RECORD_PREFIX}{device}"), &self.carriers);
         }
     }
 
@@ -61,7 +62,7 @@ impl Sessions {
     pub fn mark_carrier(&mut self, session_id: String) {
         self.carriers.retain(|known| *known != session_id);
         self.carriers.push(session_id);
-        self.carriers.drain(..self.carriers.len().saturating_sub(SESSIONS_MAX));
+        self.carriers.drain(..self.carriers.len().saturating_sub(SESSIONS_PER_DEVICE_MAX));
     }
 
     /// Decrypts a message of a known session, and returns the id of that session with the plaintext.
@@ -79,25 +80,26 @@ impl Sessions {
     }
 }
 
-/// The devices with which this one has a session in use.
-pub(super) fn partners<P: Platform>(records: &Records<'_, P>) -> Result<BTreeSet<DeviceId>, Error> {
-    let names = records.names(LIVE)?;
-    Ok(names.iter().filter_map(|name| name.strip_prefix(LIVE)?.parse().ok()).collect())
+/// Returns the devices with which this device has an Olm session that can encrypt.
+pub(super) fn devices_with_session<P: Platform>(records: &Records<'_, P>) -> Result<BTreeSet<DeviceId>, Error> {
+    let names = records.names(LIVE_RECORD_PREFIX)?;
+    Ok(names.iter().filter_map(|name| name.strip_prefix(LIVE_RECORD_PREFIX)?.parse().ok()).collect())
 }
 
-/// Ends the use of all sessions for sending. They still decrypt, so that a key can be repeated in them.
+/// Retires all Olm sessions, so that they never encrypt again. They still decrypt, so that other devices can send a key
+/// again in them.
 pub(super) fn retire_all<P: Platform>(records: &mut Records<'_, P>) -> Result<(), Error> {
-    for device in partners(records)? {
-        let mut sessions = Sessions::load(records, device)?;
+    for device in devices_with_session(records)? {
+        let mut sessions = OlmSessions::load(records, device)?;
         sessions.retired.append(&mut sessions.live);
         sessions.save(records);
-        records.remove(&format!("{LIVE}{device}"));
+        records.remove(&format!("{LIVE_RECORD_PREFIX}{device}"));
     }
     Ok(())
 }
 
-/// Deletes all sessions that are in use.
+/// Deletes all Olm sessions except the retired ones.
 pub(super) fn delete_all<P: Platform>(records: &mut Records<'_, P>) -> Result<(), Error> {
-    records.names(LIVE)?.iter().for_each(|name| records.remove(name));
+    records.names(LIVE_RECORD_PREFIX)?.iter().for_each(|name| records.remove(name));
     Ok(())
 }

@@ -1,37 +1,38 @@
-//! Letters to other devices, above all those with the key of an outbound session.
+//! Encrypts and sends letters to other devices, mainly those that carry the key of an outbound session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::v1::{DeviceLetter, DeviceName, OneTimeKey, OutgoingMail, SessionKey, device_letter::Content};
 
-use super::olm::{Olm, Route};
+use super::olm::{OlmAccount, OlmRoute};
 use super::recipients::Recipient;
 use super::sessions;
 use crate::e2e::messages::inbound::InboundSession;
-use crate::e2e::messages::outbound::{Given, OutboundSession};
+use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// Devices that are sent a key in one request. Nodes take such letters in one piece, and other publishers wait
-/// meanwhile: with 250 their p99 was 2.4 times as high, with 32 unchanged (docs/reference/performance.md).
-const TOLD_TOGETHER: usize = 32;
+/// The maximum number of devices that are sent a key in one request. Other publishers wait while a node handles the
+/// request: with 250 devices their p99 latency was 2.4 times as high, and with 32 it was unchanged
+/// (docs/reference/performance.md).
+const LETTERS_PER_REQUEST: usize = 32;
 
 /// The claimed one-time key of each device.
 type OneTimeKeys = BTreeMap<DeviceId, Vec<u8>>;
 
 /// Sealed letters with the key of a session.
 pub(in crate::e2e) struct KeyLetters {
-    /// Index of the next message when they were sealed.
+    /// The index of the session's next message at the time when the letters were encrypted.
     from: u32,
     mail: Vec<OutgoingMail>,
 }
 
 impl<P: Platform> Sealer<P> {
-    /// A letter from this device, without its content.
-    pub(in crate::e2e) fn letter(&self, to: Option<&Recipient>) -> DeviceLetter {
+    /// Returns a letter from this device to `to`, without content.
+    pub(in crate::e2e) fn empty_letter(&self, to: Option<&Recipient>) -> DeviceLetter {
         let identity = self.client.identity();
         let proof = identity.actor_proof(self.client.cluster_id());
         DeviceLetter {
@@ -44,44 +45,52 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Sends one letter, in a new Olm session or in the newest one. Returns whether it was sealed and lies in the
-    /// mailbox.
-    pub(super) async fn write(&self, to: &Recipient, content: Content, in_new_session: bool) -> Result<bool, Error> {
-        let key = if in_new_session { self.claim(&[to]).await?.remove(&to.device) } else { None };
+    /// Encrypts and sends one letter, in a new Olm session or in the newest one. Returns whether the letter is now
+    /// stored in the recipient's mailbox.
+    pub(super) async fn send_letter(
+        &self,
+        to: &Recipient,
+        content: Content,
+        in_new_session: bool,
+    ) -> Result<bool, Error> {
+        let key = if in_new_session { self.claim_one_time_keys(&[to]).await?.remove(&to.device) } else { None };
         let seal = |records: &mut Records<'_, P>| {
-            let olm = Olm::load(records, self.client.identity())?;
-            self.seal_letter(records, &olm, to, Route::with(key.as_deref()), content)
+            let olm = OlmAccount::load(records, self.client.identity())?;
+            self.seal_letter(records, &olm, to, OlmRoute::with(key.as_deref()), content)
         };
         let Some((mail, _)) = self.change(seal).await? else { return Ok(false) };
         Ok(self.client.send_mail(to.room, vec![mail]).await?.is_empty())
     }
 
-    /// Seals a letter, which may be sent once the records are committed: a ratchet is never used twice. Also returns the
-    /// id of its Olm session.
+    /// Encrypts a letter, and returns it with the id of its Olm session. Send it only after `records` is committed, so
+    /// that a ratchet is never used twice.
     pub(super) fn seal_letter(
         &self,
         records: &mut Records<'_, P>,
-        olm: &Olm,
+        olm: &OlmAccount,
         to: &Recipient,
-        route: Route<'_>,
+        route: OlmRoute<'_>,
         content: Content,
     ) -> Result<Option<(OutgoingMail, String)>, Error> {
-        let letter = DeviceLetter { content: Some(content), ..self.letter(Some(to)) };
+        let letter = DeviceLetter { content: Some(content), ..self.empty_letter(Some(to)) };
         let sealed = olm.seal(records, (to.device, &to.bundle.curve25519_key), route, &letter)?;
         Ok(sealed
             .map(|it| (OutgoingMail { to: Some(to.name()), kind: it.kind, ciphertext: it.ciphertext }, it.session_id)))
     }
 
     /// Claims a one-time key of each recipient with which this device has no Olm session yet.
-    pub(in crate::e2e) async fn claim_for_strangers(&self, recipients: &[Recipient]) -> Result<OneTimeKeys, Error> {
+    pub(in crate::e2e) async fn claim_keys_for_new_sessions(
+        &self,
+        recipients: &[Recipient],
+    ) -> Result<OneTimeKeys, Error> {
         let own = self.client.identity().device_id();
-        let partners = self.read(sessions::partners).await?;
-        let is_stranger = |to: &&Recipient| to.device != own && !partners.contains(&to.device);
+        let devices_with_session = self.read(sessions::devices_with_session).await?;
+        let is_stranger = |to: &&Recipient| to.device != own && !devices_with_session.contains(&to.device);
         let strangers: Vec<&Recipient> = recipients.iter().filter(is_stranger).collect();
 
         let mut keys = OneTimeKeys::new();
-        for part in strangers.chunks(TOLD_TOGETHER) {
-            keys.extend(self.claim(part).await?);
+        for part in strangers.chunks(LETTERS_PER_REQUEST) {
+            keys.extend(self.claim_one_time_keys(part).await?);
         }
         Ok(keys)
     }
@@ -102,8 +111,8 @@ impl<P: Platform> Sealer<P> {
             return Ok(letters);
         }
 
-        let olm = Olm::load(records, self.client.identity())?;
-        let partners = sessions::partners(records)?;
+        let olm = OlmAccount::load(records, self.client.identity())?;
+        let devices_with_session = sessions::devices_with_session(records)?;
         let session_key = sealing.key();
         for to in missing {
             let due_from = *sealing.given.due.entry(to.device.to_string()).or_insert(letters.from);
@@ -116,9 +125,9 @@ impl<P: Platform> Sealer<P> {
                 key.exported = earlier.exported;
             }
             // Another program may have begun an Olm session since the claim, and the recipient keeps only a few.
-            let one_time_key = one_time_keys.get(&to.device).filter(|_| !partners.contains(&to.device));
+            let one_time_key = one_time_keys.get(&to.device).filter(|_| !devices_with_session.contains(&to.device));
             let content = Content::SessionKey(key);
-            match self.seal_letter(records, &olm, to, Route::with(one_time_key.map(Vec::as_slice)), content) {
+            match self.seal_letter(records, &olm, to, OlmRoute::with(one_time_key.map(Vec::as_slice)), content) {
                 Ok(Some((mail, carrier))) => {
                     letters.mail.push(mail);
                     sealing.given.carriers.insert(to.device.to_string(), carrier);
@@ -132,7 +141,7 @@ impl<P: Platform> Sealer<P> {
                 Err(error) => return Err(error),
             }
         }
-        records.put(&Given::place(&sealing.id()), &sealing.given);
+        records.put(&KeyRecipients::record_name(&sealing.id()), &sealing.given);
         Ok(letters)
     }
 
@@ -144,7 +153,7 @@ impl<P: Platform> Sealer<P> {
         letters: KeyLetters,
     ) -> Result<(), Error> {
         let mut told = BTreeSet::new();
-        for part in letters.mail.chunks(TOLD_TOGETHER) {
+        for part in letters.mail.chunks(LETTERS_PER_REQUEST) {
             told.extend(part.iter().filter_map(|mail| device_of(mail.to.as_ref())));
             let undelivered = self.client.send_mail(room, part.to_vec()).await?;
             for device in undelivered.iter().filter_map(|letter| device_of(letter.to.as_ref())) {
@@ -155,9 +164,9 @@ impl<P: Platform> Sealer<P> {
             return Ok(());
         }
 
-        let place = Given::place(session_id);
+        let place = KeyRecipients::record_name(session_id);
         self.change(|records| {
-            let Some(mut given) = records.get::<Given>(&place)? else { return Ok(()) };
+            let Some(mut given) = records.get::<KeyRecipients>(&place)? else { return Ok(()) };
             told.into_iter().for_each(|device| given.confirm(device, letters.from));
             records.put(&place, &given);
             Ok(())
@@ -166,7 +175,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Claims a one-time key of each device, to begin an Olm session with. All devices must be of one room.
-    async fn claim(&self, strangers: &[&Recipient]) -> Result<OneTimeKeys, Error> {
+    async fn claim_one_time_keys(&self, strangers: &[&Recipient]) -> Result<OneTimeKeys, Error> {
         let Some(room) = strangers.first().map(|to| to.room) else { return Ok(BTreeMap::new()) };
         let claimed = self.client.claim_keys(room, strangers.iter().map(|to| to.name()).collect()).await?;
         let mut keys = BTreeMap::new();
@@ -188,13 +197,14 @@ impl<P: Platform> Sealer<P> {
     }
 }
 
-/// The key of a session from an earlier message on; `None` if this store keeps no keys for reading.
+/// Returns the key of an outbound session from the earlier message index `from` on. Returns `None` if this key store
+/// keeps no keys for reading.
 fn earlier_key<P: Platform>(
     records: &Records<'_, P>,
     sealing: &OutboundSession,
     from: u32,
 ) -> Result<Option<SessionKey>, Error> {
-    let opening = records.get::<InboundSession>(&InboundSession::place(&sealing.id()))?;
+    let opening = records.get::<InboundSession>(&InboundSession::record_name(&sealing.id()))?;
     Ok(opening.and_then(|mut opening| opening.key_from(sealing.given.cert(), from)))
 }
 

@@ -1,116 +1,122 @@
-//! Keeps this device reachable for the keys of others, and recovers when its own keys were set back: a machine
-//! restored from a copy, a lost file, or the same identity in use at two places.
+//! Keeps one-time keys of this device on the nodes, so that others can send it letters. Also recovers when the key
+//! store was rolled back: by a machine restored from a copy, a lost file, or the same identity in use in two places.
 
 use std::time::Duration;
 
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{PublishKeysRequest, PublishKeysResponse};
 
-use super::olm::{Olm, Stock};
+use super::olm::{KeySummary, OlmAccount};
 use super::sessions;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::OutboundSession;
-use crate::e2e::sealer::{Sealer, State};
+use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 use crate::{ClientEvent, Error, ErrorCode};
 
-/// A publisher looks this often for letters that ask it for keys.
-const ATTEND_EVERY: Duration = Duration::from_secs(10);
-/// Attempts to publish one-time keys. Two machines with one identity that begin at the same time take turns; more
-/// attempts than these mean that both go on.
-const TRIES_MAX: u32 = 8;
+/// The interval at which a publisher checks its mailbox for key requests.
+const MAILBOX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The maximum number of attempts to publish one-time keys. Two machines with one identity that start at the same time
+/// conflict a few times. More conflicts mean that both keep running.
+const PUBLISH_ATTEMPTS_MAX: u32 = 8;
 
-/// A reason to distrust the store, beyond what the pool of one-time keys shows.
+/// Evidence that the key store is out of date, in addition to what the nodes' pool of one-time keys shows.
 #[derive(PartialEq, Eq)]
-enum Doubt {
+enum RollbackEvidence {
     None,
-    /// Nodes have a later message of this device than the store knows of.
+    /// The nodes have a later message of this device than the key store knows of.
     SetBack,
-    /// Nodes have other keys under the ids of this stock.
-    Refused(Stock),
+    /// The nodes refused the upload of these keys, because they hold other keys under the same ids.
+    Refused(KeySummary),
 }
 
 /// The result of an attempt to make one-time keys.
-enum Made {
-    /// Keys to publish, and the account's stock with them.
-    Keys(PublishKeysRequest, Stock),
-    /// Nodes have enough keys.
+enum KeyGenerationResult {
+    /// The request that publishes the new keys, and the account's summary that includes them.
+    Keys(PublishKeysRequest, KeySummary),
+    /// No keys were made, because the nodes have enough.
     Nothing,
     /// Another program has made or published keys meanwhile, so the pool must be read again.
-    ByAnother,
+    ChangedConcurrently,
 }
 
-/// The request that publishes no keys, and so only asks for the pool.
-fn question() -> PublishKeysRequest {
+/// Returns a request that publishes no keys, and so only queries the device's pool of one-time keys.
+fn pool_query() -> PublishKeysRequest {
     PublishKeysRequest { reads_keyrings: true, ..PublishKeysRequest::default() }
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Makes this device able to receive keys in letters, also while it is away. Does nothing without a
-    /// [lasting](Self::is_lasting) store.
+    /// Publishes one-time keys, so that this device can be sent keys in letters, even while it is offline. Does nothing
+    /// unless the key store is [on disk](Self::is_lasting).
     #[doc(hidden)]
     pub async fn be_ready(&self) -> Result<(), Error> {
         if !self.is_lasting().await? {
             return Ok(());
         }
-        self.get_ready(&mut *self.state.lock().await).await
+        self.ensure_keys_published(&mut *self.state.lock().await).await
     }
 
-    /// Lets older clients send letters to this device in rooms with keyrings, unless another store of the device has
-    /// published one-time keys. Replicas of one identity read such rooms without letters, and must not fight over them.
-    pub(in crate::e2e) async fn offer_gently(&self, state: &mut State) -> Result<(), Error> {
-        if state.is_ready || std::mem::replace(&mut state.has_offered, true) {
+    /// Publishes one-time keys if no other key store of this device has done so, so that older clients can send it
+    /// letters in rooms with keyrings. Replicas of one identity read such rooms without letters, and must not keep
+    /// replacing each other's keys. Failures are only logged.
+    pub(in crate::e2e) async fn offer_keys_if_first(&self, state: &mut SealerState) -> Result<(), Error> {
+        if state.can_receive_letters || std::mem::replace(&mut state.has_offered_keys, true) {
             return Ok(());
         }
         if !self.is_lasting().await? {
-            // If the device ran an older client before, its time of letters ends only after this call.
+            // This call tells the nodes that the device reads keyrings, so that it is no longer sent letters as an
+            // older client.
             let client = self.client.clone();
-            self.client.core.platform.spawn(Box::pin(async move { drop(client.publish_keys(question()).await) }));
+            self.client.core.platform.spawn(Box::pin(async move { drop(client.publish_keys(pool_query()).await) }));
             return Ok(());
         }
 
         let offer = async {
-            let before = self.read(|records| Olm::load(records, self.client.identity())).await?;
-            let pool = self.pool(&before).await?;
-            if before.is_settled(&pool) || before.is_behind(&pool) {
-                state.is_ready = before.is_settled(&pool);
+            let before = self.read(|records| OlmAccount::load(records, self.client.identity())).await?;
+            let pool = self.fetch_key_pool(&before).await?;
+            if before.needs_no_upload(&pool) || before.is_behind(&pool) {
+                state.can_receive_letters = before.needs_no_upload(&pool);
                 return Ok(());
             }
-            let made = self.change(|records| self.make_keys(records, &before.stock(), &pool, &Doubt::None)).await?;
-            if let Made::Keys(request, stock) = made {
+            let made = self
+                .change(|records| self.make_keys(records, &before.key_summary(), &pool, &RollbackEvidence::None))
+                .await?;
+            if let KeyGenerationResult::Keys(request, key_summary) = made {
                 self.client.publish_keys(request).await?;
-                self.note_published(&stock).await?;
+                self.note_published(&key_summary).await?;
             }
-            state.is_ready = true;
+            state.can_receive_letters = true;
             Ok(())
         };
-        if let Err(error) = self.briefly(offer).await {
+        if let Err(error) = self.with_short_timeout(offer).await {
             tracing::debug!(code = %error.code, "one-time keys are published later");
         }
         Ok(())
     }
 
-    pub(in crate::e2e) async fn get_ready(&self, state: &mut State) -> Result<(), Error> {
-        if !state.is_ready {
+    pub(in crate::e2e) async fn ensure_keys_published(&self, state: &mut SealerState) -> Result<(), Error> {
+        if !state.can_receive_letters {
             self.offer_keys(false).await?;
-            state.is_ready = true;
+            state.can_receive_letters = true;
         }
         Ok(())
     }
 
-    /// Publishes one-time keys to replace those that others have taken. `set_back`: this device is known to have lost
-    /// state and must begin anew.
+    /// Publishes one-time keys to replace those that others have claimed. Pass `set_back` if the key store is known to
+    /// be rolled back, so that the account is renewed.
     pub(in crate::e2e) async fn offer_keys(&self, set_back: bool) -> Result<(), Error> {
         self.store().await?.check_lasting()?;
-        let mut doubt = if set_back { Doubt::SetBack } else { Doubt::None };
+        let mut evidence = if set_back { RollbackEvidence::SetBack } else { RollbackEvidence::None };
         let mut tries = 1;
-        while let Some((request, stock)) = self.keys_to_offer(&doubt).await? {
+        while let Some((request, key_summary)) = self.keys_to_offer(&evidence).await? {
             match self.client.publish_keys(request).await {
-                Ok(_) => return self.note_published(&stock).await,
+                Ok(_) => return self.note_published(&key_summary).await,
                 // Another machine uses this identity, and published keys with these ids first.
-                Err(error) if error.code == ErrorCode::IdReused && tries < TRIES_MAX => doubt = Doubt::Refused(stock),
-                Err(error) if error.code == ErrorCode::IdReused => return Err(self.used_twice(&error)),
+                Err(error) if error.code == ErrorCode::IdReused && tries < PUBLISH_ATTEMPTS_MAX => {
+                    evidence = RollbackEvidence::Refused(key_summary)
+                }
+                Err(error) if error.code == ErrorCode::IdReused => return Err(self.shared_identity_error(&error)),
                 Err(error) => return Err(error),
             }
             tries += 1;
@@ -118,36 +124,41 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// The saved keys that nodes lack, if any, and the account's stock with them.
-    async fn keys_to_offer(&self, doubt: &Doubt) -> Result<Option<(PublishKeysRequest, Stock)>, Error> {
+    /// Makes and saves the keys that the nodes lack. Returns the request that publishes them and the account's summary,
+    /// or `None` if the nodes have enough.
+    async fn keys_to_offer(
+        &self,
+        evidence: &RollbackEvidence,
+    ) -> Result<Option<(PublishKeysRequest, KeySummary)>, Error> {
         loop {
-            let before = self.read(|records| Olm::load(records, self.client.identity())).await?;
-            let pool = self.pool(&before).await?;
-            if *doubt == Doubt::None && before.is_settled(&pool) {
+            let before = self.read(|records| OlmAccount::load(records, self.client.identity())).await?;
+            let pool = self.fetch_key_pool(&before).await?;
+            if *evidence == RollbackEvidence::None && before.needs_no_upload(&pool) {
                 return Ok(None);
             }
-            match self.change(|records| self.make_keys(records, &before.stock(), &pool, doubt)).await? {
-                Made::Keys(request, stock) => return Ok(Some((request, stock))),
-                Made::Nothing => return Ok(None),
-                Made::ByAnother => {}
+            match self.change(|records| self.make_keys(records, &before.key_summary(), &pool, evidence)).await? {
+                KeyGenerationResult::Keys(request, key_summary) => return Ok(Some((request, key_summary))),
+                KeyGenerationResult::Nothing => return Ok(None),
+                KeyGenerationResult::ChangedConcurrently => {}
             }
         }
     }
 
-    /// Asks for the device's pool of keys. Its fallback key is replaced only once the waiting letters are read: the
-    /// account keeps one earlier fallback key, and after a restore of the cluster the letters may need that one.
-    async fn pool(&self, account: &Olm) -> Result<PublishKeysResponse, Error> {
-        let pool = self.client.publish_keys(question()).await?;
+    /// Fetches the state of the device's pool of one-time keys. It reports the fallback key as used only once the
+    /// waiting letters are read: the account keeps just one earlier fallback key, and after a restore of the cluster
+    /// the letters may need that one.
+    async fn fetch_key_pool(&self, account: &OlmAccount) -> Result<PublishKeysResponse, Error> {
+        let pool = self.client.publish_keys(pool_query()).await?;
         let fallback_used = pool.fallback_used && self.client.read_mailbox(account.read, 0).await?.mail.is_empty();
         Ok(PublishKeysResponse { fallback_used, ..pool })
     }
 
-    async fn note_published(&self, stock: &Stock) -> Result<(), Error> {
+    async fn note_published(&self, key_summary: &KeySummary) -> Result<(), Error> {
         self.change(|records| {
-            let mut olm = Olm::load(records, self.client.identity())?;
+            let mut olm = OlmAccount::load(records, self.client.identity())?;
             // Otherwise another program has published the same keys, or has made more and will publish all.
-            if olm.stock() == *stock {
-                olm.published();
+            if olm.key_summary() == *key_summary {
+                olm.mark_published();
                 olm.save(records);
             }
             Ok(())
@@ -155,37 +166,40 @@ impl<P: Platform> Sealer<P> {
         .await
     }
 
-    /// Makes the keys that `pool` lacks, and saves them first: a published key whose secret half is lost would open
-    /// nothing. `before` is the account's stock before the pool was read.
+    /// Makes the keys that `pool` lacks, and saves them before they are published, because letters for a key whose
+    /// private half is lost could not be decrypted. `before` is the account's summary from before the pool was read.
     fn make_keys(
         &self,
         records: &mut Records<'_, P>,
-        before: &Stock,
+        before: &KeySummary,
         pool: &PublishKeysResponse,
-        doubt: &Doubt,
-    ) -> Result<Made, Error> {
+        evidence: &RollbackEvidence,
+    ) -> Result<KeyGenerationResult, Error> {
         let identity = self.client.identity();
-        let mut olm = Olm::load(records, identity)?;
-        if olm.stock() != *before {
-            return Ok(Made::ByAnother);
+        let mut olm = OlmAccount::load(records, identity)?;
+        if olm.key_summary() != *before {
+            return Ok(KeyGenerationResult::ChangedConcurrently);
         }
 
-        let is_spoilt = olm.is_behind(pool) || matches!(doubt, Doubt::Refused(stock) if stock == before);
-        if is_spoilt || *doubt == Doubt::SetBack {
+        let is_spoilt =
+            olm.is_behind(pool) || matches!(evidence, RollbackEvidence::Refused(key_summary) if key_summary == before);
+        if is_spoilt || *evidence == RollbackEvidence::SetBack {
             self.retire_ratchets(records)?;
             // If another program has just made a new account, a second one would reuse the ids of its keys.
             if is_spoilt || !olm.is_replacing() {
-                olm = olm.anew(identity, pool);
+                olm = olm.renewed(identity, pool);
             }
         }
 
-        let Some(request) = olm.unpublished(identity, self.client.cluster_id(), pool) else { return Ok(Made::Nothing) };
+        let Some(request) = olm.keys_to_publish(identity, self.client.cluster_id(), pool) else {
+            return Ok(KeyGenerationResult::Nothing);
+        };
         olm.save(records);
-        Ok(Made::Keys(request, olm.stock()))
+        Ok(KeyGenerationResult::Keys(request, olm.key_summary()))
     }
 
     /// The error for two machines that keep publishing one-time keys of the same device.
-    fn used_twice(&self, error: &Error) -> Error {
+    fn shared_identity_error(&self, error: &Error) -> Error {
         let identity = self.client.identity();
         let message = format!(
             "cannot upload encryption keys for device {} of user {}: another machine is using the same device (a \
@@ -201,26 +215,31 @@ impl<P: Platform> Sealer<P> {
         Error::new(ErrorCode::AlreadyExists, message)
     }
 
-    /// Stops sending with every ratchet that may have advanced elsewhere: with an old one, two messages would be sealed
-    /// alike. All that decrypts stays.
+    /// Retires all Olm sessions and outbound Megolm sessions, because a copy of the key store may have advanced their
+    /// ratchets. Using an old ratchet would encrypt two messages with the same key. Everything that decrypts is kept.
     fn retire_ratchets(&self, records: &mut Records<'_, P>) -> Result<(), Error> {
         sessions::retire_all(records)?;
-        for place in records.names(OutboundSession::PLACES)? {
+        for place in records.names(OutboundSession::RECORD_PREFIX)? {
             records.remove(&place);
         }
         self.client.core.events.emit(ClientEvent::KeysSetBack);
         Ok(())
     }
 
-    /// Compares the outbound session of a room with the state of the nodes, once, before it is used.
-    pub(in crate::e2e) async fn compare(&self, state: &mut State, room: RoomId) -> Result<(), Error> {
-        if !state.compared.contains(&room) {
+    /// Checks once per room that the stored outbound session is not behind this device's last message on the nodes. If
+    /// it is, the key store was rolled back, and the device renews its keys.
+    pub(in crate::e2e) async fn check_session_rollback(
+        &self,
+        state: &mut SealerState,
+        room: RoomId,
+    ) -> Result<(), Error> {
+        if !state.rollback_checked_rooms.contains(&room) {
             // A room without a session gets a new one, which needs no check.
             let has_session = self.read(|records| OutboundSession::load(records, room)).await?.is_some();
             if has_session && self.is_behind(room).await? {
                 self.offer_keys(true).await?;
             }
-            state.compared.insert(room);
+            state.rollback_checked_rooms.insert(room);
         }
         Ok(())
     }
@@ -233,22 +252,22 @@ impl<P: Platform> Sealer<P> {
             Ok(match &last.session_id[..] {
                 [] => false,
                 same if same == sealing.id() => last.index >= sealing.next_index(),
-                other => records.get::<InboundSession>(&InboundSession::place(other))?.is_none(),
+                other => records.get::<InboundSession>(&InboundSession::record_name(other))?.is_none(),
             })
         })
         .await
     }
 
-    /// Looks for requests for keys every few seconds and answers them. A failure does not keep this device from
-    /// publishing.
-    pub(in crate::e2e) async fn attend(&self, state: &mut State) {
+    /// Reads the mailbox if that is due, and answers key requests. Failures are only logged, so that they do not keep
+    /// this device from publishing.
+    pub(in crate::e2e) async fn serve_key_requests(&self, state: &mut SealerState) {
         let now = self.client.core.platform.now();
-        if state.attended.is_none_or(|before| now - before >= ATTEND_EVERY) {
-            state.attended = Some(now);
+        if state.mailbox_checked_at.is_none_or(|before| now - before >= MAILBOX_CHECK_INTERVAL) {
+            state.mailbox_checked_at = Some(now);
             if let Err(error) = self.read_letters(state).await {
                 tracing::debug!(code = %error.code, "letters are read later");
             }
         }
-        self.answer(state).await;
+        self.answer_key_requests(state).await;
     }
 }

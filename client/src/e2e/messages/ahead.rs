@@ -1,4 +1,5 @@
-//! Opens many messages at a time: nine tenths of the work are signatures, which need no order.
+//! Decrypts many messages in parallel, ahead of their delivery. Nine tenths of the work is verifying signatures, which
+//! can happen in any order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,37 +11,38 @@ use prost::Message as _;
 use unibus_proto::v1::SealedBody;
 use vodozemac::megolm::DecryptedMessage;
 
-use super::inbound::Helper;
-use super::reading::session_name;
+use super::inbound::SessionCopy;
+use super::reading::session_cache_key;
 use crate::Received;
 use crate::e2e::sealer::Sealer;
 use crate::transport::platform::Platform;
 
-/// Messages for each core; opening fewer is faster than involving another core.
-const EACH_MIN: usize = 16;
-/// Cores used at most; more would read faster than a network delivers.
+/// The minimum number of messages per thread. Decrypting fewer is faster than starting another thread.
+const MESSAGES_PER_THREAD_MIN: usize = 16;
+/// The maximum number of threads. More would decrypt faster than a network delivers.
 const CORES_MAX: usize = 8;
 
-/// Messages that other threads are opening.
+/// A batch of messages that other threads are decrypting.
 #[derive(Default)]
-pub(crate) struct Ahead {
-    /// The names of their sessions.
+pub(crate) struct ParallelDecryption {
+    /// The cache keys of the sessions to which the messages belong.
     sessions: Vec<Vec<u8>>,
-    threads: Vec<thread::JoinHandle<Vec<Found>>>,
+    threads: Vec<thread::JoinHandle<Vec<DecryptedItem>>>,
 }
 
-/// An opened message: the number of its session, its short hash and its content.
-type Found = (usize, [u8; 16], DecryptedMessage);
+/// A message that a thread has decrypted: the index of its session in the batch, the short hash of its ciphertext, and
+/// its content.
+type DecryptedItem = (usize, [u8; 16], DecryptedMessage);
 
-/// Ciphertexts with the numbers of their sessions. Each thread takes the next one, so a thread that the system holds
-/// up leaves its share to the others.
-struct Queue {
+/// The ciphertexts of a batch, each with the index of its session. Each thread takes the next one, so a delayed thread
+/// leaves its share to the others.
+struct CiphertextQueue {
     sealed: Vec<(usize, Bytes)>,
     next: AtomicUsize,
 }
 
-impl Queue {
-    fn open(&self, mut helpers: Vec<Helper>) -> Vec<Found> {
+impl CiphertextQueue {
+    fn open(&self, mut helpers: Vec<SessionCopy>) -> Vec<DecryptedItem> {
         let mut found = Vec::new();
         while let Some((session, ciphertext)) = self.sealed.get(self.next.fetch_add(1, Ordering::Relaxed)) {
             found.extend(helpers[*session].open(ciphertext).map(|(hash, message)| (*session, hash, message)));
@@ -50,8 +52,8 @@ impl Queue {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Opens messages on all cores, so that [`open`](Self::open) finds the result for each. It checks nothing:
-    /// messages whose keys are not loaded, and those that do not open, are left to `open`.
+    /// Decrypts messages on several cores and caches the results for [`open`](Self::open), which still makes all
+    /// checks. Messages whose keys are not loaded, and those that fail to decrypt, are left to `open`.
     #[doc(hidden)]
     pub async fn open_ahead<'a>(&self, messages: impl IntoIterator<Item = &'a Received>) {
         let ahead = self.begin_ahead(messages).await;
@@ -59,15 +61,15 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Begins [`open_ahead`](Self::open_ahead) on other threads, and returns at once.
-    pub(crate) async fn begin_ahead<'a>(&self, messages: impl IntoIterator<Item = &'a Received>) -> Ahead {
+    pub(crate) async fn begin_ahead<'a>(&self, messages: impl IntoIterator<Item = &'a Received>) -> ParallelDecryption {
         let mut state = self.state.lock().await;
         let mut numbers = BTreeMap::new();
         let mut sessions = Vec::new();
         let mut sealed = Vec::new();
         for message in messages {
             let Ok(body) = SealedBody::decode(message.body.clone()) else { continue };
-            let name = session_name(message, &body);
-            if state.openings.contains_key(&name) || self.load_carried_ticket(&mut state, message, &body) {
+            let name = session_cache_key(message, &body);
+            if state.inbound_sessions.contains_key(&name) || self.load_carried_ticket(&mut state, message, &body) {
                 let number = *numbers.entry(name).or_insert_with_key(|name| {
                     sessions.push(name.clone());
                     sessions.len() - 1
@@ -75,26 +77,29 @@ impl<P: Platform> Sealer<P> {
                 sealed.push((number, body.ciphertext));
             }
         }
-        if sealed.len() < 2 * EACH_MIN {
-            return Ahead::default();
+        if sealed.len() < 2 * MESSAGES_PER_THREAD_MIN {
+            return ParallelDecryption::default();
         }
-        let cores = thread::available_parallelism().map_or(1, usize::from).min(CORES_MAX).min(sealed.len() / EACH_MIN);
+        let cores = thread::available_parallelism()
+            .map_or(1, usize::from)
+            .min(CORES_MAX)
+            .min(sealed.len() / MESSAGES_PER_THREAD_MIN);
         if cores < 2 {
-            return Ahead::default();
+            return ParallelDecryption::default();
         }
 
-        let queue = Arc::new(Queue { sealed, next: AtomicUsize::new(0) });
+        let queue = Arc::new(CiphertextQueue { sealed, next: AtomicUsize::new(0) });
         let start = |_| {
-            let helpers = sessions.iter().map(|name| state.openings[name].helper()).collect();
+            let helpers = sessions.iter().map(|name| state.inbound_sessions[name].copy_for_thread()).collect();
             let queue = queue.clone();
             thread::Builder::new().name("unibus-open".into()).spawn(move || queue.open(helpers)).ok()
         };
         let threads = (0..cores).filter_map(start).collect();
-        Ahead { sessions, threads }
+        ParallelDecryption { sessions, threads }
     }
 
-    /// Waits for the threads, and hands their results to the sessions.
-    pub(crate) async fn take_ahead(&self, Ahead { sessions, threads }: Ahead) {
+    /// Waits for the threads of a parallel decryption, and caches their results in the sessions.
+    pub(crate) async fn take_ahead(&self, ParallelDecryption { sessions, threads }: ParallelDecryption) {
         if threads.is_empty() {
             return;
         }
@@ -104,7 +109,7 @@ impl<P: Platform> Sealer<P> {
         }
         let mut state = self.state.lock().await;
         for (name, opened) in sessions.iter().zip(opened) {
-            if let Some(opening) = state.openings.get_mut(name) {
+            if let Some(opening) = state.inbound_sessions.get_mut(name) {
                 opening.take_ahead(opened);
             }
         }

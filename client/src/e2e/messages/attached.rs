@@ -1,5 +1,5 @@
-//! Long bodies. Megolm's signature hashes every byte twice, so a long body is sealed beside the Megolm message, with
-//! a key of its own that the Megolm message covers: at 16 KiB that halves the work.
+//! Encrypts long bodies outside of the Megolm message. Megolm's signature hashes every byte twice, so a long body is
+//! attached instead, encrypted with its own key, which the Megolm message carries. At 16 KiB that halves the work.
 
 use bytes::Bytes;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -8,29 +8,32 @@ use unibus_proto::v1::SealedContent;
 
 use crate::transport::platform::{Platform, random};
 
-/// Bytes from which on a body is attached; shorter ones are sealed faster inside the Megolm message.
-const LONG: usize = 2 << 10;
+/// A body of at least this many bytes is attached outside of the Megolm message. Shorter ones are encrypted faster
+/// inside it.
+const ATTACHED_BYTES_MIN: usize = 2 << 10;
 
-/// A body, split for sealing.
+/// A message body that is prepared for Megolm: either short and in `inside`, or long and already encrypted in
+/// `attached`.
 #[derive(Default)]
-pub(in crate::e2e) struct Body {
-    /// The part inside the Megolm message.
+pub(in crate::e2e) struct SplitBody {
+    /// The plaintext that goes inside the Megolm message. Empty if the body is attached.
     pub inside: Bytes,
-    /// The part beside it, sealed with `key`; empty if the body is short.
+    /// The body encrypted with `key`, which travels outside of the Megolm message. Empty if the body is short.
     pub attached: Bytes,
     pub key: Bytes,
 }
 
-impl From<Bytes> for Body {
+impl From<Bytes> for SplitBody {
     fn from(inside: Bytes) -> Self {
         Self { inside, ..Self::default() }
     }
 }
 
-impl Body {
-    /// Moves a long body beside the Megolm message; a short one stays inside.
+impl SplitBody {
+    /// Prepares a body for Megolm. A long body is encrypted with a new random key and attached, and a short one stays
+    /// inside.
     pub fn of<P: Platform>(platform: &P, body: Bytes) -> Self {
-        if body.len() < LONG {
+        if body.len() < ATTACHED_BYTES_MIN {
             return body.into();
         }
         let key: [u8; 32] = random(platform);
@@ -42,8 +45,9 @@ impl Body {
     }
 }
 
-/// The body of a message; `None` if the attached part is not the one that its sender attached.
-pub(in crate::e2e) fn body(content: SealedContent, attached: &[u8]) -> Option<Bytes> {
+/// Returns the plaintext body of a message, from inside `content` or by decrypting `attached`. Returns `None` if
+/// `attached` is not what the sender attached.
+pub(in crate::e2e) fn open_body(content: SealedContent, attached: &[u8]) -> Option<Bytes> {
     if content.attached_key.is_empty() {
         return attached.is_empty().then_some(content.body);
     }
@@ -74,13 +78,13 @@ mod tests {
 
     #[test]
     fn an_attached_body_has_the_bytes_of_an_independent_implementation() {
-        let plain = Bytes::from(vec![7; LONG + 1]);
-        let Body { attached, key, .. } = Body::of(&TokioPlatform::without_tls(), plain.clone());
+        let plain = Bytes::from(vec![7; ATTACHED_BYTES_MIN + 1]);
+        let SplitBody { attached, key, .. } = SplitBody::of(&TokioPlatform::without_tls(), plain.clone());
 
         let other = ChaCha20Poly1305::new_from_slice(&key).unwrap();
         assert_eq!(attached, other.encrypt(&chacha20poly1305::Nonce::default(), &*plain).unwrap());
         let attached_hash = sha256(&attached).to_vec().into();
         let content = SealedContent { attached_key: key, attached_hash, ..SealedContent::default() };
-        assert_eq!(body(content, &attached), Some(plain));
+        assert_eq!(open_body(content, &attached), Some(plain));
     }
 }

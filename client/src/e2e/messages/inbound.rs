@@ -1,4 +1,4 @@
-//! Inbound Megolm sessions: this device opens messages with them, those of others and its own.
+//! Inbound Megolm sessions, with which this device decrypts and verifies messages, including its own.
 
 use std::collections::BTreeMap;
 
@@ -23,11 +23,11 @@ use crate::e2e::trust::roster::Roster;
 
 pub(in crate::e2e) const ALGORITHM: &str = "megolm1";
 
-/// Largest difference between the time in a message that is not stored and this device's clock, in milliseconds;
-/// clocks of hosts should be closer.
-pub(in crate::e2e) const LIVE_MS: u64 = 5 * 60 * 1_000;
+/// The maximum difference between the timestamp of an ephemeral message and this device's clock, in milliseconds. The
+/// clocks of hosts should be closer than this.
+pub(in crate::e2e) const EPHEMERAL_SKEW_MAX_MS: u64 = 5 * 60 * 1_000;
 
-/// An inbound session: opens the messages of one sending device.
+/// An inbound Megolm session, which decrypts the messages of one session of a sending device and detects their replay.
 #[derive(Serialize, Deserialize)]
 pub(in crate::e2e) struct InboundSession {
     #[serde(with = "pickled_inbound")]
@@ -40,63 +40,64 @@ pub(in crate::e2e) struct InboundSession {
     epoch: u64,
     /// SHA-256 of the newest roster event that the sender knew when the session began.
     roster: [u8; 32],
-    /// The key came from another member, who may have altered it.
+    /// True if the key came from another member instead of the session's owner. That member may have altered it.
     #[serde(default)]
     is_passed_on: bool,
-    /// Each index that was opened, with the place and the short hash of its message.
+    /// For each message index that was decrypted: the message's sequence, and the short hash of its ciphertext.
     seen: BTreeMap<u32, (u64, [u8; 16])>,
-    /// The place from which on `seen` is complete: an earlier copy of the session may have been dropped from memory.
+    /// The sequence from which `seen` is complete. An earlier copy of the session may have been evicted from memory.
     #[serde(skip)]
     pub seen_from: u64,
-    /// Messages that were opened ahead of their turn, by short hash.
+    /// Messages that other threads have decrypted in advance, by the short hash of their ciphertext.
     #[serde(skip)]
     ahead: BTreeMap<[u8; 16], DecryptedMessage>,
 }
 
-/// A copy of a session that opens messages beside it.
-pub(in crate::e2e) struct Helper(InboundGroupSession);
+/// A copy of an inbound session, with which another thread decrypts messages.
+pub(in crate::e2e) struct SessionCopy(InboundGroupSession);
 
-impl Helper {
-    /// Opens a ciphertext and returns its short hash and content. `None` if it does not open: the session itself
-    /// finds the reason.
+impl SessionCopy {
+    /// Decrypts a ciphertext, and returns its short hash and its content. Returns `None` on failure, whose reason the
+    /// original session determines later.
     pub fn open(&mut self, ciphertext: &[u8]) -> Option<([u8; 16], DecryptedMessage)> {
         let opened = self.0.decrypt(&MegolmMessage::from_bytes(ciphertext).ok()?).ok()?;
         Some((short_hash(ciphertext), opened))
     }
 }
 
-/// A message as nodes show it.
-pub(in crate::e2e) struct Shown<'a> {
+/// The metadata that the nodes report for a message. It is verified against the encrypted content.
+pub(in crate::e2e) struct ReportedMessage<'a> {
     pub room: RoomId,
-    /// The message's place; after all stored messages if it is not stored.
+    /// The message's sequence, or `u64::MAX` for an ephemeral message.
     pub sequence: u64,
-    /// The local time, for a message that is not stored.
-    pub live_ms: Option<u64>,
+    /// For an ephemeral message: this device's current time, in milliseconds since the Unix epoch.
+    pub ephemeral_now_ms: Option<u64>,
     pub user: &'a str,
     pub device: &'a [u8],
     pub headers: &'a [Header],
-    /// The reader has opened all messages between this place and the message.
+    /// The reader has read all of the room's messages from this sequence up to this message.
     pub read_from: u64,
 }
 
 impl InboundSession {
-    /// Prefix of the records of inbound sessions.
-    pub const PLACES: &str = "opening/";
+    /// The prefix of the key store's records for inbound sessions.
+    pub const RECORD_PREFIX: &str = "opening/";
 
-    /// Name of the record of a session.
-    pub fn place(session_id: &[u8]) -> String {
-        format!("{}{}", Self::PLACES, Hex(session_id))
+    /// Returns the name of a session's record in the key store.
+    pub fn record_name(session_id: &[u8]) -> String {
+        format!("{}{}", Self::RECORD_PREFIX, Hex(session_id))
     }
 
-    /// The session id in the name of a record.
-    pub fn session_of(place: &str) -> Vec<u8> {
-        let digits = place.trim_start_matches(Self::PLACES).as_bytes();
+    /// Extracts the session id from the name of its record in the key store.
+    pub fn session_id_of_record(place: &str) -> Vec<u8> {
+        let digits = place.trim_start_matches(Self::RECORD_PREFIX).as_bytes();
         let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
         digits.chunks(2).filter_map(byte).collect()
     }
 
-    /// The session of a letter, with its id. `None` unless the session belongs to the device that sent the letter.
-    pub fn of(
+    /// Creates an inbound session from the key in a letter, and returns the session's id with it. Returns `None` unless
+    /// the session belongs to the device that sent the letter.
+    pub fn from_letter(
         letter: &DeviceLetter,
         key: &SessionKey,
         cluster: ClusterId,
@@ -111,7 +112,7 @@ impl InboundSession {
                 InboundGroupSession::import(&ExportedSessionKey::from_bytes(again).ok()?, SessionConfig::version_1())
             }
         };
-        let is_its_own = id(&session.session_id())?[..] == cert.session_id[..]
+        let is_its_own = decode_session_id(&session.session_id())?[..] == cert.session_id[..]
             && (&cert.user, &cert.device_id) == (&from.user, &from.device_id)
             && cert.algorithm == ALGORITHM;
         let opening = Self {
@@ -130,30 +131,32 @@ impl InboundSession {
         is_its_own.then(|| (cert.session_id.to_vec(), opening))
     }
 
-    /// A session that another member passes on, with its id. Its owner's device has certified the session, and its
-    /// owner that device.
-    pub fn passed_on(shared: &SharedKey, cluster: ClusterId) -> Option<(Vec<u8>, Self)> {
+    /// Creates an inbound session from a key that another member has shared as history, and returns the session's id
+    /// with it. Returns `None` unless the owner's device has certified the session, and the owner has signed that
+    /// device.
+    pub fn from_shared_key(shared: &SharedKey, cluster: ClusterId) -> Option<(Vec<u8>, Self)> {
         let key = shared.session.as_ref()?;
         let cert: SessionCert = key.cert.as_ref()?.decode_unverified().ok()?;
         let owner = cert.user.parse().ok()?;
         let device = verify_bundle(cluster, shared.bundle.as_ref()?, &owner, &shared.user_key).ok()?;
         let from = Some(DeviceName { user: cert.user, device_id: device.id.to_bytes() });
         let letter = DeviceLetter { from, user_key: shared.user_key.clone(), ..DeviceLetter::default() };
-        let (id, opening) = Self::of(&letter, key, cluster, &device.bundle.ed25519_key)?;
+        let (id, opening) = Self::from_letter(&letter, key, cluster, &device.bundle.ed25519_key)?;
         Some((id, Self { is_passed_on: true, ..opening }))
     }
 
-    /// The key from the first message on that this session opens, for devices that are given the room's history.
+    /// Exports the session's key from its first known message on, for a backup or a shared history.
     pub fn exported(&self) -> Bytes {
         self.session.export_at_first_known_index().to_bytes().into()
     }
 
-    /// Returns whether members may give others its key: the room shares its history, and did so when the session began.
+    /// Returns whether members may give this session's key to others: the room shares its history now, and did so when
+    /// the session began.
     pub fn is_shared(&self, roster: &Roster) -> bool {
-        roster.policy().share_history && roster.shares(&self.roster)
+        roster.policy().share_history && roster.shares_history_after(&self.roster)
     }
 
-    /// The session as a backup keeps it: everything but the messages that were seen.
+    /// Exports the session for a key backup. The export has everything except the record of seen messages.
     pub fn export(&self) -> RoomKey {
         RoomKey {
             room_id: Bytes::copy_from_slice(&self.room),
@@ -167,7 +170,7 @@ impl InboundSession {
     }
 
     /// Returns whether the same device has certified both sessions.
-    pub fn has_owner_of(&self, other: &Self) -> bool {
+    pub fn has_same_owner(&self, other: &Self) -> bool {
         self.device == other.device
     }
 
@@ -181,7 +184,8 @@ impl InboundSession {
         self.room == room.0
     }
 
-    /// The key from a message on, for a device that has not been given it in time.
+    /// Exports the session's key from the message `index` on, for a device that did not get the key in time. Returns
+    /// `None` if this session starts later.
     pub fn key_from(&mut self, cert: Signed, index: u32) -> Option<SessionKey> {
         let exported = self.session.export_at(index)?.to_bytes().into();
         Some(SessionKey { cert: Some(cert), key: Bytes::new(), exported })
@@ -191,7 +195,7 @@ impl InboundSession {
     pub fn import(key: &RoomKey) -> Option<([u8; 32], Self)> {
         let exported = ExportedSessionKey::from_bytes(&key.key).ok()?;
         let session = InboundGroupSession::import(&exported, SessionConfig::version_1());
-        let session_id = id(&session.session_id())?;
+        let session_id = decode_session_id(&session.session_id())?;
         let opening = Self {
             session,
             room: key.room_id[..].try_into().ok()?,
@@ -208,23 +212,24 @@ impl InboundSession {
         Some((session_id, opening))
     }
 
-    /// The index of the first message that it opens.
+    /// Returns the index of the first message that the session can decrypt.
     pub fn first_index(&self) -> u32 {
         self.session.first_known_index()
     }
 
-    /// Number of messages that it remembers in order to detect replays.
+    /// Returns the number of messages that the session remembers in order to detect replays.
     pub fn seen_count(&self) -> usize {
         self.seen.len()
     }
 
-    /// Returns whether the session reaches back to a message.
-    pub fn reaches(&self, ciphertext: &[u8]) -> bool {
+    /// Returns whether the session's key starts early enough to decrypt `ciphertext`. Returns true for a malformed
+    /// ciphertext.
+    pub fn can_decrypt(&self, ciphertext: &[u8]) -> bool {
         MegolmMessage::from_bytes(ciphertext).map_or(true, |message| message.message_index() >= self.first_index())
     }
 
-    /// Takes over the key of `other` if that is the same session from an earlier message on, or the owner's key where
-    /// another member had passed on a wrong one. Returns whether it did.
+    /// Adopts the key of `other` if it is the same session from an earlier message on, or if it is the owner's key and
+    /// another member had shared a wrong one. Returns whether the key was adopted.
     pub fn extend(&mut self, mut other: Self) -> bool {
         let is_same = self.session.connected(&mut other.session);
         if !is_same && self.is_passed_on && !other.is_passed_on {
@@ -238,12 +243,12 @@ impl InboundSession {
         is_more
     }
 
-    /// A copy that opens messages on another core.
-    pub fn helper(&self) -> Helper {
-        Helper(InboundGroupSession::from_pickle(self.session.pickle()))
+    /// Returns a copy of the session for decrypting on another thread.
+    pub fn copy_for_thread(&self) -> SessionCopy {
+        SessionCopy(InboundGroupSession::from_pickle(self.session.pickle()))
     }
 
-    /// Takes over the messages that a [`Helper`] has opened, in place of those of the last time.
+    /// Caches the messages that a [`SessionCopy`] has decrypted, and discards those of the previous batch.
     pub fn take_ahead(&mut self, opened: BTreeMap<[u8; 16], DecryptedMessage>) {
         self.ahead = opened;
     }
@@ -259,8 +264,13 @@ impl InboundSession {
         })
     }
 
-    /// Opens a message. The first check that fails names the reason.
-    pub fn open(&mut self, shown: &Shown<'_>, sealed: &SealedBody, roster: &Roster) -> Result<Bytes, Refusal> {
+    /// Decrypts and verifies a message, and returns its body. The refusal is that of the first check that fails.
+    pub fn open(
+        &mut self,
+        shown: &ReportedMessage<'_>,
+        sealed: &SealedBody,
+        roster: &Roster,
+    ) -> Result<Bytes, Refusal> {
         self.check_sender(shown, sealed, roster)?;
         let hash = short_hash(&sealed.ciphertext);
         let opened = self.decrypt(&sealed.ciphertext, &hash)?;
@@ -273,27 +283,30 @@ impl InboundSession {
         if !is_bound {
             return Err(Refusal::Misbound);
         }
-        if self.contradicts(&content, shown) {
+        if self.reveals_fork(&content, shown) {
             return Err(Refusal::Forked);
         }
-        if shown.live_ms.is_some_and(|now| now.abs_diff(content.sealed_ms) > LIVE_MS) {
+        if shown.ephemeral_now_ms.is_some_and(|now| now.abs_diff(content.sealed_ms) > EPHEMERAL_SKEW_MAX_MS) {
             return Err(Refusal::Stale);
         }
         match self.seen.insert(opened.message_index, (shown.sequence, hash)) {
-            Some(before) if before.1 != hash => Err(self.put_back(opened.message_index, before, Refusal::Rollback)),
-            // A message that is not stored has no place at which it could be read again.
-            Some(before) if before.0 != shown.sequence || shown.live_ms.is_some() => {
-                Err(self.put_back(opened.message_index, before, Refusal::Replay))
+            Some(before) if before.1 != hash => {
+                Err(self.restore_seen_entry(opened.message_index, before, Refusal::Rollback))
             }
-            _ => attached::body(content, &sealed.attached).ok_or(Refusal::Misbound),
+            // A message that is not stored has no place at which it could be read again.
+            Some(before) if before.0 != shown.sequence || shown.ephemeral_now_ms.is_some() => {
+                Err(self.restore_seen_entry(opened.message_index, before, Refusal::Replay))
+            }
+            _ => attached::open_body(content, &sealed.attached).ok_or(Refusal::Misbound),
         }
     }
 
-    /// Checks that the session belongs to the device that nodes name, and that its user may publish at this place.
-    fn check_sender(&self, shown: &Shown<'_>, sealed: &SealedBody, roster: &Roster) -> Result<(), Refusal> {
+    /// Checks that the session belongs to the device that the nodes name as the sender, and that its user could publish
+    /// at the message's sequence.
+    fn check_sender(&self, shown: &ReportedMessage<'_>, sealed: &SealedBody, roster: &Roster) -> Result<(), Refusal> {
         let is_its_own = self.room == shown.room.0 && self.user == shown.user && self.device == shown.device;
         let epoch = roster.epoch_at(shown.sequence);
-        if is_its_own && shown.live_ms.is_some() && self.epoch == sealed.epoch && self.epoch < epoch {
+        if is_its_own && shown.ephemeral_now_ms.is_some() && self.epoch == sealed.epoch && self.epoch < epoch {
             return Err(Refusal::Stale);
         }
         if !is_its_own || self.epoch != sealed.epoch || self.epoch != epoch {
@@ -308,25 +321,26 @@ impl InboundSession {
         if !may_publish {
             return Err(Refusal::GhostSender);
         }
-        if roster.has(&self.roster, shown.sequence) { Ok(()) } else { Err(Refusal::Forked) }
+        if roster.has_event_before(&self.roster, shown.sequence) { Ok(()) } else { Err(Refusal::Forked) }
     }
 
-    /// Returns whether its sender saw an earlier message at another place than this reader did.
-    fn contradicts(&self, content: &SealedContent, shown: &Shown<'_>) -> bool {
+    /// Returns whether the message says that an earlier message of its session was stored at another sequence than this
+    /// reader saw. That reveals a forked history.
+    fn reveals_fork(&self, content: &SealedContent, shown: &ReportedMessage<'_>) -> bool {
         let (index, sequence) = (content.stored_index, content.stored_sequence);
         let was_read = sequence >= shown.read_from.max(self.seen_from) && index >= self.first_index();
         let is_there = || self.seen.get(&index).is_some_and(|(at, _)| *at == sequence);
         sequence > 0 && (sequence >= shown.sequence || (was_read && !is_there()))
     }
 
-    fn put_back(&mut self, index: u32, before: (u64, [u8; 16]), refusal: Refusal) -> Refusal {
+    fn restore_seen_entry(&mut self, index: u32, before: (u64, [u8; 16]), refusal: Refusal) -> Refusal {
         self.seen.insert(index, before);
         refusal
     }
 }
 
-/// The id of a session: its public key, which vodozemac gives as text.
-pub(in crate::e2e) fn id(text: &str) -> Option<[u8; 32]> {
+/// Decodes the id of a Megolm session, which is its public key, from vodozemac's base64 text.
+pub(in crate::e2e) fn decode_session_id(text: &str) -> Option<[u8; 32]> {
     vodozemac::base64_decode(text).ok()?.try_into().ok()
 }
 

@@ -12,43 +12,45 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceName, Header, SealedBody, SealedContent, SessionCert, SessionKey, Signed};
 use vodozemac::megolm::{GroupSession, GroupSessionPickle, SessionConfig};
 
-use super::attached::Body;
-use super::inbound::{ALGORITHM, Hex, headers_hash, id};
+use super::attached::SplitBody;
+use super::inbound::{ALGORITHM, Hex, decode_session_id, headers_hash};
 use crate::Error;
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::Roster;
 use crate::transport::platform::Platform;
 
-/// Limits of a session, in messages and in milliseconds. The limit of messages grows with the devices that have its
-/// key, so that sending them the next key costs each message the same in a room of any size.
-const MESSAGES_MAX: u32 = 1_000;
+/// The number of messages after which a session is replaced. The limit rises to [`MESSAGES_PER_DEVICE`] for each device
+/// that has the key, so that distributing the next key costs the same per message in a room of any size.
+const SESSION_MESSAGES_MAX: u32 = 1_000;
 const MESSAGES_PER_DEVICE: u32 = 100;
-const AGE_MAX_MS: u64 = 24 * 3600 * 1_000;
+const SESSION_AGE_MAX_MS: u64 = 24 * 3600 * 1_000;
 
-/// The devices that were given the key of a session of this device. Kept for longer than the session: a device whose
-/// letter could not be sent may ask for the key later.
+/// The devices that were given the key of one outbound session. This record outlives the session, because a device
+/// whose letter could not be sent may ask for the key later.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(in crate::e2e) struct Given {
-    /// The session's `SessionCert`, signed.
+pub(in crate::e2e) struct KeyRecipients {
+    /// The session's signed `SessionCert`, encoded.
     cert: Vec<u8>,
     /// Each device whose letter was stored, with the index of the first message that it may read.
     pub to: BTreeMap<String, u32>,
-    /// Likewise, the devices that may read the session but have no confirmed letter: it is on its way, or could not
-    /// be sent.
+    /// Each device that may read the session but has no confirmed letter, with the index of the first message that it
+    /// may read. Its letter is on its way, or could not be sent.
     #[serde(default)]
     pub due: BTreeMap<String, u32>,
-    /// For each device, the id of the Olm session in which it was last sent the key. The key is repeated in no other.
+    /// For each device, the id of the Olm session in which it was last sent the key. The key is sent again only in that
+    /// session.
     #[serde(default)]
     pub carriers: BTreeMap<String, String>,
 }
 
-impl Given {
-    /// Name of the record.
-    pub fn place(session_id: &[u8]) -> String {
+impl KeyRecipients {
+    /// Returns the name of the key store's record that lists the recipients of a session's key.
+    pub fn record_name(session_id: &[u8]) -> String {
         format!("given/{}", Hex(session_id))
     }
 
-    /// Records that a device's letter lies in its mailbox.
+    /// Records that the letter with the key is stored in a device's mailbox. The device may read from the message index
+    /// `from` on.
     pub fn confirm(&mut self, device: String, from: u32) {
         let from = self.first_index(&device).map_or(from, |earlier| earlier.min(from));
         self.due.remove(&device);
@@ -71,42 +73,45 @@ impl Given {
 pub(in crate::e2e) struct OutboundSession {
     #[serde(with = "pickled_group")]
     session: GroupSession,
-    /// The decoded id of `session`, which every message carries.
+    /// The cached, decoded id of `session`, which every message carries.
     #[serde(skip)]
     id: OnceLock<Bytes>,
     epoch: u64,
     created_ms: u64,
     sealed: u32,
-    /// The cluster's history in which it began. A restore may have lost its letters, its messages or its roster event.
+    /// The cluster's history in which the session began. A later restore may have lost the session's letters, messages
+    /// or roster event.
     #[serde(default)]
     pub history: u64,
-    /// The devices that have its key: a record of its own, as it changes seldom and may be long.
+    /// The devices that have the session's key. They are saved in a separate record, because the list rarely changes
+    /// and may be long.
     #[serde(skip)]
-    pub given: Given,
-    /// A stored message of the session: its index and its place. `None` for a session that another program used last.
+    pub given: KeyRecipients,
+    /// The index and the sequence of a stored message of this session, which later messages name so that readers detect
+    /// a fork. `None` if another program used the session last.
     #[serde(skip)]
     pub stored: Option<(u32, u64)>,
 }
 
 impl OutboundSession {
-    /// Prefix of the records of outbound sessions.
-    pub const PLACES: &str = "sealing/";
+    /// The prefix of the key store's records for outbound sessions.
+    pub const RECORD_PREFIX: &str = "sealing/";
 
-    /// Name of the record for a room.
-    pub fn place(room: RoomId) -> String {
-        format!("{}{room}", Self::PLACES)
+    /// Returns the name of the key store's record for a room's outbound session.
+    pub fn record_name(room: RoomId) -> String {
+        format!("{}{room}", Self::RECORD_PREFIX)
     }
 
-    /// A new session for the current members.
+    /// Creates a session for the current members in `roster`.
     pub fn new(identity: &Identity, cluster: ClusterId, room: RoomId, roster: &Roster, now_ms: u64) -> Self {
         Self {
             history: roster.history(),
-            ..Self::under(identity, cluster, room, (roster.epoch(), roster.head()), now_ms)
+            ..Self::for_epoch(identity, cluster, room, (roster.epoch(), roster.head()), now_ms)
         }
     }
 
-    /// A new session for the members of an epoch, as of a roster event.
-    pub fn under(
+    /// Creates a session that is certified for the given key epoch and roster event.
+    pub fn for_epoch(
         identity: &Identity,
         cluster: ClusterId,
         room: RoomId,
@@ -116,7 +121,7 @@ impl OutboundSession {
         let session = GroupSession::new(SessionConfig::version_1());
         let cert = SessionCert {
             room_id: room.to_bytes(),
-            session_id: Bytes::copy_from_slice(&id(&session.session_id()).expect("of vodozemac")),
+            session_id: Bytes::copy_from_slice(&decode_session_id(&session.session_id()).expect("of vodozemac")),
             user: identity.handle.to_string(),
             device_id: identity.device_id().to_bytes(),
             epoch,
@@ -131,9 +136,9 @@ impl OutboundSession {
             created_ms: now_ms,
             sealed: 0,
             history: 0,
-            given: Given {
+            given: KeyRecipients {
                 cert: Signed::sign(cluster, &cert, &[&identity.device_key]).encode_to_vec(),
-                ..Given::default()
+                ..KeyRecipients::default()
             },
             stored: None,
         }
@@ -141,13 +146,13 @@ impl OutboundSession {
 
     /// Loads the session of a room.
     pub fn load<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<Self>, Error> {
-        let Some(mut sealing) = records.get::<Self>(&Self::place(room))? else { return Ok(None) };
-        sealing.given = records.get(&Given::place(&sealing.id()))?.unwrap_or_default();
+        let Some(mut sealing) = records.get::<Self>(&Self::record_name(room))? else { return Ok(None) };
+        sealing.given = records.get(&KeyRecipients::record_name(&sealing.id()))?.unwrap_or_default();
         Ok(Some(sealing))
     }
 
     /// The session's id, and the index of the message that was sealed last.
-    pub fn last(&self) -> (String, u32) {
+    pub fn last_sealed(&self) -> (String, u32) {
         (self.session.session_id(), self.session.message_index().saturating_sub(1))
     }
 
@@ -158,7 +163,7 @@ impl OutboundSession {
 
     /// The session's id.
     pub fn id(&self) -> Vec<u8> {
-        id(&self.session.session_id()).expect("of vodozemac").to_vec()
+        decode_session_id(&self.session.session_id()).expect("of vodozemac").to_vec()
     }
 
     /// Seals arbitrary content, as a sender could who ignores the protocol.
@@ -168,13 +173,14 @@ impl OutboundSession {
     }
 
     /// Returns whether the session is below its limits of messages and age.
-    pub fn is_young(&self, now_ms: u64) -> bool {
-        let messages_max = MESSAGES_MAX.max(MESSAGES_PER_DEVICE.saturating_mul(self.given.to.len() as u32));
+    pub fn is_within_limits(&self, now_ms: u64) -> bool {
+        let messages_max = SESSION_MESSAGES_MAX.max(MESSAGES_PER_DEVICE.saturating_mul(self.given.to.len() as u32));
         self.sealed < messages_max && self.is_recent(now_ms)
     }
 
-    /// Returns whether the session is still for the same members, and all devices that may have its key are live.
-    pub fn holds(&self, epoch: u64, live: &BTreeSet<String>) -> bool {
+    /// Returns whether the session may still be used: its epoch is `epoch`, and every device that may have its key is
+    /// in `live`.
+    pub fn is_valid_for(&self, epoch: u64, live: &BTreeSet<String>) -> bool {
         self.epoch == epoch && self.given.to.keys().chain(self.given.due.keys()).all(|device| live.contains(device))
     }
 
@@ -185,25 +191,26 @@ impl OutboundSession {
 
     /// Returns whether the session is less than a day old.
     pub fn is_recent(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.created_ms) < AGE_MAX_MS
+        now_ms.saturating_sub(self.created_ms) < SESSION_AGE_MAX_MS
     }
 
-    /// The key from the next message on, for other devices, and for this one to read its own messages.
+    /// Returns the session's key from the next message on, with its certificate. Readers need it, and so does this
+    /// device to read its own messages.
     pub fn key(&self) -> SessionKey {
         let key = self.session.session_key().to_bytes().into();
         SessionKey { cert: Some(self.given.cert()), key, exported: Bytes::new() }
     }
 
-    /// Seals a message. A stored session must be saved before the message is sent.
+    /// Encrypts a message. If the session lives in the key store, save it before sending the message.
     pub fn seal(
         &mut self,
         author: &DeviceName,
         room: RoomId,
         headers: &[Header],
-        body: impl Into<Body>,
+        body: impl Into<SplitBody>,
         now_ms: u64,
     ) -> SealedBody {
-        let Body { inside, attached, key } = body.into();
+        let SplitBody { inside, attached, key } = body.into();
         let content = SealedContent {
             room_id: room.to_bytes(),
             user: author.user.clone(),

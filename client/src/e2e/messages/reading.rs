@@ -1,4 +1,4 @@
-//! Reading: letters with keys, and the messages that these open.
+//! The reading side of encryption: takes keys from letters, and decrypts and verifies received messages.
 
 use std::time::Duration;
 
@@ -12,71 +12,71 @@ use unibus_proto::v1::{
     DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey, device_letter::Content,
 };
 
-use super::inbound::{InboundSession, Shown};
+use super::inbound::{InboundSession, ReportedMessage};
 use crate::e2e::Refusal;
 use crate::e2e::backup::room_keys;
-use crate::e2e::letters::olm::Olm;
+use crate::e2e::letters::olm::OlmAccount;
 use crate::e2e::letters::{history, questions};
-use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::state::firings;
 use crate::e2e::store::Records;
-use crate::e2e::trust::roster::{Roster, place_of};
+use crate::e2e::trust::roster::{Roster, roster_sequence_of};
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Received};
 
 /// Largest difference between the clocks of nodes, in milliseconds.
-const SKEW_MS: u64 = 2_000;
+const CLOCK_SKEW_MAX_MS: u64 = 2_000;
 
 /// Pause before a key that did not arrive is looked for again.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const KEY_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A session whose key is absent, or opens only later messages.
-pub(in crate::e2e) struct Absent {
+/// A cached failure to find a session's key. The key is missing, or decrypts only later messages.
+pub(in crate::e2e) struct MissingKey {
     /// Time of the last attempt to find the key.
     at: Duration,
-    /// This device should have had the key of the message that was tried.
-    was_due: bool,
+    /// True if this device should have been sent the key of the message for which the lookup failed.
+    was_expected: bool,
     refusal: Refusal,
 }
 
-/// The result of opening a message.
+/// The result of decrypting and verifying a message.
 #[derive(Clone, Debug)]
 pub struct Opened {
     /// The message, with its plaintext body if it could be opened.
     pub message: Received,
-    /// The reason why it could not be opened.
+    /// The reason why the message could not be decrypted or verified, or `None` if it could.
     pub refusal: Option<Refusal>,
-    /// Its room is neither encrypted nor signed, and the message is unchanged.
+    /// True if the room is neither encrypted nor signed, so that the message is unchanged.
     pub is_plain: bool,
 }
 
 impl<P: Platform> Sealer<P> {
     /// Reads the device's letters and returns whether there were any.
-    pub(in crate::e2e) async fn read_letters(&self, state: &mut State) -> Result<bool, Error> {
+    pub(in crate::e2e) async fn read_letters(&self, state: &mut SealerState) -> Result<bool, Error> {
         let look = |records: &Records<'_, P>| {
-            state.has_questions = questions::are_waiting(records)?;
-            Ok(Olm::load(records, self.client.identity())?.read)
+            state.has_key_requests = questions::has_pending_requests(records)?;
+            Ok(OlmAccount::load(records, self.client.identity())?.read)
         };
         let read = self.read(look).await?;
         let ReadMailboxResponse { mail, time_ms } = self.client.read_mailbox(read, 0).await?;
         let Some(last) = mail.last().map(|letter| letter.sequence) else {
-            self.take_histories().await?;
+            self.download_histories().await?;
             state.letters_read_ms = state.letters_read_ms.max(time_ms);
             return Ok(false);
         };
-        state.has_questions |= self.change(|records| self.open_letters(records, &mail)).await?;
+        state.has_key_requests |= self.change(|records| self.open_letters(records, &mail)).await?;
         self.client.take_mail(last).await?;
-        self.take_histories().await?;
-        state.absent.clear();
+        self.download_histories().await?;
+        state.missing_keys.clear();
         self.offer_keys(false).await?;
-        self.back_up().await?;
+        self.back_up_sessions().await?;
         Ok(true)
     }
 
-    /// Saves the content of letters, and returns whether some are requests for keys.
+    /// Decrypts letters and saves their content in the key store. Returns whether any of them is a key request.
     fn open_letters(&self, records: &mut Records<'_, P>, mail: &[Mail]) -> Result<bool, Error> {
         let identity = self.client.identity();
-        let mut olm = Olm::load(records, identity)?;
+        let mut olm = OlmAccount::load(records, identity)?;
         let mut requests = Vec::new();
         // Another program of this device may have read some of them meanwhile.
         let read = olm.read;
@@ -84,10 +84,10 @@ impl<P: Platform> Sealer<P> {
             olm.read = mail.sequence;
             let Some(letter) = olm.open(records, identity, self.client.cluster_id(), mail)? else { continue };
             match &letter.content {
-                Some(Content::SessionKey(key)) => self.take_key(records, &letter, key)?,
+                Some(Content::SessionKey(key)) => self.save_key_from_letter(records, &letter, key)?,
                 Some(Content::KeyRequest(request)) => requests.extend(letter.from.map(|from| (from, request.clone()))),
                 Some(Content::KeyWithheld(answer)) => Self::note_withheld(records, letter.from.as_ref(), answer)?,
-                Some(Content::RoomHistory(told)) => history::note(records, told),
+                Some(Content::RoomHistory(told)) => history::save_announcement(records, told),
                 // A content of a later version.
                 None => {}
             }
@@ -95,32 +95,38 @@ impl<P: Platform> Sealer<P> {
         olm.save(records);
 
         let has_requests = !requests.is_empty();
-        questions::note(records, requests)?;
+        questions::save_key_requests(records, requests)?;
         Ok(has_requests)
     }
 
-    fn take_key(&self, records: &mut Records<'_, P>, letter: &DeviceLetter, key: &SessionKey) -> Result<(), Error> {
+    fn save_key_from_letter(
+        &self,
+        records: &mut Records<'_, P>,
+        letter: &DeviceLetter,
+        key: &SessionKey,
+    ) -> Result<(), Error> {
         let bundle = letter.bundle.as_ref().and_then(|bundle| bundle.decode_unverified::<DeviceBundle>().ok());
         let device_key = bundle.map(|bundle| bundle.ed25519_key).unwrap_or_default();
-        let Some((id, opening)) = InboundSession::of(letter, key, self.client.cluster_id(), &device_key) else {
+        let Some((id, opening)) = InboundSession::from_letter(letter, key, self.client.cluster_id(), &device_key)
+        else {
             return Ok(());
         };
-        if keep(records, &id, opening)? {
-            room_keys::note(records, &InboundSession::place(&id))?;
-            history::keep_proof(records, &id, letter, key);
+        if save_inbound_session(records, &id, opening)? {
+            room_keys::queue_for_backup(records, &InboundSession::record_name(&id))?;
+            history::save_ownership_proof(records, &id, letter, key);
         }
         Ok(())
     }
 
-    /// Opens a message, or says why it cannot be shown. Messages of plaintext rooms stay unchanged, except that a
-    /// signature is verified and taken off.
+    /// Decrypts and verifies a message, or reports why it is refused. Messages of plaintext rooms stay unchanged,
+    /// except that a signature is verified and removed.
     #[doc(hidden)]
     pub async fn open(&self, mut message: Received) -> Result<Opened, Error> {
         let mut state = self.state.lock().await;
         if self.is_misbound(&mut state, &message.subject, message.room_id).await? {
             return Ok(Opened { message, refusal: Some(Refusal::Misbound), is_plain: false });
         }
-        if state.signed.has(&message.subject, message.room_id) {
+        if state.signed.is_verified(&message.subject, message.room_id) {
             return self.open_signed(&mut state, message).await;
         }
         if !state.rooms.contains_key(&*message.subject) {
@@ -131,7 +137,7 @@ impl<P: Platform> Sealer<P> {
             match self.client.room(message.room_id).await {
                 Ok(room) => {
                     let room = Room { room_id: message.room_id.to_bytes(), ..room };
-                    if self.resolve_for(&subject, &room, Purpose::Read).await?.is_none() {
+                    if self.resolve_for(&subject, &room, LookupPurpose::Read).await?.is_none() {
                         let mut state = self.state.lock().await;
                         if room.policy.is_some_and(|policy| policy.sign) {
                             return self.open_signed(&mut state, message).await;
@@ -149,7 +155,7 @@ impl<P: Platform> Sealer<P> {
         let opened = self.unseal(&mut state, &message).await?;
         if matches!(opened, Err(Refusal::KeyPending | Refusal::Withheld)) {
             // The message was not read, so it would contradict the content of later ones once its key arrives.
-            state.passed.remove(&message.room_id);
+            state.read_ranges.remove(&message.room_id);
         }
         if opened.is_ok() && self.is_unverified_guest(&state, &message).await? {
             message.mark_unverified();
@@ -160,17 +166,19 @@ impl<P: Platform> Sealer<P> {
         })
     }
 
-    /// Returns whether an opened message comes from a guest whose user key is not the known one, or else not certified.
-    async fn is_unverified_guest(&self, state: &State, message: &Received) -> Result<bool, Error> {
+    /// Returns whether a decrypted message comes from a guest whose identity is unverified: the guest's user key
+    /// differs from the one that this device knows, or is unknown and not certified.
+    async fn is_unverified_guest(&self, state: &SealerState, message: &Received) -> Result<bool, Error> {
         let is_guest = |roster: &Roster| {
-            roster.takes_guests_at(place_of(message)) && roster.standing_at(&message.user, place_of(message)).is_none()
+            roster.takes_guests_at(roster_sequence_of(message))
+                && roster.standing_at(&message.user, roster_sequence_of(message)).is_none()
         };
         if !state.rosters.get(&message.room_id).is_some_and(is_guest) {
             return Ok(false);
         }
         let Ok(user) = message.user.parse() else { return Ok(true) };
-        let name = SealedBody::decode(message.body.clone()).map(|sealed| session_name(message, &sealed));
-        let shown = name.ok().and_then(|name| state.openings.get(&name)).map(InboundSession::fingerprint);
+        let name = SealedBody::decode(message.body.clone()).map(|sealed| session_cache_key(message, &sealed));
+        let shown = name.ok().and_then(|name| state.inbound_sessions.get(&name)).map(InboundSession::fingerprint);
         if shown == Some(sha256(self.client.identity().user_key.as_bytes())) && user == self.client.identity().handle {
             return Ok(false);
         }
@@ -181,15 +189,15 @@ impl<P: Platform> Sealer<P> {
         })
     }
 
-    async fn unseal(&self, state: &mut State, message: &Received) -> Result<Result<Bytes, Refusal>, Error> {
+    async fn unseal(&self, state: &mut SealerState, message: &Received) -> Result<Result<Bytes, Refusal>, Error> {
         let Ok(sealed) = SealedBody::decode(message.body.clone()) else { return Ok(Err(Refusal::NotEncrypted)) };
         if !state.rosters.contains_key(&message.room_id) {
             self.read_roster(state, message.room_id).await?;
         }
         if !message.ephemeral {
-            state.pass(message.room_id, message.sequence.0);
+            state.note_read(message.room_id, message.sequence.0);
         }
-        let id = session_name(message, &sealed);
+        let id = session_cache_key(message, &sealed);
         let now_ms = self.client.core.platform.wall_ms();
         let has_keyring = !sealed.keyring_id.is_empty();
         let mut opened = try_open(state, &id, message, &sealed, now_ms);
@@ -212,64 +220,65 @@ impl<P: Platform> Sealer<P> {
             state.count_opened();
         } else if !message.ephemeral && opened.is_ok() {
             // Another program of this device reads messages that are not stored as well.
-            state.seen.insert(id);
+            state.unsaved_sessions.insert(id);
         }
         Ok(opened)
     }
 
-    /// Finds the key that opens a message, in the store or in the mailbox. The sender put it there before the message
-    /// was stored, or later if it was asked for it. Returns the reason if there is no key.
+    /// Loads the key for a message from the key store, and reads the mailbox if needed. The sender puts the key there
+    /// before the message is stored, or later on request. Returns `None` if the key was loaded, and otherwise the
+    /// refusal.
     async fn find_key(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Option<Refusal>, Error> {
         let (id, now) = (&sealed.session_id[..], self.client.core.platform.now());
-        let is_read = state.letters_read_ms > message.time_ms.saturating_add(SKEW_MS);
+        let is_read = state.letters_read_ms > message.time_ms.saturating_add(CLOCK_SKEW_MAX_MS);
         // For a session that began before this device's user was a member, the key of a later message may be due.
-        let is_due = self.should_have(state, message);
-        let is_new = |absent: &Absent| now - absent.at < LOOK_AGAIN && absent.was_due >= is_due;
-        let mut is_read = match state.absent.get(id) {
+        let is_due = self.should_have_key(state, message);
+        let is_new = |absent: &MissingKey| now - absent.at < KEY_LOOKUP_INTERVAL && absent.was_expected >= is_due;
+        let mut is_read = match state.missing_keys.get(id) {
             Some(absent) if is_read && is_new(absent) => return Ok(Some(absent.refusal)),
             Some(_) => false,
             None => is_read,
         };
         loop {
-            if self.load_key(state, session_name(message, sealed), sealed).await? {
+            if self.load_key(state, session_cache_key(message, sealed), sealed).await? {
                 return Ok(None);
             }
             if !self.is_lasting().await? {
                 return Ok(Some(Refusal::KeyPending));
             }
-            self.get_ready(state).await?;
+            self.ensure_keys_published(state).await?;
             if is_read {
                 // Letters are sent only between the members of a room that exists.
-                let refusal = match state.is_only_saved(message.room_id) {
+                let refusal = match state.is_only_in_backup(message.room_id) {
                     true => Refusal::KeyPending,
-                    false => self.ask(state, message, id).await?,
+                    false => self.request_missing_key(state, message, id).await?,
                 };
-                state.absent.insert(id.to_vec(), Absent { at: now, was_due: is_due, refusal });
+                state.missing_keys.insert(id.to_vec(), MissingKey { at: now, was_expected: is_due, refusal });
                 return Ok(Some(refusal));
             }
             is_read = !self.read_letters(state).await?;
             // Only after letters were taken, which shows that the cluster has a majority to store the answers.
             if !is_read {
-                self.answer(state).await;
+                self.answer_key_requests(state).await;
             }
         }
     }
 
-    /// Loads the saved key and returns whether it opens the message. A key that does not is loaded as well: it may
-    /// open later messages of the session.
-    async fn load_key(&self, state: &mut State, name: Vec<u8>, sealed: &SealedBody) -> Result<bool, Error> {
+    /// Loads a session's key from the key store into `state`. Returns whether the key is new there and starts early
+    /// enough for this message. A key that starts later is loaded too, for later messages of the session.
+    async fn load_key(&self, state: &mut SealerState, name: Vec<u8>, sealed: &SealedBody) -> Result<bool, Error> {
         let id = &sealed.session_id[..];
-        let kept: Option<InboundSession> = self.read(|records| records.get(&InboundSession::place(id))).await?;
+        let kept: Option<InboundSession> = self.read(|records| records.get(&InboundSession::record_name(id))).await?;
         let Some(kept) = kept else { return Ok(false) };
-        let reaches = kept.reaches(&sealed.ciphertext);
-        let is_news = match state.openings.get_mut(&name) {
+        let reaches = kept.can_decrypt(&sealed.ciphertext);
+        let is_news = match state.inbound_sessions.get_mut(&name) {
             Some(known) => known.extend(kept),
-            None => state.openings.insert(name, kept).is_none(),
+            None => state.inbound_sessions.insert(name, kept).is_none(),
         };
         Ok(reaches && is_news)
     }
@@ -345,21 +354,22 @@ impl<P: Platform> Sealer<P> {
         })
     }
 
-    /// Saves which messages were seen, so that a later replay at another place is detected.
+    /// Saves the record of seen messages in the key store, so that a later run detects their replay at another
+    /// sequence.
     #[doc(hidden)]
     pub async fn flush(&self) -> Result<(), Error> {
         let mut state = self.state.lock().await;
-        let seen = std::mem::take(&mut state.seen);
+        let seen = std::mem::take(&mut state.unsaved_sessions);
         if seen.is_empty() {
             return Ok(());
         }
         self.change(|records| {
             for name in seen {
-                let Some(opening) = state.openings.get_mut(&name) else { continue };
-                let place = InboundSession::place(session_id(&name));
+                let Some(opening) = state.inbound_sessions.get_mut(&name) else { continue };
+                let place = InboundSession::record_name(session_id(&name));
                 // Another program may have saved the key from an earlier message on.
                 let Some(saved) = records.get::<InboundSession>(&place)? else { continue };
-                if !saved.has_owner_of(opening) {
+                if !saved.has_same_owner(opening) {
                     continue;
                 }
                 opening.extend(saved);
@@ -371,27 +381,26 @@ impl<P: Platform> Sealer<P> {
     }
 }
 
-/// The name under which the session of a message is loaded: its id, then its device. Any member can put another's session
-/// id into a ticket of their own. The name is the same for a key from a letter, or else a node could replay a message
-/// by removing its keyring.
-pub(in crate::e2e) fn session_name(message: &Received, sealed: &SealedBody) -> Vec<u8> {
+/// Returns the key under which a message's session is cached: the session id followed by the sender's device id. The
+/// device is included because any member can put another member's session id into a ticket. The keyring is left out,
+/// because a node could otherwise replay a message by removing its keyring.
+pub(in crate::e2e) fn session_cache_key(message: &Received, sealed: &SealedBody) -> Vec<u8> {
     [&sealed.session_id[..], &message.device.0].concat()
 }
 
-/// The session id in a [`session_name`].
+/// Returns the session id within a [`session_cache_key`].
 fn session_id(name: &[u8]) -> &[u8] {
     &name[..name.len() - size_of::<DeviceId>()]
 }
 
-/// Saves a session if it opens more than the saved one, and returns whether it does. The first key that arrived
-/// stays: another key under the same session id is not accepted, but the same one may arrive again from an earlier
-/// message on.
-pub(in crate::e2e) fn keep<P: Platform>(
+/// Saves an inbound session if it is new, or decrypts earlier messages than the saved one. Returns whether it was
+/// saved. A different key under the same session id does not replace the key that its owner has sent.
+pub(in crate::e2e) fn save_inbound_session<P: Platform>(
     records: &mut Records<'_, P>,
     session_id: &[u8],
     opening: InboundSession,
 ) -> Result<bool, Error> {
-    let place = InboundSession::place(session_id);
+    let place = InboundSession::record_name(session_id);
     let kept = match records.get::<InboundSession>(&place)? {
         None => opening,
         Some(mut known) => match known.extend(opening) {
@@ -403,38 +412,40 @@ pub(in crate::e2e) fn keep<P: Platform>(
     Ok(true)
 }
 
-impl State {
-    /// Extends the range of read places by an entry of a room; after a gap the range begins anew.
-    pub(in crate::e2e) fn pass(&mut self, room: RoomId, sequence: u64) {
-        let passed = self.passed.entry(room).or_insert((sequence, sequence));
+impl SealerState {
+    /// Records that the entry at `sequence` was read. This extends the room's range of entries read without a gap, or
+    /// starts a new range after a gap.
+    pub(in crate::e2e) fn note_read(&mut self, room: RoomId, sequence: u64) {
+        let passed = self.read_ranges.entry(room).or_insert((sequence, sequence));
         let follows = sequence == passed.1.saturating_add(1) || sequence == passed.1;
         *passed = (if follows { passed.0 } else { sequence }, sequence);
     }
 }
 
-/// Opens a message with the session and the roster that are loaded.
+/// Decrypts a message with the session and the roster in `state`, without loading or fetching anything.
 fn try_open(
-    state: &mut State,
+    state: &mut SealerState,
     id: &[u8],
     message: &Received,
     sealed: &SealedBody,
     now_ms: u64,
 ) -> Result<Bytes, Refusal> {
-    let (Some(opening), Some(roster)) = (state.openings.get_mut(id), state.rosters.get(&message.room_id)) else {
+    let (Some(opening), Some(roster)) = (state.inbound_sessions.get_mut(id), state.rosters.get(&message.room_id))
+    else {
         return Err(Refusal::KeyPending);
     };
     // Otherwise a node could show a stored message again as one that is not stored, or as one of another room.
     if message.ephemeral == roster.policy().persist || *roster.subject() != *message.subject {
         return Err(Refusal::Misbound);
     }
-    let shown = Shown {
+    let shown = ReportedMessage {
         room: message.room_id,
-        sequence: place_of(message),
-        live_ms: message.ephemeral.then_some(now_ms),
+        sequence: roster_sequence_of(message),
+        ephemeral_now_ms: message.ephemeral.then_some(now_ms),
         user: &message.user,
         device: &message.device.0,
         headers: &message.headers,
-        read_from: state.passed.get(&message.room_id).map_or(u64::MAX, |(from, _)| *from),
+        read_from: state.read_ranges.get(&message.room_id).map_or(u64::MAX, |(from, _)| *from),
     };
     opening.open(&shown, sealed, roster)
 }

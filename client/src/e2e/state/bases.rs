@@ -1,5 +1,6 @@
-//! The highest basis that this device has seen of each key. The bases of a key rise, so a value with a lower one is an old
-//! value that a node shows again, or that a restore has brought back.
+//! Detects the rollback of a key's value. Each signed value has a *basis*, the revision that its writer had seen, and
+//! the bases of one key only rise. This device remembers the highest basis of each key. A value with a lower basis is
+//! an old one that a node shows again, or that a restore has brought back.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,11 +16,12 @@ use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 
-/// Least time between two saves, each of which syncs the key store.
+/// The minimum time between two saves of the bases, because each save syncs the key store.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The basis of a value, followed by the first bytes of its signature. Those order two values for which a node has stated
-/// the same position, so that it cannot show them in turn.
+/// Orders the values of one key. It consists of the value's basis (the revision that its writer had seen) and the first
+/// bytes of its signature. The signature breaks ties, so that a node cannot alternate between two values with the same
+/// basis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Rank(u64, u64);
 
@@ -29,33 +31,35 @@ impl Rank {
         Self(basis, content.signature.first_chunk().copied().map_or(0, u64::from_be_bytes))
     }
 
-    /// The lowest rank of a value that replaces this one.
+    /// Returns the lowest rank that a value can have if it replaces a value of this rank.
     pub fn of_successor(self) -> Self {
         Self(self.0.saturating_add(1), 0)
     }
 }
 
-/// The bases of one room's keys.
+/// The highest basis that this device has seen for each key of one room. A value with a lower basis has been rolled
+/// back.
 pub(crate) struct Bases {
-    /// Prefix of the room's records.
-    places: String,
-    /// The record that counts how often the bases were forgotten, by any program with this key store.
-    generation_place: String,
-    known: Mutex<Known>,
+    /// The prefix of the key store's records for this room's bases.
+    record_prefix: String,
+    /// The name of the record that counts how often any program with this key store has reset the room's bases.
+    generation_record_name: String,
+    known: Mutex<BasesInMemory>,
 }
 
 #[derive(Default)]
-struct Known {
-    /// The bases that this program has seen or loaded; the lowest for a key that the store lacks.
+struct BasesInMemory {
+    /// The highest basis of each key that this program has seen or loaded. A key that the key store lacks has the
+    /// lowest possible rank.
     highest: BTreeMap<String, Rank>,
     unsaved: BTreeMap<String, Rank>,
     saved_at: Option<Duration>,
-    /// The generation to which these bases belong.
+    /// The number of resets of the room's bases that preceded these bases.
     generation: u64,
 }
 
 /// Raises the basis of a key in a bounded map, and returns whether it has risen.
-fn raise(bases: &mut BTreeMap<String, Rank>, key: &str, basis: Rank) -> bool {
+fn raise_basis(bases: &mut BTreeMap<String, Rank>, key: &str, basis: Rank) -> bool {
     if let Some(known) = bases.get_mut(key) {
         return std::mem::replace(known, basis.max(*known)) < basis;
     }
@@ -68,10 +72,14 @@ fn raise(bases: &mut BTreeMap<String, Rank>, key: &str, basis: Rank) -> bool {
 
 impl Bases {
     pub fn new(room: RoomId) -> Self {
-        Self { places: format!("basis/{room}/"), generation_place: format!("accepted/{room}"), known: Mutex::default() }
+        Self {
+            record_prefix: format!("basis/{room}/"),
+            generation_record_name: format!("accepted/{room}"),
+            known: Mutex::default(),
+        }
     }
 
-    /// The generation of the bases in memory.
+    /// Returns the generation of the bases in memory: the number of times that they were [reset](Self::forget).
     pub fn generation(&self) -> u64 {
         self.known.lock().generation
     }
@@ -80,36 +88,38 @@ impl Bases {
     /// current generation.
     pub async fn refresh<P: Platform>(&self, sealer: &Sealer<P>) -> Result<u64, Error> {
         if sealer.store().await?.exists() {
-            self.enter(sealer.read(|records| self.saved_generation(records)).await?);
+            self.advance_generation(sealer.read(|records| self.saved_generation(records)).await?);
         }
         Ok(self.generation())
     }
 
     fn saved_generation<P: Platform>(&self, records: &Records<'_, P>) -> Result<u64, Error> {
-        Ok(records.get(&self.generation_place)?.unwrap_or_default())
+        Ok(records.get(&self.generation_record_name)?.unwrap_or_default())
     }
 
-    fn enter(&self, generation: u64) {
+    fn advance_generation(&self, generation: u64) {
         let mut known = self.known.lock();
         if known.generation < generation {
-            *known = Known { generation, ..Known::default() };
+            *known = BasesInMemory { generation, ..BasesInMemory::default() };
         }
     }
 
-    /// The least basis that a key's value may have in an answer that is requested from now on.
+    /// Returns the lowest rank that the value of `key` may have in any answer that is requested from now on.
     pub async fn of_key<P: Platform>(&self, sealer: &Sealer<P>, key: &str) -> Result<Rank, Error> {
         if let Some(known) = self.known.lock().highest.get(key) {
             return Ok(*known);
         }
         let saved = match sealer.store().await?.exists() {
-            true => sealer.read(|records| records.get(&format!("{}{key}", self.places))).await?.unwrap_or_default(),
+            true => {
+                sealer.read(|records| records.get(&format!("{}{key}", self.record_prefix))).await?.unwrap_or_default()
+            }
             false => Rank::default(),
         };
-        raise(&mut self.known.lock().highest, key, saved);
+        raise_basis(&mut self.known.lock().highest, key, saved);
         Ok(saved)
     }
 
-    /// The same for all keys that begin with a prefix.
+    /// Returns the lowest acceptable rank of each known key that begins with `prefix`.
     pub async fn of_prefix<P: Platform>(
         &self,
         sealer: &Sealer<P>,
@@ -117,28 +127,29 @@ impl Bases {
     ) -> Result<BTreeMap<String, Rank>, Error> {
         let load = |records: &Records<'_, P>| {
             let mut saved = BTreeMap::new();
-            for place in records.names(&format!("{}{prefix}", self.places))? {
-                saved.insert(place[self.places.len()..].to_owned(), records.get(&place)?.unwrap_or_default());
+            for place in records.names(&format!("{}{prefix}", self.record_prefix))? {
+                saved.insert(place[self.record_prefix.len()..].to_owned(), records.get(&place)?.unwrap_or_default());
             }
             Ok(saved)
         };
         let mut bases = if sealer.store().await?.exists() { sealer.read(load).await? } else { BTreeMap::new() };
         let known = self.known.lock();
         for (key, basis) in known.highest.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix)) {
-            raise(&mut bases, key, *basis);
+            raise_basis(&mut bases, key, *basis);
         }
         Ok(bases)
     }
 
-    /// Notes the basis of a verified value. That of a key which expires is not saved, since such keys come and go.
+    /// Records the basis of a verified value. If the key `expires`, the basis is kept only in memory, because such keys
+    /// come and go.
     pub fn note(&self, key: &str, basis: Rank, expires: bool) {
         let mut known = self.known.lock();
-        if raise(&mut known.highest, key, basis) && !expires {
-            raise(&mut known.unsaved, key, basis);
+        if raise_basis(&mut known.highest, key, basis) && !expires {
+            raise_basis(&mut known.unsaved, key, basis);
         }
     }
 
-    /// Saves the noted bases, unless that was done a moment ago.
+    /// Saves the newly recorded bases in the key store, at most once per [`SAVE_INTERVAL`].
     pub async fn save<P: Platform>(&self, sealer: &Sealer<P>) -> Result<(), Error> {
         let now = sealer.client.core.platform.now();
         let (generation, unsaved) = {
@@ -156,11 +167,11 @@ impl Bases {
             let saved_generation = self.saved_generation(records)?;
             if saved_generation > generation {
                 // These bases may be from before the restore for which another program has forgotten the saved ones.
-                self.enter(saved_generation);
+                self.advance_generation(saved_generation);
                 return Ok(());
             }
             for (key, basis) in unsaved {
-                let place = format!("{}{key}", self.places);
+                let place = format!("{}{key}", self.record_prefix);
                 if records.get::<Rank>(&place)?.is_none_or(|saved| saved < basis) {
                     records.put(&place, &basis);
                 }
@@ -173,12 +184,12 @@ impl Bases {
     /// Forgets all bases of the room, and begins a new generation.
     pub async fn forget<P: Platform>(&self, sealer: &Sealer<P>) -> Result<(), Error> {
         let forget = |records: &mut Records<'_, P>| {
-            records.names(&self.places)?.iter().for_each(|place| records.remove(place));
+            records.names(&self.record_prefix)?.iter().for_each(|place| records.remove(place));
             let generation = self.saved_generation(records)?.max(self.generation()) + 1;
-            records.put(&self.generation_place, &generation);
+            records.put(&self.generation_record_name, &generation);
             Ok(generation)
         };
-        self.enter(sealer.change(forget).await?);
+        self.advance_generation(sealer.change(forget).await?);
         Ok(())
     }
 }

@@ -16,31 +16,32 @@ use unibus_proto::v1::{KeyringTerms, Room, RoomRole, StateContent, StateEntry, S
 
 use crate::e2e::Refusal;
 use crate::e2e::keyrings::giving::SharedState;
-use crate::e2e::keyrings::keyring::{Keyring, Reader, schedule_terms};
-use crate::e2e::keyrings::session::COMPARE_EVERY;
-use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::e2e::keyrings::keyring::{Keyring, ReaderKey, schedule_terms};
+use crate::e2e::keyrings::session::STORE_CHECK_INTERVAL;
+use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
 use crate::transport::platform::{Platform, random};
 use crate::{Error, ErrorCode};
 
-/// The author of a signed entry.
-pub(in crate::e2e) struct Author {
+/// A verified key, lock or schedule: its plaintext body, and the user key of its author.
+pub(in crate::e2e) struct VerifiedEntry {
     /// The fingerprint of the user key that vouches for the signing device.
     pub fingerprint: [u8; 32],
     /// The body, decrypted.
     pub body: Bytes,
 }
 
-/// The keyring with which this device writes state. Usually an earlier program has stored it, which only a write finds out.
+/// The keyring with which this device writes a room's state, with its readers. It is not stored in advance: usually an
+/// earlier program has stored it, and otherwise the nodes refuse the write.
 struct StateWriter {
     keyring: Keyring,
-    readers: Vec<Reader>,
+    readers: Vec<ReaderKey>,
     /// True if later members may read the messages from the time of this keyring.
     shares_history: bool,
 }
 
-/// Seals and opens the state of one encrypted or signed room.
+/// Encrypts, signs and verifies the keys, locks and schedules of one encrypted or signed room.
 pub(crate) struct EntrySeals<P: Platform> {
     sealer: Sealer<P>,
     room: RoomId,
@@ -48,15 +49,16 @@ pub(crate) struct EntrySeals<P: Platform> {
     is_encrypted: bool,
     writer: tokio::sync::Mutex<Option<Arc<StateWriter>>>,
     renewals: AtomicU64,
-    /// The time at which the roster last agreed with the store, and the program's number of saved rosters then.
-    compared: parking_lot::Mutex<Option<(Duration, u64)>>,
+    /// The monotonic time at which the roster was last found to agree with the key store, and the value of
+    /// `Shared::saved_rosters` at that time.
+    last_store_check: parking_lot::Mutex<Option<(Duration, u64)>>,
 }
 
 impl<P: Platform> EntrySeals<P> {
     /// Verifies the room that a node has named for a subject. `None` if it is neither encrypted nor signed.
     pub async fn of(sealer: Sealer<P>, subject: &Subject, found: &Room) -> Result<Option<Self>, Error> {
         let mut state = sealer.state.lock().await;
-        let encrypted = sealer.verify_room(&mut state, subject, found, Purpose::State).await?;
+        let encrypted = sealer.verify_room(&mut state, subject, found, LookupPurpose::State).await?;
         let room = encrypted.or(state.signed.subjects.get(subject.as_str()).copied());
         drop(state);
         let is_encrypted = encrypted.is_some();
@@ -67,7 +69,7 @@ impl<P: Platform> EntrySeals<P> {
             is_encrypted,
             writer: Default::default(),
             renewals: 0.into(),
-            compared: Default::default(),
+            last_store_check: Default::default(),
         }))
     }
 
@@ -79,7 +81,7 @@ impl<P: Platform> EntrySeals<P> {
         &self.sealer
     }
 
-    /// See [`Sealer::share_state`].
+    /// Gives the keyrings of the room's state to the readers that lack them. See [`Sealer::share_state`].
     pub async fn share(&self) -> Result<SharedState, Error> {
         let mut state = self.sealer.state.lock().await;
         self.sealer.load_roster(&mut state, self.room).await?;
@@ -117,8 +119,8 @@ impl<P: Platform> EntrySeals<P> {
         Ok(content)
     }
 
-    /// Stores a keyring for one schedule. Later members are given the keyrings of current entries, and a shared one would
-    /// also open the messages that other schedules have published before they joined.
+    /// Stores a separate keyring for one schedule. Later members are given the keyrings of current entries, so a common
+    /// keyring would also let them decrypt messages that other schedules published before they joined.
     async fn store_schedule_keyring(&self, writer: &StateWriter, name: &str, body: &[u8]) -> Result<Keyring, Error> {
         let terms = schedule_terms(self.sealer.client.identity(), writer.keyring.terms(), name, body);
         let keyring = self.sealer.derive_keyring(self.room, terms)?;
@@ -137,7 +139,8 @@ impl<P: Platform> EntrySeals<P> {
         Ok(keyring)
     }
 
-    /// The keyring for the next write. It is given up once this program has seen a later roster, or a reader has expired.
+    /// Returns the keyring for the next write. A new one is derived once this program has seen a later roster, or a
+    /// reader has expired.
     async fn writer(&self) -> Result<Arc<StateWriter>, Error> {
         let mut writer = self.writer.lock().await;
         let mut state = self.sealer.state.lock().await;
@@ -155,22 +158,23 @@ impl<P: Platform> EntrySeals<P> {
         Ok(writer.insert(next).clone())
     }
 
-    /// Returns whether the device has seen a removal that the loaded roster lacks. A node learns a write even if it refuses
-    /// it, so the removed member could read it. This program's removals count at once, and those of others within a second.
+    /// Returns whether the key store records a member's removal that `roster` lacks. A node sees even a write that it
+    /// refuses, so the removed member could read a write under the old keyring. This program's own removals count at
+    /// once, and those of other programs within a second.
     async fn is_behind_store(&self, roster: &Roster) -> Result<bool, Error> {
         let now = self.sealer.client.core.platform.now();
         let saved = self.sealer.shared.saved_rosters.load(Ordering::Relaxed);
-        let compared = *self.compared.lock();
-        if compared.is_some_and(|(at, saved_then)| saved_then == saved && now < at + COMPARE_EVERY) {
+        let last_store_check = *self.last_store_check.lock();
+        if last_store_check.is_some_and(|(at, saved_then)| saved_then == saved && now < at + STORE_CHECK_INTERVAL) {
             return Ok(false);
         }
 
         let is_behind = self.sealer.read(|records| rosters::is_outdated(records, self.room, roster)).await?;
-        *self.compared.lock() = (!is_behind).then_some((now, saved));
+        *self.last_store_check.lock() = (!is_behind).then_some((now, saved));
         Ok(is_behind)
     }
 
-    async fn derive(&self, state: &mut State) -> Result<Arc<StateWriter>, Error> {
+    async fn derive(&self, state: &mut SealerState) -> Result<Arc<StateWriter>, Error> {
         let subject = &self.subject;
         let no_keyrings = || {
             let message = format!(
@@ -188,13 +192,14 @@ impl<P: Platform> EntrySeals<P> {
         Ok(Arc::new(StateWriter { keyring, readers: audience.state_readers, shares_history }))
     }
 
-    /// The number of times that the keyring was stored.
+    /// Returns how often [`renew`](Self::renew) has stored a new keyring.
     pub fn renewals(&self) -> u64 {
         self.renewals.load(Ordering::Relaxed)
     }
 
-    /// Prepares for another attempt after nodes have refused content with `EPOCH_STALE`, unless a concurrent write has
-    /// done that since the content was sealed.
+    /// Prepares for another attempt after the nodes have refused a write with `EPOCH_STALE`, by storing a new keyring
+    /// or reading the roster. `renewals_before` is the value of [`renewals`](Self::renewals) when the write was sealed:
+    /// if a concurrent write has renewed the keyring since, nothing is done.
     pub async fn renew(&self, renewals_before: u64) -> Result<(), Error> {
         let mut writer = self.writer.lock().await;
         let mut state = self.sealer.state.lock().await;
@@ -212,7 +217,8 @@ impl<P: Platform> EntrySeals<P> {
         self.sealer.share_state(&mut state, self.room).await.map(drop)
     }
 
-    /// True if an entry is sealed for the readers for whom this device would seal it now, or needs no keyring.
+    /// Returns whether an entry is encrypted for the room's current readers, so that it need not be encrypted again.
+    /// Always true in a signed room.
     pub async fn is_fresh(&self, entry: &StateEntry) -> Result<bool, Error> {
         if !self.is_encrypted {
             return Ok(true);
@@ -242,18 +248,18 @@ impl<P: Platform> EntrySeals<P> {
 }
 
 impl<P: Platform> Sealer<P> {
-    async fn load_roster(&self, state: &mut State, room: RoomId) -> Result<(), Error> {
+    async fn load_roster(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
         if state.rosters.contains_key(&room) { Ok(()) } else { self.read_roster(state, room).await }
     }
 
-    /// Checks that the device which nodes name has signed an entry, and that its user could publish under the roster that
-    /// it has signed.
+    /// Verifies and decrypts a key, lock or schedule. The device that the nodes name must have signed the entry, and
+    /// its user must have had the right to publish under the roster event that the entry names.
     pub(in crate::e2e) async fn open_entry(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         room: RoomId,
         entry: &StateEntry,
-    ) -> Result<Result<Author, Refusal>, Error> {
+    ) -> Result<Result<VerifiedEntry, Refusal>, Error> {
         self.load_roster(state, room).await?;
         let place = Place { cluster: self.client.cluster_id(), room, kind: entry.kind(), name: &entry.name };
         let (Some(content), Ok(user)) = (&entry.content, entry.user.parse::<Handle>()) else {
@@ -287,14 +293,19 @@ impl<P: Platform> Sealer<P> {
     }
 }
 
-fn open_signed(place: Place<'_>, entry: &StateEntry, user: &Handle, content: &StateContent) -> Result<Author, Refusal> {
+fn open_signed(
+    place: Place<'_>,
+    entry: &StateEntry,
+    user: &Handle,
+    content: &StateContent,
+) -> Result<VerifiedEntry, Refusal> {
     let actor = content.actor.as_ref().ok_or(Refusal::Forged)?;
     let bundle = actor.bundle.as_ref().ok_or(Refusal::Forged)?;
     let device = verify_bundle(place.cluster, bundle, user, &actor.user_key).map_err(|_| Refusal::Forged)?;
     if entry.device_id != device.id.0[..] || !content.is_by(place, &device.bundle.ed25519_key) {
         return Err(Refusal::Forged);
     }
-    Ok(Author { fingerprint: sha256(&actor.user_key), body: content.body.clone() })
+    Ok(VerifiedEntry { fingerprint: sha256(&actor.user_key), body: content.body.clone() })
 }
 
 fn open_sealed(
@@ -302,7 +313,7 @@ fn open_sealed(
     entry: &StateEntry,
     content: &StateContent,
     keyring: &Keyring,
-) -> Result<Author, Refusal> {
+) -> Result<VerifiedEntry, Refusal> {
     let terms = keyring.terms();
     let is_authors = terms.user == entry.user && terms.device_id == entry.device_id;
     if !(terms.is_for_state && is_authors && keyring.locked.verified.room == place.room) {
@@ -312,5 +323,5 @@ fn open_sealed(
         return Err(Refusal::Forged);
     }
     let body = keyring.open_entry(place, &content.body).ok_or(Refusal::Forged)?;
-    Ok(Author { fingerprint: sha256(&keyring.locked.actor.user_key), body })
+    Ok(VerifiedEntry { fingerprint: sha256(&keyring.locked.actor.user_key), body })
 }

@@ -12,35 +12,37 @@ use unibus_proto::v1::{RoomRole, SealedBody, StateContent, StateEntry, StateKind
 
 use crate::e2e::Refusal;
 use crate::e2e::messages::reading::Opened;
-use crate::e2e::sealer::{Sealer, State};
+use crate::e2e::sealer::{Sealer, SealerState};
 use crate::transport::platform::Platform;
 use crate::{Error, Received};
 
-/// Firings that a reader remembers: about 6 MiB.
-const REMEMBERED_MAX: usize = 65_536;
-/// Tolerated difference between the clocks of the author, the nodes and the reader.
-const SKEW_MS: u64 = 5 * 60_000;
+/// The maximum number of schedule occurrences that a reader remembers to detect replays. They take about 6 MiB.
+const OCCURRENCES_MAX: usize = 65_536;
+/// The tolerated difference between the clocks of a schedule's author, the nodes and the reader, in milliseconds.
+const CLOCK_SKEW_MAX_MS: u64 = 5 * 60_000;
 
-/// The hash of a schedule's signature, and the time of one occurrence.
+/// Identifies one firing of a schedule: the hash of the schedule's signature, and the due time in milliseconds since
+/// the Unix epoch.
 type Occurrence = ([u8; 16], u64);
 
-/// The place at which an occurrence was stored.
+/// The history and the sequence at which the message of a schedule's occurrence was stored.
 #[derive(Clone, Copy)]
-struct Place {
+struct StoredAt {
     history: u64,
     sequence: u64,
 }
 
-/// The places at which a reader has seen occurrences.
+/// The occurrences of schedules that a reader has seen, with their sequences, in order to detect replays.
 #[derive(Default)]
-pub(in crate::e2e) struct Firings {
-    places: BTreeMap<Occurrence, Place>,
+pub(in crate::e2e) struct SeenFirings {
+    places: BTreeMap<Occurrence, StoredAt>,
     order: VecDeque<Occurrence>,
 }
 
-impl Firings {
-    /// Remembers the place of an occurrence, and returns whether it was seen at another sequence of the same history.
-    fn is_replay(&mut self, occurrence: Occurrence, place: Place) -> bool {
+impl SeenFirings {
+    /// Remembers where an occurrence was stored, and returns whether it was seen before at another sequence of the same
+    /// history.
+    fn is_replay(&mut self, occurrence: Occurrence, place: StoredAt) -> bool {
         if let Some(first) = self.places.get_mut(&occurrence) {
             if first.history != place.history {
                 *first = place;
@@ -49,7 +51,7 @@ impl Firings {
         }
         self.places.insert(occurrence, place);
         self.order.push_back(occurrence);
-        if self.order.len() > REMEMBERED_MAX
+        if self.order.len() > OCCURRENCES_MAX
             && let Some(oldest) = self.order.pop_front()
         {
             self.places.remove(&oldest);
@@ -63,8 +65,9 @@ pub(in crate::e2e) fn is_firing(message: &Received) -> bool {
     message.headers.last().is_some_and(|header| header.name == PROOF_HEADER)
 }
 
-/// The schedule of a message, and the time at which it was due. `None` unless the headers are exactly those of a firing.
-fn parse(message: &Received, is_encrypted: bool) -> Option<(StateEntry, u64)> {
+/// Reconstructs the signed schedule from a message that it has published, and returns it with the due time in
+/// milliseconds. Returns `None` unless the headers are exactly those of a firing.
+fn parse_firing(message: &Received, is_encrypted: bool) -> Option<(StateEntry, u64)> {
     let (proof, shown) = message.headers.split_last()?;
     let mut content = StateContent::from_proof(&proof.value)?;
     content.body =
@@ -88,8 +91,8 @@ fn parse(message: &Received, is_encrypted: bool) -> Option<(StateEntry, u64)> {
     is_exact.then_some((entry, due_ms))
 }
 
-/// Checks that a schedule was to fire at `due_ms`, and that this time has come. Returns the time that tells the
-/// occurrence from the others.
+/// Checks that the schedule's timetable includes `due_ms`, and that this time has come. Returns the time that
+/// identifies the occurrence, in milliseconds since the Unix epoch.
 fn check_time(terms: &StateTerms, due_ms: u64, now_ms: u64) -> Result<u64, Refusal> {
     let timetable = terms.timetable.as_ref().filter(|timetable| timetable.check().is_ok()).ok_or(Refusal::Forged)?;
     let occurrence_ms = match timetable.times {
@@ -98,8 +101,9 @@ fn check_time(terms: &StateTerms, due_ms: u64, now_ms: u64) -> Result<u64, Refus
         Some(Times::AtMs(time_ms)) if time_ms.max(1) == due_ms => time_ms,
         _ => {
             // A schedule that is put again keeps the one occurrence that was already due.
-            let is_late_enough =
-                timetable.next_after(due_ms).is_none_or(|next| next.saturating_add(SKEW_MS) > terms.signed_ms);
+            let is_late_enough = timetable
+                .next_after(due_ms)
+                .is_none_or(|next| next.saturating_add(CLOCK_SKEW_MAX_MS) > terms.signed_ms);
             if timetable.next_after(due_ms.saturating_sub(1)) != Some(due_ms) || !is_late_enough {
                 return Err(Refusal::Forged);
             }
@@ -107,13 +111,18 @@ fn check_time(terms: &StateTerms, due_ms: u64, now_ms: u64) -> Result<u64, Refus
         }
     };
     // The reader's clock may be the wrong one, so an early message is to be tried again.
-    if occurrence_ms > now_ms.saturating_add(SKEW_MS) { Err(Refusal::KeyPending) } else { Ok(occurrence_ms) }
+    if occurrence_ms > now_ms.saturating_add(CLOCK_SKEW_MAX_MS) { Err(Refusal::KeyPending) } else { Ok(occurrence_ms) }
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Verifies the message of a schedule, and takes the proof off a valid one, or the body off any other.
-    pub(in crate::e2e) async fn open_firing(&self, state: &mut State, mut message: Received) -> Result<Opened, Error> {
-        state.pass(message.room_id, message.sequence.0);
+    /// Verifies and decrypts a message that a schedule has published. A valid message loses its proof header, and a
+    /// refused one loses its body.
+    pub(in crate::e2e) async fn open_firing(
+        &self,
+        state: &mut SealerState,
+        mut message: Received,
+    ) -> Result<Opened, Error> {
+        state.note_read(message.room_id, message.sequence.0);
         let opened = self.verify_firing(state, &message).await?;
         if opened.is_ok() {
             message.headers.pop();
@@ -122,16 +131,20 @@ impl<P: Platform> Sealer<P> {
         Ok(Opened { message: Received { body: opened.unwrap_or_default(), ..message }, refusal, is_plain: false })
     }
 
-    async fn verify_firing(&self, state: &mut State, message: &Received) -> Result<Result<Bytes, Refusal>, Error> {
+    async fn verify_firing(
+        &self,
+        state: &mut SealerState,
+        message: &Received,
+    ) -> Result<Result<Bytes, Refusal>, Error> {
         let room = message.room_id;
-        let is_encrypted = !state.signed.has(&message.subject, room);
-        let Some((entry, due_ms)) = parse(message, is_encrypted) else { return Ok(Err(Refusal::Forged)) };
+        let is_encrypted = !state.signed.is_verified(&message.subject, room);
+        let Some((entry, due_ms)) = parse_firing(message, is_encrypted) else { return Ok(Err(Refusal::Forged)) };
         let author = match self.open_entry(state, room, &entry).await? {
             Ok(author) => author,
             Err(refusal) => return Ok(Err(refusal)),
         };
 
-        let may_publish = |state: &State| {
+        let may_publish = |state: &SealerState| {
             let standing = state.rosters[&room].standing_at(&message.user, message.sequence.0);
             standing.is_some_and(|(role, pinned)| role >= RoomRole::Member && pinned == author.fingerprint)
         };
@@ -150,8 +163,8 @@ impl<P: Platform> Sealer<P> {
             Err(refusal) => return Ok(Err(refusal)),
         };
 
-        let is_replay = |state: &mut State| {
-            let place = Place { history: state.rosters[&room].history(), sequence: message.sequence.0 };
+        let is_replay = |state: &mut SealerState| {
+            let place = StoredAt { history: state.rosters[&room].history(), sequence: message.sequence.0 };
             state.firings.is_replay(occurrence, place)
         };
         // A restore that has lost a firing makes it fire again, and the roster tells of that restore.

@@ -14,7 +14,7 @@ use unibus_proto::v1::SealedBody;
 use vodozemac::megolm::{GroupSession, InboundGroupSession, MegolmMessage, SessionConfig};
 
 use super::{NOW, ROOM, Scene, opening};
-use crate::e2e::messages::inbound::{InboundSession, Shown};
+use crate::e2e::messages::inbound::{InboundSession, ReportedMessage};
 
 const BATCHES: u32 = 300;
 const BATCH: u32 = 64;
@@ -90,7 +90,15 @@ fn figures() {
             opens.measure(BATCH, || {
                 for (sequence, sealed) in (5 + u64::from(batch * BATCH)..).zip(&sealed) {
                     let (user, device) = (&*author.user, &author.device_id[..]);
-                    let shown = Shown { room: ROOM, sequence, live_ms: None, user, device, headers: &[], read_from: 0 };
+                    let shown = ReportedMessage {
+                        room: ROOM,
+                        sequence,
+                        ephemeral_now_ms: None,
+                        user,
+                        device,
+                        headers: &[],
+                        read_from: 0,
+                    };
                     black_box(opening.open(&shown, sealed, &roster)).expect("readable");
                 }
             });
@@ -106,7 +114,7 @@ fn ahead(opening: &InboundSession, all: &[SealedBody], cores: usize) -> Duration
     let begun = Instant::now();
     thread::scope(|scope| {
         for part in all.chunks(all.len().div_ceil(cores)) {
-            let mut helper = opening.helper();
+            let mut helper = opening.copy_for_thread();
             scope.spawn(move || part.iter().for_each(|one| drop(black_box(helper.open(&one.ciphertext)))));
         }
     });

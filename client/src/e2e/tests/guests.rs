@@ -6,7 +6,7 @@ use unibus_proto::v1::{RoomPolicy, RosterOp};
 
 use super::{CLUSTER, NOW, ROOM, Scene, identity, opening, somebody};
 use crate::e2e::Refusal;
-use crate::e2e::messages::inbound::Shown;
+use crate::e2e::messages::inbound::ReportedMessage;
 use crate::e2e::messages::outbound::OutboundSession;
 
 fn choose(scene: &mut Scene, guests: Option<bool>) {
@@ -23,10 +23,10 @@ fn hear(scene: &Scene, writer: &Identity) -> Result<Bytes, Refusal> {
     let mut sealing = OutboundSession::new(writer, CLUSTER, ROOM, &roster, NOW);
     let mut session = opening(writer, &sealing.key()).expect("the writer has certified it");
     let sealed = sealing.seal(&writer.device_name(), ROOM, &[], Bytes::from_static(b"a task"), NOW);
-    let shown = Shown {
+    let shown = ReportedMessage {
         room: ROOM,
         sequence: scene.events.next_sequence() - 1,
-        live_ms: None,
+        ephemeral_now_ms: None,
         user: writer.handle.as_str(),
         device: &writer.device_id().0,
         headers: &[],

@@ -9,11 +9,11 @@ use unibus_proto::v1::{KeyringTerms, Mail, StoredKeyring};
 use super::{CLUSTER, NOW, ROOM, Scene, identity};
 use crate::TokioPlatform;
 use crate::e2e::Refusal;
-use crate::e2e::keyrings::keyring::{Giver, Keyring, Locked, Reader};
-use crate::e2e::letters::olm::Olm;
+use crate::e2e::keyrings::keyring::{Keyring, KeyringWrapper, LockedKeyring, ReaderKey};
+use crate::e2e::letters::olm::OlmAccount;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::store::KeyStore;
-use crate::e2e::trust::acquaintance::Devices;
+use crate::e2e::trust::acquaintance::VerifiedDevices;
 
 fn terms(scene: &Scene, writer: &Identity) -> KeyringTerms {
     let roster = scene.roster();
@@ -33,19 +33,19 @@ fn keyring(scene: &Scene, writer: &Identity) -> Keyring {
     Keyring::derive(writer, CLUSTER, terms(scene, writer)).expect("a device of this cluster")
 }
 
-fn device_of(person: &Identity) -> Reader {
-    Reader { user: person.handle.clone(), device: person.device_id(), key: person.curve25519_key(), expires_ms: 0 }
+fn device_of(person: &Identity) -> ReaderKey {
+    ReaderKey { user: person.handle.clone(), device: person.device_id(), key: person.curve25519_key(), expires_ms: 0 }
 }
 
-fn wrap(keyring: &Keyring, reader: &Reader) -> Bytes {
-    Giver::new(&identity("alice")).wrap(keyring, reader).expect("a usable key").ciphertext
+fn wrap(keyring: &Keyring, reader: &ReaderKey) -> Bytes {
+    KeyringWrapper::new(&identity("alice")).wrap(keyring, reader).expect("a usable key").ciphertext
 }
 
 /// Returns whether a person finds the keyring's secret with these wraps.
 fn opens(keyring: &Keyring, person: &Identity, wraps: &[Bytes]) -> bool {
-    let Locked { signed, actor, .. } = &keyring.locked;
+    let LockedKeyring { signed, actor, .. } = &keyring.locked;
     let stored = StoredKeyring { keyring: Some(signed.clone()), actor: Some(actor.clone()), wraps: Vec::new() };
-    let locked = Locked::verify(CLUSTER, &stored).expect("its writer signed it");
+    let locked = LockedKeyring::verify(CLUSTER, &stored).expect("its writer signed it");
     locked.secret(person, CLUSTER, wraps).is_some_and(|secret| secret == keyring.secret)
 }
 
@@ -80,7 +80,10 @@ fn a_wrap_opens_any_number_of_times_for_its_reader_alone() {
     }
     assert!(!opens(&hers, &bob, &["garbage".into(), of_another_keyring]));
     assert!(!opens(&hers, &identity("carol"), &[good]));
-    assert!(Giver::new(&bob).wrap(&hers, &Reader { key: [0; 32], ..device_of(&bob) }).is_none(), "a key of low order");
+    assert!(
+        KeyringWrapper::new(&bob).wrap(&hers, &ReaderKey { key: [0; 32], ..device_of(&bob) }).is_none(),
+        "a key of low order"
+    );
 }
 
 #[test]
@@ -89,7 +92,8 @@ fn a_user_without_devices_reads_with_the_user_key() {
     let bob = identity("bob");
     let user_key = bob.user_key.as_bytes();
     let handle: Handle = bob.handle.clone();
-    let readers = Devices::none(handle, unibus_proto::signed::sha256(user_key)).readers(user_key).expect("his key");
+    let readers =
+        VerifiedDevices::none(handle, unibus_proto::signed::sha256(user_key)).readers(user_key).expect("his key");
     assert_eq!(readers.iter().map(|reader| reader.device).collect::<Vec<_>>(), [stand_in_device(user_key)]);
 
     let hers = keyring(&scene, scene.alice());
@@ -108,7 +112,8 @@ async fn a_wrap_does_not_open_as_a_letter() {
 
     let platform = TokioPlatform::without_tls();
     let store = KeyStore::in_memory().of(&platform, &bob, CLUSTER).await.unwrap();
-    let opened = store.change(&platform, |records| Olm::load(records, &bob)?.open(records, &bob, CLUSTER, &mail)).await;
+    let opened =
+        store.change(&platform, |records| OlmAccount::load(records, &bob)?.open(records, &bob, CLUSTER, &mail)).await;
     assert_eq!(opened, Ok(None));
 }
 
@@ -125,9 +130,9 @@ fn a_ticket_opens_only_for_the_session_that_its_writer_certified() {
     // Every reader has the keyring, and could seal these.
     let roster = scene.roster();
     let bobs = OutboundSession::new(&identity("bob"), CLUSTER, ROOM, &roster, NOW);
-    let of_later_epoch = OutboundSession::under(scene.alice(), CLUSTER, ROOM, (9, roster.head()), NOW);
+    let of_later_epoch = OutboundSession::for_epoch(scene.alice(), CLUSTER, ROOM, (9, roster.head()), NOW);
     let of_other_roster =
-        OutboundSession::under(scene.alice(), CLUSTER, ROOM, (roster.epoch(), vec![3; 32].into()), NOW);
+        OutboundSession::for_epoch(scene.alice(), CLUSTER, ROOM, (roster.epoch(), vec![3; 32].into()), NOW);
     for session in [bobs, of_later_epoch, of_other_roster] {
         assert_eq!(open(&session, &session.id()), Err(Refusal::BadCert));
     }

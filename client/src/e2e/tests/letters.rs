@@ -10,7 +10,7 @@ use unibus_proto::v1::{
 };
 
 use super::identity;
-use crate::e2e::letters::olm::{Olm, Route, SealedLetter};
+use crate::e2e::letters::olm::{OlmAccount, OlmRoute, SealedLetter};
 use crate::e2e::store::{Records, Store};
 use crate::{ErrorCode, Situation, TokioPlatform};
 
@@ -20,10 +20,10 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 async fn with_account<T>(
     dir: &Path,
     identity: &Identity,
-    change: impl FnOnce(&mut Olm, &mut Records<'_, TokioPlatform>) -> T,
+    change: impl FnOnce(&mut OlmAccount, &mut Records<'_, TokioPlatform>) -> T,
 ) -> T {
     let change = |records: &mut Records<'_, TokioPlatform>| {
-        let mut olm = Olm::load(records, identity)?;
+        let mut olm = OlmAccount::load(records, identity)?;
         let result = change(&mut olm, records);
         olm.save(records);
         Ok(result)
@@ -34,7 +34,7 @@ async fn with_account<T>(
 /// The keys that a device publishes first.
 async fn publish(dir: &Path, identity: &Identity) -> PublishKeysRequest {
     let pool = PublishKeysResponse::default();
-    with_account(dir, identity, |olm, _| olm.unpublished(identity, CLUSTER, &pool)).await.expect("keys")
+    with_account(dir, identity, |olm, _| olm.keys_to_publish(identity, CLUSTER, &pool)).await.expect("keys")
 }
 
 fn letter(from: &Identity, to: &Identity, text: &str) -> DeviceLetter {
@@ -54,9 +54,10 @@ fn letter(from: &Identity, to: &Identity, text: &str) -> DeviceLetter {
 
 async fn seal(dir: &Path, from: &Identity, to: &Identity, key: Option<&[u8]>, letter: &DeviceLetter) -> Mail {
     let curve = to.curve25519_key();
-    let sealed =
-        with_account(dir, from, |olm, records| olm.seal(records, (to.device_id(), &curve), Route::with(key), letter))
-            .await;
+    let sealed = with_account(dir, from, |olm, records| {
+        olm.seal(records, (to.device_id(), &curve), OlmRoute::with(key), letter)
+    })
+    .await;
     let SealedLetter { kind, ciphertext, .. } = sealed.expect("sealed").expect("there is a session, or a key for one");
     Mail { sequence: 1, from: Some(from.device_name()), kind, ciphertext, time_ms: 1 }
 }
@@ -119,7 +120,7 @@ async fn p7_a_one_time_key_of_low_order_is_refused() {
     let to = (bob.device_id(), &bob.curve25519_key()[..]);
     let letter = letter(&alice, &bob, "one");
     let sealed =
-        with_account(dir.path(), &alice, |olm, records| olm.seal(records, to, Route::NewSession(&[0; 32]), &letter))
+        with_account(dir.path(), &alice, |olm, records| olm.seal(records, to, OlmRoute::NewSession(&[0; 32]), &letter))
             .await;
     assert!(sealed.is_err(), "a node would know the resulting secret");
 }

@@ -49,8 +49,8 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::*;
 
 use super::Refusal;
-use super::messages::attached::Body;
-use super::messages::inbound::{InboundSession, Shown};
+use super::messages::attached::SplitBody;
+use super::messages::inbound::{InboundSession, ReportedMessage};
 use super::messages::outbound::OutboundSession;
 use super::trust::roster::Roster;
 
@@ -140,7 +140,8 @@ pub fn opening(sender: &Identity, key: &SessionKey) -> Option<InboundSession> {
     let proof = sender.actor_proof(CLUSTER);
     let from = sender.device_name();
     let letter = DeviceLetter { from: Some(from), user_key: proof.user_key, ..DeviceLetter::default() };
-    InboundSession::of(&letter, key, CLUSTER, sender.device_key.verifying_key().as_bytes()).map(|(_, opening)| opening)
+    InboundSession::from_letter(&letter, key, CLUSTER, sender.device_key.verifying_key().as_bytes())
+        .map(|(_, opening)| opening)
 }
 
 /// A message at a place, as nodes show it.
@@ -156,7 +157,7 @@ pub struct Scene {
     /// The place from which on the reader has opened all messages.
     read_from: u64,
     /// The local time, for messages that are not stored.
-    pub live_ms: Option<u64>,
+    pub ephemeral_now_ms: Option<u64>,
     alice: Identity,
     pub events: Events,
     pub sealing: OutboundSession,
@@ -171,7 +172,7 @@ impl Scene {
         let roster = events.roster().expect("signed as it must be");
         let sealing = OutboundSession::new(&alice, CLUSTER, ROOM, &roster, NOW);
         let opening = opening(&alice, &sealing.key()).expect("her own");
-        Self { read_from: 0, live_ms: None, alice, events, sealing, opening }
+        Self { read_from: 0, ephemeral_now_ms: None, alice, events, sealing, opening }
     }
 
     pub fn alice(&self) -> &Identity {
@@ -196,10 +197,10 @@ impl Scene {
 
     pub fn read(&mut self, message: &Message) -> Result<Bytes, Refusal> {
         let Message { sequence, user, device, headers, sealed } = message;
-        let shown = Shown {
+        let shown = ReportedMessage {
             room: ROOM,
             sequence: *sequence,
-            live_ms: self.live_ms,
+            ephemeral_now_ms: self.ephemeral_now_ms,
             user,
             device,
             headers,
@@ -222,7 +223,7 @@ fn p7_a_member_reads_what_was_sealed_also_again() {
 fn what_was_opened_ahead_is_judged_as_if_it_were_not() {
     let mut scene = Scene::new();
     let messages = ["one", "two", "three"].map(|text| scene.say(text, 5));
-    let mut helper = scene.opening.helper();
+    let mut helper = scene.opening.copy_for_thread();
     scene.opening.take_ahead(messages.iter().filter_map(|one| helper.open(&one.sealed.ciphertext)).collect());
     let [one, two, three] = messages;
     assert_eq!(scene.read(&one), Ok(Bytes::from_static(b"one")));
@@ -293,14 +294,22 @@ fn p7_who_was_removed_is_not_heard_and_their_keys_are_not_used() {
     let mut key = key;
     let mut read = |sequence| {
         key.open(
-            &Shown { room: ROOM, sequence, live_ms: None, user: "bob", device: &device, headers: &[], read_from: 0 },
+            &ReportedMessage {
+                room: ROOM,
+                sequence,
+                ephemeral_now_ms: None,
+                user: "bob",
+                device: &device,
+                headers: &[],
+                read_from: 0,
+            },
             &sealed,
             &roster,
         )
     };
     assert_eq!(read(3), Ok(Bytes::from_static(b"hi")), "while bob was a member");
     assert_eq!(read(5), Err(Refusal::BadCert), "the removal begins another key generation");
-    assert!(!scene.sealing.holds(roster.epoch(), &BTreeSet::new()), "nobody seals for bob any more");
+    assert!(!scene.sealing.is_valid_for(roster.epoch(), &BTreeSet::new()), "nobody seals for bob any more");
 }
 
 #[test]
@@ -309,16 +318,16 @@ fn p7_an_epoch_that_begins_without_an_event_holds_from_its_place_on() {
     let mut scene = Scene::new();
     let mut roster = scene.events.roster().expect("signed");
     let bump = |epoch, from_sequence| EpochBump { epoch, from_sequence, user: "bob".into() };
-    roster.follow(vec![bump(1, 4)]);
-    roster.follow(vec![bump(1, 4)]);
+    roster.add_bumps(vec![bump(1, 4)]);
+    roster.add_bumps(vec![bump(1, 4)]);
     assert_eq!((roster.epoch(), roster.next_bump()), (1, 2), "told twice, taken once");
     assert_eq!([3, 4, 5].map(|sequence| roster.epoch_at(sequence)), [0, 1, 1]);
-    assert!(!scene.sealing.holds(roster.epoch(), &BTreeSet::new()), "the next message needs new keys");
+    assert!(!scene.sealing.is_valid_for(roster.epoch(), &BTreeSet::new()), "the next message needs new keys");
 
     // The removal stands at 4.
     scene.events.remove(&alice, &bob);
     let mut roster = scene.events.roster().expect("signed");
-    roster.follow(vec![bump(1, 4), bump(3, 9)]);
+    roster.add_bumps(vec![bump(1, 4), bump(3, 9)]);
     assert_eq!([3, 4, 5, 8, 9].map(|sequence| roster.epoch_at(sequence)), [0, 1, 2, 2, 3]);
 }
 
@@ -329,7 +338,7 @@ fn p7_a_long_body_stands_beside_its_key_and_cannot_be_swapped() {
     let long = Bytes::from(vec![b'x'; 2 << 10]);
     let other = Bytes::from(vec![b'y'; 2 << 10]);
     let mut seal = |body: &Bytes| {
-        let body = Body::of(&platform, body.clone());
+        let body = SplitBody::of(&platform, body.clone());
         scene.sealing.seal(&author, ROOM, &[], body, NOW)
     };
     let (first, second, short) = (seal(&long), seal(&other), seal(&long.slice(1..)));
@@ -351,16 +360,16 @@ fn p7_a_long_body_stands_beside_its_key_and_cannot_be_swapped() {
 fn a_session_ends_after_a_thousand_messages_or_a_day() {
     let mut scene = Scene::new();
     let day = 24 * 3600 * 1_000;
-    assert!(scene.sealing.is_young(NOW + day - 1) && !scene.sealing.is_young(NOW + day));
+    assert!(scene.sealing.is_within_limits(NOW + day - 1) && !scene.sealing.is_within_limits(NOW + day));
     for _ in 0..1_000 {
-        assert!(scene.sealing.is_young(NOW));
+        assert!(scene.sealing.is_within_limits(NOW));
         scene.say("hi", 1);
     }
-    assert!(!scene.sealing.is_young(NOW));
+    assert!(!scene.sealing.is_within_limits(NOW));
     scene.sealing.given.to = (0..11).map(|device| (device.to_string(), 0)).collect();
-    assert!(scene.sealing.is_young(NOW), "eleven devices would have to be told");
+    assert!(scene.sealing.is_within_limits(NOW), "eleven devices would have to be told");
     (0..100).for_each(|_| drop(scene.say("hi", 1)));
-    assert!(!scene.sealing.is_young(NOW));
+    assert!(!scene.sealing.is_within_limits(NOW));
 }
 
 #[test]
@@ -382,8 +391,15 @@ fn a_reader_who_publishes_is_a_ghost() {
     let mut key = opening(&carol, &sealing.key()).expect("her own");
     let sealed = sealing.seal(&carol.device_name(), ROOM, &[], Bytes::from_static(b"hi"), NOW);
     let device = carol.device_id().0;
-    let shown =
-        Shown { room: ROOM, sequence: 5, live_ms: None, user: "carol", device: &device, headers: &[], read_from: 0 };
+    let shown = ReportedMessage {
+        room: ROOM,
+        sequence: 5,
+        ephemeral_now_ms: None,
+        user: "carol",
+        device: &device,
+        headers: &[],
+        read_from: 0,
+    };
     assert_eq!(key.open(&shown, &sealed, &roster), Err(Refusal::GhostSender));
 }
 
@@ -481,9 +497,9 @@ fn p7_a_session_ends_when_a_device_leaves_whose_letter_was_never_confirmed() {
     let epoch = scene.events.roster().expect("signed as it must be").epoch();
     let live = ["laptop".to_owned()].into();
     scene.sealing.given.due.insert("laptop".into(), 3);
-    assert!(scene.sealing.holds(epoch, &live));
+    assert!(scene.sealing.is_valid_for(epoch, &live));
 
-    assert!(!scene.sealing.holds(epoch, &[].into()), "the letter may have arrived");
+    assert!(!scene.sealing.is_valid_for(epoch, &[].into()), "the letter may have arrived");
 
     scene.sealing.given.confirm("laptop".into(), 7);
     assert_eq!(scene.sealing.given.first_index("laptop"), Some(3), "it was a reader from then on");

@@ -11,7 +11,7 @@ use unibus_proto::v1::{RoomRole, SealedBody};
 
 use super::{CLUSTER, Events, NOW, ROOM, identity, opening};
 use crate::e2e::Refusal;
-use crate::e2e::messages::inbound::{InboundSession, Shown};
+use crate::e2e::messages::inbound::{InboundSession, ReportedMessage};
 use crate::e2e::messages::outbound::OutboundSession;
 
 const PEOPLE: [&str; 4] = ["alice", "bob", "carol", "dave"];
@@ -111,7 +111,9 @@ impl World {
         let roster = self.events.roster().expect("signed as it must be");
         let device = |who: &usize| self.people[*who].device_id().to_string();
         let live: BTreeSet<String> = self.members.iter().map(device).collect();
-        let is_good = |sealing: &OutboundSession| sealing.is_young(self.now_ms) && sealing.holds(roster.epoch(), &live);
+        let is_good = |sealing: &OutboundSession| {
+            sealing.is_within_limits(self.now_ms) && sealing.is_valid_for(roster.epoch(), &live)
+        };
         let kept = self.sealing.remove(&by).filter(is_good);
         let person = &self.people[by];
         let mut sealing = kept.unwrap_or_else(|| OutboundSession::new(person, CLUSTER, ROOM, &roster, self.now_ms));
@@ -139,10 +141,10 @@ impl World {
             return Err(Refusal::KeyPending);
         };
         let device = self.people[said.by].device_id().0;
-        let shown = Shown {
+        let shown = ReportedMessage {
             room: ROOM,
             sequence: said.sequence,
-            live_ms: None,
+            ephemeral_now_ms: None,
             user: PEOPLE[said.by],
             device: &device,
             headers: &[],

@@ -1,5 +1,5 @@
-//! The keys and device lists of other users as this device knows them. Later answers of nodes must fit, so a node
-//! that shows another key, or a list from before a device was revoked, is detected.
+//! The user keys and device lists that this device has pinned. Later answers of the nodes must agree with them, which
+//! detects a node that shows another key, or a list from before a device was revoked.
 
 use std::collections::BTreeSet;
 
@@ -11,65 +11,75 @@ use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::signed::{sha256, stand_in_device};
 use unibus_proto::v1::{DeviceList, GetDeviceListResponse, RestoreNotice, Signed, User};
 
-use super::trail::Trail;
-use crate::e2e::keyrings::keyring::Reader;
+use super::trail::PinTrail;
+use crate::e2e::keyrings::keyring::ReaderKey;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-const PLACE: &str = "user/";
+const RECORD_PREFIX: &str = "user/";
 
-/// The devices of a user as a node shows them, each verified by the user's signature.
-pub(in crate::e2e) struct Devices {
+/// A user's devices as a node reports them, each verified against the user's signature.
+pub(in crate::e2e) struct VerifiedDevices {
     pub user: Handle,
     /// SHA-256 of the user's Ed25519 key.
     pub fingerprint: [u8; 32],
     pub live: Vec<VerifiedDevice>,
-    /// Version and SHA-256 of the device list; 0 if the user has none.
+    /// The version of the device list, or 0 if the user has none. `hash` is the list's SHA-256.
     pub version: u64,
     pub hash: [u8; 32],
-    /// The devices that the list names as ended.
+    /// The ids of the devices that the list names as retired or revoked.
     ended: BTreeSet<[u8; 16]>,
-    /// The node has shown the bundle of every listed device.
-    is_whole: bool,
+    /// True if the node has returned the bundle of every active device in the list.
+    has_all_bundles: bool,
 }
 
-impl Devices {
-    /// The devices of a user who has not signed in yet.
+impl VerifiedDevices {
+    /// Returns the empty set of devices of a user who has not signed in yet.
     pub fn none(user: Handle, fingerprint: [u8; 32]) -> Self {
-        Self { user, fingerprint, live: Vec::new(), version: 0, hash: [0; 32], ended: BTreeSet::new(), is_whole: true }
+        Self {
+            user,
+            fingerprint,
+            live: Vec::new(),
+            version: 0,
+            hash: [0; 32],
+            ended: BTreeSet::new(),
+            has_all_bundles: true,
+        }
     }
 
-    /// Leaves out the devices whose end this device has seen. A list names them as live only if a restore has lost that.
+    /// Removes the devices that this device knows to be retired or revoked. A list shows them as active only if a
+    /// restore has lost that change.
     pub fn exclude_ended(&mut self, known: &Acquaintance) {
         self.live.retain(|device| !known.ended.contains(&device.id.0));
     }
 
-    /// The keys for which keyrings are wrapped: those of the live devices, or the user key while there is no device
-    /// list. Only a holder of that key can sign the first list, so a member reads what was sent before their first sign-in.
-    pub fn readers(&self, user_key: &[u8]) -> Result<Vec<Reader>, Error> {
-        if !self.is_whole {
-            return Err(lie(&self.user, "the node has left out a device that the user's list names"));
+    /// Returns the keys for which keyrings are wrapped: those of the active devices, or the user key if there is no
+    /// device list yet. Only a holder of the user key can sign the first list, so a member can read what was sent
+    /// before their first sign-in.
+    pub fn readers(&self, user_key: &[u8]) -> Result<Vec<ReaderKey>, Error> {
+        if !self.has_all_bundles {
+            return Err(node_lie_error(&self.user, "the node has left out a device that the user's list names"));
         }
         let user = &self.user;
         if self.version == 0 {
             let key = VerifyingKey::try_from(user_key).ok().filter(|_| sha256(user_key) == self.fingerprint);
-            let key = key.ok_or_else(|| lie(user, "their key is not valid"))?.to_montgomery().to_bytes();
-            return Ok(vec![Reader { user: user.clone(), device: stand_in_device(user_key), key, expires_ms: 0 }]);
+            let key = key.ok_or_else(|| node_lie_error(user, "their key is not valid"))?.to_montgomery().to_bytes();
+            return Ok(vec![ReaderKey { user: user.clone(), device: stand_in_device(user_key), key, expires_ms: 0 }]);
         }
-        let reader = |device: &VerifiedDevice| Reader {
+        let reader = |device: &VerifiedDevice| ReaderKey {
             user: user.clone(),
             device: device.id,
             key: device.bundle.curve25519_key[..].try_into().expect("the bundle was verified"),
             expires_ms: device.bundle.expires_ms,
         };
-        let mut readers: Vec<Reader> = self.live.iter().map(reader).collect();
+        let mut readers: Vec<ReaderKey> = self.live.iter().map(reader).collect();
         readers.sort_by_key(|reader| reader.device);
         readers.dedup_by_key(|reader| reader.device);
         Ok(readers)
     }
 
-    /// Verifies the answer of a node. `None` if the user has no devices yet.
+    /// Verifies a node's answer about a user's devices. Returns `None` if the user has no device list yet.
     pub fn read(
         cluster: ClusterId,
         user: Handle,
@@ -78,24 +88,24 @@ impl Devices {
     ) -> Result<Option<Self>, Error> {
         let Some(signed) = &answer.device_list else { return Ok(None) };
         let list: DeviceList =
-            signed.verify(cluster, &[&answer.user_key]).map_err(|error| lie(&user, &error.to_string()))?;
+            signed.verify(cluster, &[&answer.user_key]).map_err(|error| node_lie_error(&user, &error.to_string()))?;
         let mut live = Vec::new();
         for bundle in &answer.bundles {
             let device = verify_bundle(cluster, bundle, &user, &answer.user_key);
-            let device = device.map_err(|reject| lie(&user, &reject.message))?;
+            let device = device.map_err(|reject| node_lie_error(&user, &reject.message))?;
             let is_listed = list.bundle_hashes.iter().any(|hash| hash[..] == device.hash);
             if is_listed && device.check_live(now_ms).is_ok() {
                 live.push(device);
             }
         }
         if list.user != user.as_str() {
-            return Err(lie(&user, "the list belongs to another user"));
+            return Err(node_lie_error(&user, "the list belongs to another user"));
         }
         let (fingerprint, hash) = (sha256(&answer.user_key), signed.payload_hash());
         let shown: Vec<[u8; 32]> = answer.bundles.iter().map(Signed::payload_hash).collect();
-        let is_whole = list.bundle_hashes.iter().all(|listed| shown.iter().any(|hash| listed[..] == hash[..]));
+        let has_all_bundles = list.bundle_hashes.iter().all(|listed| shown.iter().any(|hash| listed[..] == hash[..]));
         let ended = list.ended.iter().filter_map(|ended| ended.device_id[..].try_into().ok()).collect();
-        Ok(Some(Self { user, fingerprint, live, version: list.version, hash, ended, is_whole }))
+        Ok(Some(Self { user, fingerprint, live, version: list.version, hash, ended, has_all_bundles }))
     }
 }
 
@@ -104,7 +114,7 @@ impl Devices {
 pub struct ReplacedKey {
     /// SHA-256 of the user's current Ed25519 key.
     pub fingerprint: [u8; 32],
-    /// Handle of the admin.
+    /// The handle of the admin who signed the change.
     pub by: String,
     /// SHA-256 of the admin's Ed25519 key.
     pub by_fingerprint: [u8; 32],
@@ -113,8 +123,8 @@ pub struct ReplacedKey {
 }
 
 impl ReplacedKey {
-    /// The replaced key that a node shows for a user. `None` if the key was never replaced, or no admin has signed
-    /// the current one.
+    /// Extracts and verifies the last key change from a node's description of a user. Returns `None` if the key was
+    /// never replaced, or no valid signature covers the current key.
     pub(in crate::e2e) fn read(cluster: ClusterId, user: &User) -> Option<Self> {
         let proof = user.key_change.as_ref()?;
         let change = verify_key_change(cluster, proof).ok()?;
@@ -128,37 +138,40 @@ impl ReplacedKey {
     }
 }
 
-/// A user whom this device has met: their key, and the newest list of their devices.
+/// What this device has pinned about a user: the user's key, and the newest device list that it has seen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquaintance {
     /// SHA-256 of the user's Ed25519 key.
     pub fingerprint: [u8; 32],
-    /// Time of the first meeting, in milliseconds since the Unix epoch.
+    /// The time at which this device first saw the key, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// Time at which one of the user's devices was compared; `None` if the key was accepted at first sight.
+    /// The time at which a person verified the key by comparing a device id, in milliseconds since the Unix epoch.
+    /// `None` if the key was trusted on first use.
     pub verified_ms: Option<u64>,
     version: u64,
     hash: [u8; 32],
-    /// The versions and hashes of the user's lists over time.
+    /// The versions and hashes of the user's recent device lists, to which a restore of the cluster can set the pin
+    /// back.
     #[serde(default)]
-    trail: Trail<(u64, [u8; 32])>,
-    /// The devices that any of those lists has ended.
+    trail: PinTrail<(u64, [u8; 32])>,
+    /// The ids of the devices that any of the user's lists has named as retired or revoked.
     #[serde(default)]
     ended: BTreeSet<[u8; 16]>,
 }
 
 impl Acquaintance {
-    /// Accepts a user at first sight. Afterwards their key must stay the same, and the version of their device list
-    /// may only grow.
-    pub(in crate::e2e) fn meet(before: Option<Self>, devices: &Devices, now_ms: u64) -> Result<Self, Error> {
-        let Devices { fingerprint, version, hash, .. } = *devices;
+    /// Checks a user's `devices` against the earlier pin `before`, and returns the updated pin. An unknown user is
+    /// trusted on first use. Afterwards the user key must stay the same, and the version of the device list may only
+    /// grow.
+    pub(in crate::e2e) fn updated(before: Option<Self>, devices: &VerifiedDevices, now_ms: u64) -> Result<Self, Error> {
+        let VerifiedDevices { fingerprint, version, hash, .. } = *devices;
         let Some(before) = before else {
-            let trail = Trail::default().learn((version, hash), now_ms);
+            let trail = PinTrail::default().learn((version, hash), now_ms);
             let ended = devices.ended.clone();
             return Ok(Self { fingerprint, since_ms: now_ms, verified_ms: None, version, hash, trail, ended });
         };
         if before.fingerprint != fingerprint {
-            return Err(lie(&devices.user, "their key differs from the one that was seen before"));
+            return Err(node_lie_error(&devices.user, "their key differs from the one that was seen before"));
         }
         if version < before.version {
             let what = format!(
@@ -166,35 +179,38 @@ impl Acquaintance {
                      was seen before",
                 before.version
             );
-            return Err(lie(&devices.user, &what));
+            return Err(node_lie_error(&devices.user, &what));
         }
         if version == before.version && hash != before.hash {
-            return Err(lie(&devices.user, &format!("there are two lists with version {version}")));
+            return Err(node_lie_error(&devices.user, &format!("there are two lists with version {version}")));
         }
-        let trail = before.trail.of(Some((before.version, before.hash))).learn((version, hash), now_ms);
+        let trail = before.trail.reconciled_with(Some((before.version, before.hash))).learn((version, hash), now_ms);
         Ok(Self { version, hash, trail, ended: &before.ended | &devices.ended, ..before })
     }
 
-    /// Records that nodes have shown the user's list in a history of the cluster.
+    /// Records that the nodes have shown the pinned device list in this `history` of the cluster.
     pub(in crate::e2e) fn confirm(self, history: u64) -> Self {
         Self { trail: self.trail.confirm(history), ..self }
     }
 
-    /// Forgets the lists that verified notices release. The user's key and ended devices stay.
+    /// Sets the pinned device list back to before the restores that verified `notices` confirm. The user's key and the
+    /// ended devices stay pinned.
     pub(in crate::e2e) fn release(self, notices: &[RestoreNotice]) -> Self {
-        let Some(trail) = self.trail.clone().of(Some((self.version, self.hash))).release(notices) else { return self };
+        let Some(trail) = self.trail.clone().reconciled_with(Some((self.version, self.hash))).release(notices) else {
+            return self;
+        };
         let (version, hash) = trail.pin().unwrap_or_default();
         Self { version, hash, trail, ..self }
     }
 
-    /// Like `meet`, after one of the user's devices was compared. The comparison outweighs a different key that nodes
-    /// showed before.
-    pub(in crate::e2e) fn verify(before: Option<Self>, devices: &Devices, now_ms: u64) -> Result<Self, Error> {
+    /// Like [`updated`](Self::updated), after a person has compared one of the user's device ids. That comparison
+    /// overrides a different key that the nodes showed before.
+    pub(in crate::e2e) fn verify(before: Option<Self>, devices: &VerifiedDevices, now_ms: u64) -> Result<Self, Error> {
         let before = before.filter(|before| before.fingerprint == devices.fingerprint);
-        Ok(Self { verified_ms: Some(now_ms), ..Self::meet(before, devices, now_ms)? })
+        Ok(Self { verified_ms: Some(now_ms), ..Self::updated(before, devices, now_ms)? })
     }
 
-    /// A user as a trust file pins them.
+    /// Creates the pin of a user from the values in a trust file.
     pub(in crate::e2e) fn pinned(fingerprint: [u8; 32], version: u64, hash: [u8; 32]) -> Self {
         Self {
             fingerprint,
@@ -202,32 +218,36 @@ impl Acquaintance {
             verified_ms: None,
             version,
             hash,
-            trail: Trail::default(),
+            trail: PinTrail::default(),
             ended: BTreeSet::new(),
         }
     }
 
-    /// Loads a known user.
+    /// Loads a user's pin from the key store.
     pub(in crate::e2e) fn load<P: Platform>(records: &Records<'_, P>, user: &Handle) -> Result<Option<Self>, Error> {
-        records.get(&place(user))
+        records.get(&record_name(user))
     }
 
-    /// Saves the user.
+    /// Saves this pin of `user` in the key store.
     pub(in crate::e2e) fn save<P: Platform>(&self, records: &mut Records<'_, P>, user: &Handle) {
-        records.put(&place(user), self);
+        records.put(&record_name(user), self);
     }
 
-    /// Handles of all known users.
+    /// Returns the handles of all users that the key store has pinned.
     pub(in crate::e2e) fn all<P: Platform>(records: &Records<'_, P>) -> Result<Vec<Handle>, Error> {
-        Ok(records.names(PLACE)?.iter().filter_map(|name| name.strip_prefix(PLACE)?.parse().ok()).collect())
+        Ok(records
+            .names(RECORD_PREFIX)?
+            .iter()
+            .filter_map(|name| name.strip_prefix(RECORD_PREFIX)?.parse().ok())
+            .collect())
     }
 }
 
-fn place(user: &Handle) -> String {
-    format!("{PLACE}{user}")
+fn record_name(user: &Handle) -> String {
+    format!("{RECORD_PREFIX}{user}")
 }
 
-fn lie(user: &Handle, what: &str) -> Error {
+fn node_lie_error(user: &Handle, what: &str) -> Error {
     let message = format!(
         "devices of {user}: {what}. Either {NODE_LIES} (it is faulty or compromised), or the cluster has lost \
              data, for example in a restore from a backup; nothing was sent"
@@ -258,18 +278,18 @@ mod tests {
         DeviceList { version, ..signed.decode_unverified().expect("a list") }
     }
 
-    fn read(owner: &Identity, list: &DeviceList) -> Devices {
-        let read = Devices::read(CLUSTER, owner.handle.clone(), &told(owner, list), NOW);
+    fn read(owner: &Identity, list: &DeviceList) -> VerifiedDevices {
+        let read = VerifiedDevices::read(CLUSTER, owner.handle.clone(), &told(owner, list), NOW);
         read.expect("signed as it must be").expect("there is one")
     }
 
     #[test]
     fn p7_a_device_list_is_never_set_back() {
         let bob = identity("bob");
-        let known = Acquaintance::meet(None, &read(&bob, &list(&bob, 2)), NOW).expect("seen first");
-        let known = Acquaintance::meet(Some(known), &read(&bob, &list(&bob, 3)), NOW + 1).expect("a newer one");
+        let known = Acquaintance::updated(None, &read(&bob, &list(&bob, 2)), NOW).expect("seen first");
+        let known = Acquaintance::updated(Some(known), &read(&bob, &list(&bob, 3)), NOW + 1).expect("a newer one");
         assert_eq!((known.since_ms, known.verified_ms), (NOW, None));
-        let older = Acquaintance::meet(Some(known.clone()), &read(&bob, &list(&bob, 2)), NOW);
+        let older = Acquaintance::updated(Some(known.clone()), &read(&bob, &list(&bob, 2)), NOW);
         let message = older.expect_err("a device may have been revoked since").message;
         assert!(
             message.contains("version 2 of this user's device list, although the newer version 3 was seen before"),
@@ -277,9 +297,9 @@ mod tests {
         );
         let ended = vec![EndedDevice { device_id: vec![1; 16].into(), reason: DeviceEnd::Revoked.into() }];
         let other = DeviceList { ended, ..list(&bob, 3) };
-        let forked = Acquaintance::meet(Some(known.clone()), &read(&bob, &other), NOW);
+        let forked = Acquaintance::updated(Some(known.clone()), &read(&bob, &other), NOW);
         assert!(forked.expect_err("a fork").message.contains("two lists with version 3"));
-        Acquaintance::meet(Some(known), &read(&bob, &list(&bob, 3)), NOW).expect("the same again");
+        Acquaintance::updated(Some(known), &read(&bob, &list(&bob, 3)), NOW).expect("the same again");
     }
 
     #[test]
@@ -287,9 +307,9 @@ mod tests {
         const HOUR: u64 = 3_600_000;
         let bob = identity("bob");
         let ended = vec![EndedDevice { device_id: bob.device_id().to_bytes(), reason: DeviceEnd::Revoked.into() }];
-        let known = Acquaintance::meet(None, &read(&bob, &list(&bob, 2)), NOW).expect("seen first");
+        let known = Acquaintance::updated(None, &read(&bob, &list(&bob, 2)), NOW).expect("seen first");
         let revoking = read(&bob, &DeviceList { ended, ..list(&bob, 3) });
-        let known = Acquaintance::meet(Some(known), &revoking, NOW + 2 * HOUR).expect("a newer one");
+        let known = Acquaintance::updated(Some(known), &revoking, NOW + 2 * HOUR).expect("a newer one");
         let restored_ms = NOW + 3 * HOUR;
         let notice = RestoreNotice {
             history: restored_ms,
@@ -300,10 +320,10 @@ mod tests {
 
         let known = known.release(&[notice]);
 
-        let too_old = Acquaintance::meet(Some(known.clone()), &read(&bob, &list(&bob, 1)), restored_ms);
+        let too_old = Acquaintance::updated(Some(known.clone()), &read(&bob, &list(&bob, 1)), restored_ms);
         assert!(too_old.is_err(), "version 2 is in the backup");
         let mut restored = read(&bob, &list(&bob, 2));
-        let known = Acquaintance::meet(Some(known), &restored, restored_ms).expect("the list of the backup");
+        let known = Acquaintance::updated(Some(known), &restored, restored_ms).expect("the list of the backup");
         assert_eq!(restored.live.len(), 1);
         restored.exclude_ended(&known);
         assert_eq!(restored.live.len(), 0);
@@ -312,13 +332,13 @@ mod tests {
     #[test]
     fn p7_a_users_key_stays_unless_his_device_was_compared() {
         let (bob, impostor) = (identity("bob"), somebody("bob", "another key"));
-        let known = Acquaintance::meet(None, &read(&impostor, &list(&impostor, 1)), NOW).expect("seen first");
+        let known = Acquaintance::updated(None, &read(&impostor, &list(&impostor, 1)), NOW).expect("seen first");
         let real = read(&bob, &list(&bob, 1));
-        let message = Acquaintance::meet(Some(known.clone()), &real, NOW).expect_err("another key").message;
+        let message = Acquaintance::updated(Some(known.clone()), &real, NOW).expect_err("another key").message;
         assert!(message.contains("differs from the one that was seen before"), "{message}");
         let compared = Acquaintance::verify(Some(known), &real, NOW + 5).expect("bob read out the device's id");
         assert_eq!((compared.fingerprint, compared.verified_ms), (real.fingerprint, Some(NOW + 5)));
-        assert!(Acquaintance::meet(Some(compared), &read(&impostor, &list(&impostor, 9)), NOW).is_err());
+        assert!(Acquaintance::updated(Some(compared), &read(&impostor, &list(&impostor, 9)), NOW).is_err());
     }
 
     #[test]
@@ -326,11 +346,12 @@ mod tests {
         let (bob, mallory) = (identity("bob"), identity("mallory"));
         let mut answer = told(&bob, &list(&bob, 1));
         answer.bundles.push(mallory.bundle(CLUSTER));
-        assert!(Devices::read(CLUSTER, bob.handle.clone(), &answer, NOW).is_err(), "nobody vouches for it");
+        assert!(VerifiedDevices::read(CLUSTER, bob.handle.clone(), &answer, NOW).is_err(), "nobody vouches for it");
         let unlisted =
             bob.add_device(CLUSTER, NOW, |bytes| bytes.fill(9), |_| ()).expect("bob has the user key").bundle(CLUSTER);
         let answer = GetDeviceListResponse { bundles: vec![unlisted], ..told(&bob, &list(&bob, 1)) };
-        let read = Devices::read(CLUSTER, bob.handle, &answer, NOW).expect("bob signed it once").expect("a list");
+        let read =
+            VerifiedDevices::read(CLUSTER, bob.handle, &answer, NOW).expect("bob signed it once").expect("a list");
         assert!(read.live.is_empty(), "a device that the newest list does not name");
     }
 }

@@ -1,5 +1,6 @@
-//! The creators whose rooms a service or an agent with a root uses. Such a program has nobody to ask, and may meet every
-//! room for the first time. Refusals are not remembered, so a new certificate takes effect at the next attempt.
+//! Checks that a room's creator is entitled, for services and agents that have a root of trust. Such a program cannot
+//! ask a person, and may see every room for the first time. Refusals are not cached, so a new certificate takes effect
+//! at the next attempt.
 
 use unibus_proto::id::RoomId;
 use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
@@ -8,14 +9,15 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomMember, RoomPolicy};
 
 use super::roster::Roster;
-use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::rpc::spare_admin::is_for_answers;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomCreation};
 
 impl<P: Platform> Sealer<P> {
-    /// Refuses a room whose creator is not entitled, or that was created with more protection than nodes have `reported`.
-    /// A subject that the trust file pins is left to that pin.
+    /// Fails if a room's creator is not entitled, or if the room was created with more protection than the `reported`
+    /// policy has. Only services and agents with a root make this check, and they skip subjects that the trust file
+    /// pins.
     pub(crate) async fn check_creator(&self, subject: &Subject, id: RoomId, reported: RoomPolicy) -> Result<(), Error> {
         let is_unattended = self.client.identity().kind != DeviceKind::Person;
         if self.client.root().is_none() || !is_unattended || self.shared.trust.room(subject).is_some() {
@@ -28,9 +30,11 @@ impl<P: Platform> Sealer<P> {
         };
 
         match reported.encrypt {
-            false if created.encrypt => Err(lie(subject, "was created encrypted, but is reported as plaintext")),
+            false if created.encrypt => {
+                Err(node_lie_error(subject, "was created encrypted, but is reported as plaintext"))
+            }
             false if created.sign && !reported.sign => {
-                Err(lie(subject, "was created signed, but is reported as unsigned"))
+                Err(node_lie_error(subject, "was created signed, but is reported as unsigned"))
             }
             _ => Ok(()),
         }
@@ -41,42 +45,43 @@ impl<P: Platform> Sealer<P> {
         let creation = self.client.room_creation(subject, id).await?;
         let is_own = creation.fingerprint == sha256(self.client.identity().user_key.as_bytes());
         if !(creation.is_entitled || is_own || self.shared.trust.names_creator(subject, creation.fingerprint)) {
-            return Err(self.client.uncertified(not_entitled(&creation)).await);
+            return Err(self.client.not_certified_error(not_entitled_message(&creation)).await);
         }
         let policy = creation.policy;
         self.shared.creations.lock().insert(id, creation);
         Ok(policy)
     }
 
-    /// Lists a room's members as [`room_with_members`](Self::room_with_members) does. The error is `CORRUPT` unless the
-    /// room, which must agree with this device's pins, begins with this creation.
+    /// Lists a room's members as [`room_with_members`](Self::room_with_members) does. Fails with `CORRUPT` unless the
+    /// room agrees with this device's pins and its roster begins with `creation`.
     #[doc(hidden)]
     pub async fn members_after(&self, creation: &RoomCreation) -> Result<Vec<RoomMember>, Error> {
         let RoomCreation { subject, policy, .. } = creation;
         let room = self.client.room(subject).await?;
-        let mut state = State::default();
-        let encrypted = Box::pin(self.verify_room(&mut state, subject, &room, Purpose::Read)).await?;
+        let mut state = SealerState::default();
+        let encrypted = Box::pin(self.verify_room(&mut state, subject, &room, LookupPurpose::Read)).await?;
         let protected = encrypted.or(state.signed.subjects.get(subject.as_str()).copied());
         let is_same_plaintext = !policy.encrypt && !policy.sign && room.room_id == creation.room.to_bytes();
         match protected.map(|id| &state.rosters[&id]) {
             Some(roster) if roster.creation() == Some(creation.hash) => Ok(roster.member_list()),
             None if is_same_plaintext => self.client.members(subject).await,
-            _ => Err(lie(subject, "is shown with two different creations")),
+            _ => Err(node_lie_error(subject, "is shown with two different creations")),
         }
     }
 
-    /// Refuses a roster that does not begin with the accepted creation: anybody can sign another one for the same room id.
+    /// Fails if a roster does not begin with the creation event that this program has accepted. Anybody can sign
+    /// another creation for the same room id.
     pub(in crate::e2e) fn check_accepted(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
         match self.shared.creations.lock().get(&id) {
             Some(accepted) if roster.creation() != Some(accepted.hash) => {
-                Err(lie(&accepted.subject, "is shown with two different creations"))
+                Err(node_lie_error(&accepted.subject, "is shown with two different creations"))
             }
             _ => Ok(()),
         }
     }
 }
 
-fn not_entitled(creation: &RoomCreation) -> String {
+fn not_entitled_message(creation: &RoomCreation) -> String {
     let RoomCreation { subject, creator, .. } = creation;
     let grant = format!("`unibusctl grant add {creator} create {subject}`");
     let ask = "If the room is genuine, an admin of the cluster must run";
@@ -94,7 +99,7 @@ fn not_entitled(creation: &RoomCreation) -> String {
     )
 }
 
-fn lie(subject: &Subject, what: &str) -> Error {
+fn node_lie_error(subject: &Subject, what: &str) -> Error {
     let message = format!(
         "{subject}: the room {what}. This means that {NODE_LIES} (it is faulty or compromised), so nothing was sent; \
          use another node, and tell the cluster's admins"

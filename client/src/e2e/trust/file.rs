@@ -1,6 +1,6 @@
-//! Trust files. A program without a disk meets every room and every user for the first time, and would believe whatever
-//! nodes show it. A trust file tells it what another device has seen. Nodes cannot keep such pins, because they could
-//! deny having them.
+//! Trust files. A program without a disk sees every room and every user for the first time, and would believe whatever
+//! the nodes show it. A trust file gives it the pins of another device. The nodes cannot store such pins, because they
+//! could deny having them.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +10,32 @@ use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::RoomPolicy;
 
-use super::acquaintance::{Acquaintance, Devices};
+use super::acquaintance::{Acquaintance, VerifiedDevices};
 use super::roster::{Lineage, Roster};
 use crate::{Error, ErrorCode};
 
 const FORMAT: &str = "unibus.trust.v1";
 
-/// The advice of an error that breaks a rule of a trust file. A new export would keep the rule.
+/// The remedy in the error for a room that breaks a rule of the trust file. It does not suggest a new export, which
+/// would keep the rule.
 const RULE_REMEDY: &str = "Nothing was sent. Ask an admin of the cluster whether the room is genuine. If it is, have it \
     created again as the rule demands, or change the rule under \"encrypted\" in the trust file";
 
-/// The content of a trust file: encrypted and signed rooms and their members as a device has seen them, and subjects that must be
-/// encrypted. It holds no secrets, but whoever can change it decides which rooms a program trusts.
+/// The content of a trust file: encrypted and signed rooms and their members as a device has seen them, and subjects
+/// that must be encrypted. It holds no secrets, but whoever can change it decides which rooms a program trusts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trust {
     cluster: Option<ClusterId>,
     rooms: BTreeMap<RoomId, PinnedRoom>,
     subjects: BTreeMap<String, RoomId>,
     users: BTreeMap<String, PinnedUser>,
-    rules: Vec<(SubjectFilter, Vec<Hash>)>,
+    rules: Vec<(SubjectFilter, Vec<HexHash>)>,
 }
 
 /// A SHA-256 hash, in hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-struct Hash(#[serde(with = "hex")] [u8; 32]);
+struct HexHash(#[serde(with = "hex")] [u8; 32]);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -42,11 +43,11 @@ pub(in crate::e2e) struct PinnedRoom {
     subject: String,
     #[serde(with = "hex")]
     id: [u8; 16],
-    creation: Hash,
-    anchor: Hash,
+    creation: HexHash,
+    anchor: HexHash,
     created_ms: u64,
-    admins: Vec<Hash>,
-    /// The room is signed plaintext instead of encrypted.
+    admins: Vec<HexHash>,
+    /// True if the room is a signed plaintext room, and false if it is encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     signed: bool,
 }
@@ -54,9 +55,9 @@ pub(in crate::e2e) struct PinnedRoom {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PinnedUser {
-    fingerprint: Hash,
+    fingerprint: HexHash,
     list_version: u64,
-    list_hash: Hash,
+    list_hash: HexHash,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -64,13 +65,13 @@ struct PinnedUser {
 struct Rule {
     filter: String,
     #[serde(default)]
-    creators: Vec<Hash>,
+    creators: Vec<HexHash>,
 }
 
-/// Unknown fields are refused, since a misspelt rule would protect nothing.
+/// The JSON format of a trust file. Unknown fields are refused, because a misspelt rule would protect nothing.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct TrustFileJson {
     format: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cluster: Option<String>,
@@ -88,15 +89,15 @@ impl PinnedRoom {
         Self {
             subject: subject.into(),
             id: id.0,
-            creation: Hash(creation),
-            anchor: Hash(anchor),
+            creation: HexHash(creation),
+            anchor: HexHash(anchor),
             created_ms: lineage.created_ms,
-            admins: lineage.admins.into_iter().map(Hash).collect(),
+            admins: lineage.admins.into_iter().map(HexHash).collect(),
             signed: false,
         }
     }
 
-    /// Says whether the room is signed plaintext instead of encrypted.
+    /// Sets whether the room is a signed plaintext room instead of an encrypted one.
     pub fn signed(self, signed: bool) -> Self {
         Self { signed, ..self }
     }
@@ -116,13 +117,13 @@ impl PinnedRoom {
         RoomId(self.id)
     }
 
-    /// The facts by which its successor is recognised.
+    /// Returns the room's creation time and admins, by which a legitimate successor is recognised.
     pub fn lineage(&self) -> Lineage {
         Lineage { created_ms: self.created_ms, admins: self.admins.iter().map(|hash| hash.0).collect() }
     }
 }
 
-/// The advice of an error that contradicts the pins of a trust file.
+/// Returns the remedy for an error in which the nodes contradict the pins of a trust file.
 pub(in crate::e2e) fn pins_remedy() -> String {
     format!(
         "Nothing was sent. Either {NODE_LIES} (it is faulty or compromised), or the trust file is out of date, for \
@@ -132,11 +133,11 @@ pub(in crate::e2e) fn pins_remedy() -> String {
     )
 }
 
-fn contradiction(object: &str, what: &str) -> Error {
+fn contradiction_error(object: &str, what: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("{object}: {what}. {}", pins_remedy()))
 }
 
-fn broken_rule(subject: &Subject, what: &str) -> Error {
+fn broken_rule_error(subject: &Subject, what: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("{subject}: {what}. {RULE_REMEDY}"))
 }
 
@@ -146,7 +147,7 @@ impl Trust {
         let malformed =
             |problem: &dyn std::fmt::Display| Error::new(ErrorCode::Invalid, format!("trust file: {problem}"));
         // The parser's own message may quote the text, which could be a secret that was given by mistake.
-        let file: File = serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
+        let file: TrustFileJson = serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
             malformed(&format_args!(
                 "line {}, column {}: expected JSON of the format {FORMAT}",
                 error.line(),
@@ -168,11 +169,11 @@ impl Trust {
 
     /// The text of the trust file.
     pub fn to_text(&self) -> String {
-        let rule = |(filter, creators): &(SubjectFilter, Vec<Hash>)| Rule {
+        let rule = |(filter, creators): &(SubjectFilter, Vec<HexHash>)| Rule {
             filter: filter.as_str().into(),
             creators: creators.clone(),
         };
-        let file = File {
+        let file = TrustFileJson {
             format: FORMAT.into(),
             cluster: self.cluster.map(|cluster| cluster.to_string()),
             encrypted: self.rules.iter().map(rule).collect(),
@@ -182,12 +183,12 @@ impl Trust {
         serde_json::to_string_pretty(&file).expect("maps have text for keys") + "\n"
     }
 
-    /// Refuses plaintext rooms under a filter, which also protects rooms that do not exist yet. If `creators` has
-    /// fingerprints of user keys, a room that is not pinned must have been created with one of those keys. Without
-    /// them, a node can still invent an encrypted room of which it is a member.
+    /// Adds a rule that refuses plaintext rooms under `filter`, including rooms that do not exist yet. If `creators`
+    /// has fingerprints of user keys, a room that is not pinned must have been created with one of those keys. Without
+    /// `creators`, a node can still invent an encrypted room of which it is a member.
     pub fn require_encryption(&mut self, filter: SubjectFilter, creators: Vec<[u8; 32]>) {
         self.rules.retain(|(known, _)| *known != filter);
-        self.rules.push((filter, creators.into_iter().map(Hash).collect()));
+        self.rules.push((filter, creators.into_iter().map(HexHash).collect()));
     }
 
     /// Adds the rules of an earlier trust file, except for filters that have a rule here.
@@ -231,7 +232,7 @@ impl Trust {
         Self { rules: self.rules.clone(), ..Self::default() }
     }
 
-    /// A trust file for a cluster, with the rules of this one and no pins.
+    /// Returns a trust file for `cluster` that has the rules of this one, but no pins of rooms or users.
     pub(in crate::e2e) fn renewed(&self, cluster: ClusterId) -> Self {
         Self { cluster: Some(cluster), ..self.without_pins() }
     }
@@ -247,7 +248,7 @@ impl Trust {
         self.rooms.values()
     }
 
-    /// Returns whether some room is pinned under the subject of this one.
+    /// Returns whether this file pins any room under the subject of `room`.
     pub(in crate::e2e) fn has_subject_of(&self, room: &PinnedRoom) -> bool {
         self.subjects.contains_key(&room.subject)
     }
@@ -259,11 +260,11 @@ impl Trust {
     }
 
     /// Pins a user's key and device list.
-    pub(in crate::e2e) fn pin_user(&mut self, devices: &Devices) {
+    pub(in crate::e2e) fn pin_user(&mut self, devices: &VerifiedDevices) {
         let pinned = PinnedUser {
-            fingerprint: Hash(devices.fingerprint),
+            fingerprint: HexHash(devices.fingerprint),
             list_version: devices.version,
-            list_hash: Hash(devices.hash),
+            list_hash: HexHash(devices.hash),
         };
         self.users.insert(devices.user.to_string(), pinned);
     }
@@ -273,16 +274,16 @@ impl Trust {
         self.rooms.get(self.subjects.get(subject.as_str())?)
     }
 
-    /// A pinned user.
+    /// Returns the key and the device list that this file pins for a user.
     pub(in crate::e2e) fn user(&self, user: &Handle) -> Option<Acquaintance> {
         let pinned = self.users.get(user.as_str())?;
         Some(Acquaintance::pinned(pinned.fingerprint.0, pinned.list_version, pinned.list_hash.0))
     }
 
-    /// Refuses nodes of another cluster.
+    /// Fails if this file pins a cluster other than `found`.
     pub(in crate::e2e) fn check_cluster(&self, found: ClusterId) -> Result<(), Error> {
         match self.cluster.filter(|expected| *expected != found) {
-            Some(expected) => Err(contradiction(
+            Some(expected) => Err(contradiction_error(
                 "trust file",
                 &format!("it is for cluster {expected}, but the nodes belong to cluster {found}"),
             )),
@@ -290,17 +291,18 @@ impl Trust {
         }
     }
 
-    /// Returns whether a rule covers the subject.
+    /// Returns whether a rule of this file requires encryption for `subject`.
     pub(in crate::e2e) fn requires_encryption(&self, subject: &Subject) -> bool {
         self.rules.iter().any(|(filter, _)| filter.matches(subject))
     }
 
     /// Returns whether a rule names this key as a creator of the subject.
     pub(in crate::e2e) fn names_creator(&self, subject: &Subject, creator: [u8; 32]) -> bool {
-        self.rules.iter().any(|(filter, creators)| filter.matches(subject) && creators.contains(&Hash(creator)))
+        self.rules.iter().any(|(filter, creators)| filter.matches(subject) && creators.contains(&HexHash(creator)))
     }
 
-    /// Refuses a room that breaks a rule. `roster` is `None` if nodes call the room plaintext.
+    /// Fails if a room breaks a rule of this file about encryption or creators. `roster` is `None` if the nodes report
+    /// the room as plaintext.
     pub(in crate::e2e) fn check_rules(
         &self,
         subject: &Subject,
@@ -312,12 +314,12 @@ impl Trust {
             let Some(roster) = roster else {
                 let what =
                     format!("a node reports a plaintext room, but the trust file requires encryption under {filter}");
-                return Err(broken_rule(subject, &what));
+                return Err(broken_rule_error(subject, &what));
             };
-            if !(creators.is_empty() || creators.contains(&Hash(roster.creator())) || self.rooms.contains_key(&id)) {
+            if !(creators.is_empty() || creators.contains(&HexHash(roster.creator())) || self.rooms.contains_key(&id)) {
                 let what =
                     format!("the room was created with a user key that the trust file does not allow under {filter}");
-                return Err(broken_rule(subject, &what));
+                return Err(broken_rule_error(subject, &what));
             }
         }
         Ok(())
@@ -330,8 +332,8 @@ impl Trust {
         policy: RoomPolicy,
         creator: [u8; 32],
     ) -> Result<(), Error> {
-        let creator = Hash(creator);
-        let is_allowed = |creators: &[Hash]| policy.encrypt && (creators.is_empty() || creators.contains(&creator));
+        let creator = HexHash(creator);
+        let is_allowed = |creators: &[HexHash]| policy.encrypt && (creators.is_empty() || creators.contains(&creator));
         let succeeds =
             |pinned: &PinnedRoom| (policy.encrypt || pinned.signed && policy.sign) && pinned.admins.contains(&creator);
         let broken = self.rules.iter().find(|(filter, creators)| filter.matches(subject) && !is_allowed(creators));
@@ -356,18 +358,22 @@ impl Trust {
     pub(in crate::e2e) fn check_roster(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
         let Some(pinned) = self.rooms.get(&id) else { return Ok(()) };
         if roster.creation() != Some(pinned.creation.0) {
-            return Err(contradiction(&pinned.subject, "the room's creation differs from the one in the trust file"));
+            return Err(contradiction_error(
+                &pinned.subject,
+                "the room's creation differs from the one in the trust file",
+            ));
         }
         if !roster.contains(&pinned.anchor.0) {
             let what = "the room's membership history (roster) on the node lacks a change that the trust file records, such \
                  as a member's removal";
-            return Err(contradiction(&pinned.subject, what));
+            return Err(contradiction_error(&pinned.subject, what));
         }
         Ok(())
     }
 
-    /// The error for a subject that no longer stands for its pinned room, without proof that an admin wanted that.
-    pub(in crate::e2e) fn redirected(pinned: &PinnedRoom, id: RoomId, is_encrypted: bool) -> Error {
+    /// Creates the error for a subject that the nodes map to another room than the pinned one, without proof that an
+    /// admin of the pinned room wanted that.
+    pub(in crate::e2e) fn redirected_error(pinned: &PinnedRoom, id: RoomId, is_encrypted: bool) -> Error {
         let kind = if is_encrypted { "encrypted" } else { "plaintext" };
         let (pinned_kind, article) = if pinned.signed { ("signed", "a") } else { ("encrypted", "an") };
         let what = format!(
@@ -375,6 +381,6 @@ impl Trust {
              {article} {pinned_kind} room that one of its admins has created later",
             pinned.id()
         );
-        contradiction(&pinned.subject, &what)
+        contradiction_error(&pinned.subject, &what)
     }
 }

@@ -17,14 +17,14 @@ use unibus_proto::v1::{
 };
 
 use super::roster::Roster;
-use crate::admin::certify::certificate_of;
+use crate::admin::certify::unsigned_certificate;
 use crate::e2e::Trust;
-use crate::e2e::sealer::{Purpose, Sealer, State};
-use crate::rpc::certificates::wire;
+use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use crate::rpc::certificates::root_bytes;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Reason};
 
-/// The terms of an invitation.
+/// The options of a new invitation.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct InvitationTerms {
@@ -32,8 +32,8 @@ pub struct InvitationTerms {
     pub rooms: Vec<(Subject, RoomRole)>,
     /// The time for which the token is valid; at most 30 days.
     pub lifetime: Duration,
-    /// Clients of version 0.1 refuse an encrypted room once somebody has joined it by invitation. Unless this is set, a
-    /// room in which such clients may run is refused.
+    /// Allows invitations that lock out clients of version 0.1, which refuse an encrypted room once somebody has joined
+    /// it by invitation. If false, inviting fails for a room in which such clients may run.
     pub new_clients_only: bool,
 }
 
@@ -52,18 +52,18 @@ pub struct Joined {
     pub inviter: String,
     /// Each room's subject, with the user's role or the reason why the user is not a member.
     pub rooms: Vec<(String, Result<RoomRole, Error>)>,
-    /// The trust file, with the rooms as the inviting admin knew them.
+    /// A trust file for the new user, which pins the rooms as the inviting admin knew them.
     pub trust: Trust,
-    /// The root of the inviting admin, to be saved with the identity.
+    /// The inviting admin's root of trust. Save it with the new identity.
     pub root: Option<Root>,
 }
 
-/// The record of the key of the invitation that this device has made for a user.
-fn invited_place(user: &Handle) -> String {
+/// Returns the name of the record that holds the public key of this device's invitation for `user`.
+fn invitation_record_name(user: &Handle) -> String {
     format!("invited/{user}")
 }
 
-fn lie(what: &str) -> Error {
+fn node_lie_error(what: &str) -> Error {
     let message = format!(
         "{what}. This means that {NODE_LIES} (it is faulty or compromised); use another node, and tell the cluster's \
          admins"
@@ -72,13 +72,13 @@ fn lie(what: &str) -> Error {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Invites the user of a new token, in place of any unused invitation of that user. Returns the end of its validity, in
-    /// milliseconds since the Unix epoch. Needs the cluster's admin role.
+    /// Creates the invitation for a new token, which replaces any unused invitation of the token's user. Returns the
+    /// time at which it expires, in milliseconds since the Unix epoch. Needs the cluster's admin role.
     ///
-    /// The lifetime counts from the time of this machine's clock, or from that of the nodes if it is earlier. The error is
-    /// `INVALID` if the invitation would have expired already by the nodes' clocks.
+    /// The lifetime counts from the time of this machine's clock, or from that of the nodes if it is earlier. The error
+    /// is `INVALID` if the invitation would have expired already by the nodes' clocks.
     pub async fn invite(&self, token: &InvitationToken, terms: &InvitationTerms) -> Result<u64, Error> {
-        check(terms)?;
+        check_terms(terms)?;
         self.client.who_am_i().await?;
         self.client.check_can_certify(&format!("invite {}", token.user)).await?;
         let identity = self.client.identity();
@@ -87,10 +87,10 @@ impl<P: Platform> Sealer<P> {
         let mut invitation = Invitation {
             user: token.user.to_string(),
             invitation_key: Bytes::copy_from_slice(&key),
-            expires_ms: self.expiry(&token.user, terms.lifetime)?,
+            expires_ms: self.invitation_expiry_ms(&token.user, terms.lifetime)?,
             actor_user: identity.handle.to_string(),
             rooms: Vec::new(),
-            root: wire(self.client.root()),
+            root: root_bytes(self.client.root()),
         };
         for (subject, role) in &terms.rooms {
             let room = RoomInvitation {
@@ -104,8 +104,8 @@ impl<P: Platform> Sealer<P> {
             invitation.rooms.push(Signed::sign(cluster, &room, &[&identity.device_key]));
         }
         self.client.create_invitation(Signed::sign(cluster, &invitation, &[&identity.device_key, &token.key])).await?;
-        self.put(&invited_place(&token.user), &key).await?;
-        let certificate = UserCertificate { is_invitation: true, ..certificate_of(&token.user, sha256(&key)) };
+        self.put(&invitation_record_name(&token.user), &key).await?;
+        let certificate = UserCertificate { is_invitation: true, ..unsigned_certificate(&token.user, sha256(&key)) };
         self.client.certify_change(certificate).await?;
 
         for (subject, _) in &terms.rooms {
@@ -117,9 +117,9 @@ impl<P: Platform> Sealer<P> {
         Ok(invitation.expires_ms)
     }
 
-    /// The end of an invitation. The nodes' time can only bring it forward, so neither they nor a wrong clock of this
-    /// machine can extend it alone.
-    fn expiry(&self, user: &Handle, lifetime: Duration) -> Result<u64, Error> {
+    /// Returns the time at which a new invitation expires, in milliseconds since the Unix epoch. It counts from the
+    /// earlier of this machine's and the nodes' clocks, so neither clock alone can extend the invitation.
+    fn invitation_expiry_ms(&self, user: &Handle, lifetime: Duration) -> Result<u64, Error> {
         let lifetime_ms = lifetime.as_millis() as u64;
         let own_ms = self.client.core.signing_ms();
         let nodes_ms = self.client.core.cluster_ms();
@@ -137,7 +137,8 @@ impl<P: Platform> Sealer<P> {
         Ok(own_ms.min(nodes_ms).saturating_add(lifetime_ms))
     }
 
-    /// The fields of an invitation that describe a room, from its verified roster if it has one.
+    /// Checks that the caller may invite to a room, and returns the fields of the invitation that describe the room.
+    /// For an encrypted or signed room they come from its verified roster.
     async fn room_to_invite_to(&self, subject: &Subject, new_clients_only: bool) -> Result<RoomInvitation, Error> {
         let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
         if room.own_role() != RoomRole::Admin {
@@ -149,8 +150,8 @@ impl<P: Platform> Sealer<P> {
             self.check_no_older_clients(subject, &room).await?;
         }
         // A room that is not found now must not pass for a plaintext room, which the invitee would not pin.
-        let mut state = State::default();
-        let encrypted = self.verify_room(&mut state, subject, &room, Purpose::Read).await?;
+        let mut state = SealerState::default();
+        let encrypted = self.verify_room(&mut state, subject, &room, LookupPurpose::Read).await?;
         let pinned = encrypted.or(state.signed.subjects.get(subject.as_str()).copied());
         let (roster_height, roster_hash) = match &pinned {
             Some(id) => (state.rosters[id].next_height() - 1, state.rosters[id].head()),
@@ -187,7 +188,7 @@ impl<P: Platform> Sealer<P> {
         // Another admin may have withdrawn it, and this device must not wait for its acceptance for ever.
         if withdrawn.as_ref().map_or_else(|error| error.code == ErrorCode::UserNotFound, |()| true) {
             self.change(|records| {
-                records.remove(&invited_place(user));
+                records.remove(&invitation_record_name(user));
                 Ok(())
             })
             .await?;
@@ -195,11 +196,12 @@ impl<P: Platform> Sealer<P> {
         withdrawn
     }
 
-    /// The fingerprint with which a user is added to a room, unless only the nodes know the user: that of the key which
-    /// this device [knows](Self::known), or else of the key that has accepted this device's invitation.
+    /// Returns the fingerprint of the key under which `user` is added to a room: the key that this device
+    /// [knows](Self::known), or else the key that has accepted this device's invitation. Returns `None` if the device
+    /// knows neither.
     ///
-    /// With a root, a key that the device has only met does not count. The key must be compared, certified or invited by
-    /// this device, or else the error is `FORBIDDEN`.
+    /// If the client has a root, a key that was merely trusted on first use does not count. The key must be verified on
+    /// this device, certified, or invited by this device, or else the error is `FORBIDDEN`.
     #[doc(hidden)]
     pub async fn fingerprint_of(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
         if self.client.root().is_none() {
@@ -220,9 +222,10 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// The fingerprint of the key that has accepted this device's invitation; `None` if the device has made none.
+    /// Returns the fingerprint of the user key that has accepted this device's invitation of `user`. Returns `None` if
+    /// this device has not invited the user.
     async fn invited_key(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
-        let Some(key) = self.read(|records| records.get::<[u8; 32]>(&invited_place(user))).await? else {
+        let Some(key) = self.read(|records| records.get::<[u8; 32]>(&invitation_record_name(user))).await? else {
             return Ok(None);
         };
         let signed = self.client.invitation_of(user).await?.invitation.and_then(|stored| stored.acceptance);
@@ -238,7 +241,8 @@ impl<P: Platform> Sealer<P> {
         Ok(Some(sha256(&acceptance.user_key)))
     }
 
-    /// Joins the rooms of an [accepted](crate::Client::accept_invitation) invitation, and makes the trust file. It can be
+    /// Joins the rooms of an invitation, and returns the result for each room with a trust file that pins them. This
+    /// identity must already have accepted the invitation, as `unibusctl join` does in its first step. The call can be
     /// repeated. A room that refuses the user does not keep the user out of the others.
     pub async fn join_rooms(&self, token: &InvitationToken) -> Result<Joined, Error> {
         let (invitation, inviter) = self.own_invitation(token).await?;
@@ -258,7 +262,7 @@ impl<P: Platform> Sealer<P> {
                 added => added,
             };
             if added.is_ok() && room.is_pinned {
-                self.enter_invited(token, &room, &mut trust).await?;
+                self.pin_invited_room(token, &room, &mut trust).await?;
             }
             let role = room.role();
             rooms.push((room.subject, added.map(|()| role)));
@@ -268,7 +272,8 @@ impl<P: Platform> Sealer<P> {
         Ok(Joined { inviter: invitation.actor_user, root, rooms, trust })
     }
 
-    /// The invitation that a token's key has signed, with the proof of its author.
+    /// Fetches the invitation of a token, and verifies that the token's key has signed it. Returns it with the proof of
+    /// the inviter's identity.
     async fn own_invitation(&self, token: &InvitationToken) -> Result<(Invitation, ActorProof), Error> {
         let stored = self.client.invitation_of(&token.user).await?.invitation.unwrap_or_default();
         let inviter = stored.actor.unwrap_or_default();
@@ -276,12 +281,13 @@ impl<P: Platform> Sealer<P> {
             Ok((invitation, _)) if invitation.invitation_key == token.key.verifying_key().as_bytes()[..] => {
                 Ok((invitation, inviter))
             }
-            _ => Err(lie("the invitation that the node shows is not the one of this token")),
+            _ => Err(node_lie_error("the invitation that the node shows is not the one of this token")),
         }
     }
 
-    /// Pins a room whose roster continues the one that the inviting admin knew, and takes the keyrings that wait in it.
-    async fn enter_invited(
+    /// Pins a joined room in `trust`, after checking that its roster continues the one that the inviting admin knew.
+    /// Also takes over the keyrings that were wrapped for the invitation.
+    async fn pin_invited_room(
         &self,
         token: &InvitationToken,
         invitation: &RoomInvitation,
@@ -293,18 +299,20 @@ impl<P: Platform> Sealer<P> {
         self.fetch_events(id, &mut roster, None).await?;
         if !invitation.roster_hash[..].try_into().is_ok_and(|head: [u8; 32]| roster.contains(&head)) {
             let subject = &invitation.subject;
-            return Err(lie(&format!("{subject}: the room's roster is not the one that the invitation was made for")));
+            return Err(node_lie_error(&format!(
+                "{subject}: the room's roster is not the one that the invitation was made for"
+            )));
         }
         trust.check_roster(id, &roster)?;
         trust.pin_room(id, &roster);
         if roster.may_have_keyrings() {
-            Box::pin(self.take_invited(id, &token.key)).await?;
+            Box::pin(self.take_invitation_keyrings(id, &token.key)).await?;
         }
         Ok(())
     }
 }
 
-fn check(terms: &InvitationTerms) -> Result<(), Error> {
+fn check_terms(terms: &InvitationTerms) -> Result<(), Error> {
     let invalid = |message: String| Err(Error::new(ErrorCode::Invalid, message));
     if terms.lifetime > INVITATION_LIFETIME_MAX {
         let days = INVITATION_LIFETIME_MAX.as_secs() / (24 * 3600);

@@ -11,43 +11,43 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ReadRosterResponse, Room, RosterEntry, RosterEvent, RosterOp};
 
-use super::pins::room_place;
+use super::pins::room_pin_record_name;
 use super::roster::Roster;
 use super::rosters;
-use crate::e2e::messages::signed::signed_place;
-use crate::e2e::sealer::{Purpose, Sealer, State};
-use crate::rpc::signing::{Chain, Pins, Recorder};
+use crate::e2e::messages::signed::signed_pin_record_name;
+use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use crate::rpc::signing::{PinRecorder, Pins, RosterChain};
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, Reason, Situation};
 
 impl<P: Platform> Sealer<P> {
-    /// Returns the sealer's client, bound to its key store and trust file. That client signs no change of a room that
-    /// contradicts them, and pins the rooms that it creates and the changes that it makes.
+    /// Returns a client that is bound to this sealer's key store and trust file. That client signs no change of a room
+    /// that contradicts their pins. It also pins the rooms that it creates and the changes that it makes.
     #[doc(hidden)]
     pub fn pinning_client(&self) -> Client<P> {
         let mut client = self.client.clone();
-        client.pins = Some(Arc::new(OwnChanges { sealer: self.fork(), last: Mutex::default() }));
+        client.pins = Some(Arc::new(SealerPins { sealer: self.fork(), last: Mutex::default() }));
         client
     }
 }
 
-struct OwnChanges<P: Platform> {
+struct SealerPins<P: Platform> {
     sealer: Sealer<P>,
     /// The roster that was changed last, so that a series of changes verifies each signature once.
     last: Mutex<Option<Roster>>,
 }
 
-impl<P: Platform> Pins for OwnChanges<P> {
+impl<P: Platform> Pins for SealerPins<P> {
     fn approve<'a>(
         &'a self,
-        chain: &'a Chain,
+        chain: &'a RosterChain,
         event: &RosterEvent,
-    ) -> BoxFuture<'a, Result<Option<Recorder<'a>>, Error>> {
+    ) -> BoxFuture<'a, Result<Option<PinRecorder<'a>>, Error>> {
         let op = event.op();
         let encrypts = event.policy.unwrap_or(chain.policy).encrypt;
         Box::pin(async move {
             let nothing = || recorder(|_| ready(Ok(())));
-            let mut state = State::default();
+            let mut state = SealerState::default();
             let refusal = match self.check(&mut state, chain).await {
                 Ok(()) => {
                     return Ok(match state.drop_roster(chain.room) {
@@ -90,37 +90,40 @@ impl<P: Platform> Pins for OwnChanges<P> {
     fn record_creation(&self, room: RoomId, creation: RosterEntry, history: u64) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let mut roster = Roster::new(room, self.sealer.client.cluster_id());
-            roster.take_page(ReadRosterResponse { entries: vec![creation], history, ..Default::default() })?;
+            roster.apply_page(ReadRosterResponse { entries: vec![creation], history, ..Default::default() })?;
             let now_ms = self.sealer.client.core.platform.wall_ms();
 
             // A new encrypted room has no other reader, so it may take the place of any earlier room of its subject.
             let pinned = self.sealer.change(|records| {
                 rosters::save_created(records, room, &mut roster, now_ms)?;
-                let place = if roster.policy().encrypt { room_place } else { signed_place };
-                records.remove(&signed_place(roster.subject()));
+                let place = if roster.policy().encrypt { room_pin_record_name } else { signed_pin_record_name };
+                records.remove(&signed_pin_record_name(roster.subject()));
                 records.put(&place(roster.subject()), &room.to_string());
                 Ok(())
             });
-            pinned.await.map_err(unrecorded)
+            pinned.await.map_err(not_pinned_error)
         })
     }
 }
 
-impl<P: Platform> OwnChanges<P> {
-    /// Checks a room as a reader would. The roster of an encrypted or signed room is then in `state`.
-    async fn check(&self, state: &mut State, chain: &Chain) -> Result<(), Error> {
+impl<P: Platform> SealerPins<P> {
+    /// Verifies the room of `chain` with the same checks as for reading. Afterwards `state` has the roster if the room
+    /// is encrypted or signed.
+    async fn check(&self, state: &mut SealerState, chain: &RosterChain) -> Result<(), Error> {
         let last = self.last.lock().take().filter(|roster| roster.head() == chain.head);
         if let Some(roster) = last {
             state.rosters.insert(chain.room, roster);
             self.sealer.read_roster(state, chain.room).await?;
         }
         let room = Room { room_id: chain.room.to_bytes(), policy: Some(chain.policy), ..Room::default() };
-        self.sealer.verify_room(state, &chain.subject, &room, Purpose::Read).await.map(drop)
+        self.sealer.verify_room(state, &chain.subject, &room, LookupPurpose::Read).await.map(drop)
     }
 
-    /// The roster of a refused room, if it is the room that the device has pinned for its subject.
-    async fn outdated_roster(&self, chain: &Chain) -> Result<Option<Roster>, Error> {
-        let place = if chain.policy.sign { signed_place } else { room_place }(chain.subject.as_str());
+    /// Fetches the roster of a room that failed verification, as after a restore. Returns `None` unless the device has
+    /// pinned this very room for its subject.
+    async fn outdated_roster(&self, chain: &RosterChain) -> Result<Option<Roster>, Error> {
+        let place =
+            if chain.policy.sign { signed_pin_record_name } else { room_pin_record_name }(chain.subject.as_str());
         let stored = self.sealer.read(|records| records.get::<String>(&place)).await?;
         let is_trusted = self.sealer.shared.trust.room(&chain.subject).is_some_and(|pinned| pinned.id() == chain.room);
         if stored != Some(chain.room.to_string()) && !is_trusted {
@@ -132,11 +135,11 @@ impl<P: Platform> OwnChanges<P> {
         Ok(Some(roster))
     }
 
-    async fn record(&self, chain: &Chain, mut roster: Roster, entry: RosterEntry) -> Result<(), Error> {
-        let mut state = State::default();
+    async fn record(&self, chain: &RosterChain, mut roster: Roster, entry: RosterEntry) -> Result<(), Error> {
+        let mut state = SealerState::default();
         roster.extend(vec![entry])?;
         if roster.is_closed() {
-            return self.sealer.let_go(&mut state, chain.subject.as_str(), chain.room).await;
+            return self.sealer.unpin_room(&mut state, chain.subject.as_str(), chain.room).await;
         }
         self.sealer.check_roster(&mut state, chain.room, Some(roster)).await?;
         *self.last.lock() = state.drop_roster(chain.room);
@@ -144,28 +147,29 @@ impl<P: Platform> OwnChanges<P> {
     }
 
     /// Pins a plaintext room that has become encrypted.
-    async fn record_encryption(&self, chain: &Chain) -> Result<(), Error> {
-        self.sealer.put(&room_place(chain.subject.as_str()), &chain.room.to_string()).await
+    async fn record_encryption(&self, chain: &RosterChain) -> Result<(), Error> {
+        self.sealer.put(&room_pin_record_name(chain.subject.as_str()), &chain.room.to_string()).await
     }
 
-    /// Keeps keys from a member who was removed from an outdated roster, whichever roster the nodes show later.
-    async fn record_removal(&self, chain: &Chain, mut roster: Roster, entry: RosterEntry) -> Result<(), Error> {
+    /// Records the removal of a member from an outdated roster, so that the member gets no keys, whichever roster the
+    /// nodes show later.
+    async fn record_removal(&self, chain: &RosterChain, mut roster: Roster, entry: RosterEntry) -> Result<(), Error> {
         roster.extend(vec![entry])?;
         self.sealer.change(|records| rosters::save_ended(records, chain.room, &mut roster)).await?;
-        self.sealer.retire_unless_for(chain.room, None);
+        self.sealer.retire_writer_unless_for(chain.room, None);
         self.sealer.shared.saved_rosters.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 }
 
-fn recorder<'a, F>(record: impl FnOnce(RosterEntry) -> F + Send + 'a) -> Recorder<'a>
+fn recorder<'a, F>(record: impl FnOnce(RosterEntry) -> F + Send + 'a) -> PinRecorder<'a>
 where
     F: Future<Output = Result<(), Error>> + Send + 'a,
 {
-    Box::new(|entry| record(entry).map(|recorded| recorded.map_err(unrecorded)).boxed())
+    Box::new(|entry| record(entry).map(|recorded| recorded.map_err(not_pinned_error)).boxed())
 }
 
-fn unrecorded(error: Error) -> Error {
+fn not_pinned_error(error: Error) -> Error {
     let message = format!("the nodes have stored the change, but this device could not pin it: {}", error.message);
     Error { message, ..error }.after_partial_effect()
 }

@@ -1,4 +1,4 @@
-//! The users that this device has met, and how far their keys are trusted.
+//! Pins the keys and device lists of users, and decides how far this device trusts each key.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -10,38 +10,40 @@ use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::User;
 
-use super::acquaintance::{Acquaintance, Devices, ReplacedKey};
+use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use super::file::pins_remedy;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// Prefix of the records of replaced user keys.
-const REPLACED: &str = "replaced/";
-/// Time until an uncertified guest is looked up again, so that a burst of messages costs one lookup.
+/// The prefix of the key store's records for replaced user keys.
+const REPLACED_KEY_PREFIX: &str = "replaced/";
+/// The time in milliseconds until an uncertified guest is looked up again, so that a burst of messages costs one
+/// lookup.
 const GUEST_RECHECK_MS: u64 = 10_000;
 /// Maximum number of remembered guests, which take less than 1 MiB.
 const GUESTS_MAX: usize = 4096;
 
-/// For the name and key of each guest: whether the key is certified, and the time of the lookup.
-pub(in crate::e2e) type Guests = BTreeMap<(Handle, [u8; 32]), (bool, u64)>;
+/// A cache of certificate lookups for guests. It maps a handle and a key fingerprint to whether the key is certified,
+/// and to the time of the lookup in milliseconds since the Unix epoch.
+pub(in crate::e2e) type GuestCache = BTreeMap<(Handle, [u8; 32]), (bool, u64)>;
 
-/// The record of a user's compared key. It stands apart from the key that this device encrypts for, which follows the
-/// rosters.
-fn compared_place(user: &Handle) -> String {
+/// Returns the name of the record for a user's key that a person has verified or supplied. That record is separate from
+/// the pin of the key for which this device encrypts, which follows the rosters.
+fn compared_key_record_name(user: &Handle) -> String {
     format!("compared/{user}")
 }
 
-/// A user with the key that a person has verified on this device, or else has given to it.
-fn compared<P: Platform>(records: &Records<'_, P>, user: &Handle) -> Result<Option<Acquaintance>, Error> {
+/// Loads the pin of the user's key that a person has verified on this device, or else has supplied to it.
+fn load_compared<P: Platform>(records: &Records<'_, P>, user: &Handle) -> Result<Option<Acquaintance>, Error> {
     match Acquaintance::load(records, user)? {
         Some(met) if met.verified_ms.is_some() => Ok(Some(met)),
-        _ => records.get(&compared_place(user)),
+        _ => records.get(&compared_key_record_name(user)),
     }
 }
 
-fn not_as_compared(user: &Handle) -> Error {
+fn compared_key_mismatch_error(user: &Handle) -> Error {
     let message = format!(
         "devices of {user}: their key differs from the one that was given to this device, and no admin has signed the \
          change; nothing was sent. Either {NODE_LIES}, or a restore has lost that key. Ask {user} for their device id, \
@@ -56,26 +58,27 @@ impl<P: Platform> Sealer<P> {
     /// [verified](Self::verify) one.
     #[doc(hidden)]
     pub async fn pin_key(&self, card: &PublicCard) -> Result<(), Error> {
-        self.put(&compared_place(&card.handle), &Acquaintance::pinned(sha256(&card.user_key), 0, [0; 32])).await
+        self.put(&compared_key_record_name(&card.handle), &Acquaintance::pinned(sha256(&card.user_key), 0, [0; 32]))
+            .await
     }
 
     /// The fingerprint of the key that was [verified](Self::verify) or [pinned](Self::pin_key) for a user.
     pub(in crate::e2e) async fn compared_key(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
-        Ok(self.read(|records| compared(records, user)).await?.map(|compared| compared.fingerprint))
+        Ok(self.read(|records| load_compared(records, user)).await?.map(|compared| compared.fingerprint))
     }
 
-    /// The fingerprint of a user's certified key. Certificates outlive their keys, so the key takes the place of one
-    /// that this device knows only if an admin has signed the change.
+    /// Returns the fingerprint of a user's certified key. Certificates of replaced keys stay valid, so a key that
+    /// differs from the one that this device knows is accepted only if an admin has signed the change.
     pub(in crate::e2e) async fn certified_key(&self, user: &Handle) -> Result<[u8; 32], Error> {
         let fingerprint = self.client.reported_key(user).await?;
         if self.known(user).await?.is_none_or(|known| known.fingerprint == fingerprint) {
             return Ok(fingerprint);
         }
-        let seen = self.read(|records| records.get::<ReplacedKey>(&format!("{REPLACED}{user}"))).await?;
+        let seen = self.read(|records| records.get::<ReplacedKey>(&format!("{REPLACED_KEY_PREFIX}{user}"))).await?;
         let seen_ms = seen.map_or(0, |seen| seen.at_ms);
         match self.replaced_key(user).await? {
             Some(change) if change.fingerprint == fingerprint && change.at_ms >= seen_ms => Ok(fingerprint),
-            _ => Err(not_as_compared(user)),
+            _ => Err(compared_key_mismatch_error(user)),
         }
     }
 
@@ -86,8 +89,8 @@ impl<P: Platform> Sealer<P> {
         Ok(self.client.root().is_none() || certified.is_some_and(|certified| certified.is_admin))
     }
 
-    /// Refuses a change that would take the place of a known key, unless its signer is a certified admin or the new key
-    /// is certified. A replaced root's signature no longer counts, but its successor certifies the key again.
+    /// Fails if a key change would replace a key that this device knows, unless its signer is a certified admin or the
+    /// new key is certified. A replaced root's signature no longer counts, but the new root certifies the key again.
     async fn check_change(&self, user: &Handle, change: &ReplacedKey) -> Result<(), Error> {
         let replaces = self.known(user).await?.is_some_and(|known| known.fingerprint != change.fingerprint);
         if !replaces
@@ -101,23 +104,25 @@ impl<P: Platform> Sealer<P> {
             "devices of {user}: their key was replaced by {by}, who {NOT_CERTIFIED} as an admin; nothing was sent. If the \
              key is genuine, a certified admin must run `unibusctl trust init`, and otherwise `unibusctl user rekey {user}`"
         );
-        Err(self.client.uncertified(message).await)
+        Err(self.client.not_certified_error(message).await)
     }
 
-    /// Reports each user for whose new key this sealer or one of its forks begins to encrypt, because a room's admin has
-    /// signed that key, although another one was verified or [pinned](Self::pin_key) on this device.
+    /// Returns a channel that reports each user for whom this sealer or a fork begins to encrypt under an unverified
+    /// new key. That happens if a room's admin has signed the new key, while another key was verified or
+    /// [pinned](Self::pin_key) on this device.
     #[doc(hidden)]
     pub fn uncompared_keys(&self) -> mpsc::Receiver<Handle> {
         self.shared.uncompared.watch()
     }
 
-    /// The devices of a user, as a node shows them and the user has signed them. `None` if there are none yet.
-    pub(in crate::e2e) async fn devices(&self, user: &Handle) -> Result<Option<Devices>, Error> {
+    /// Fetches a user's devices, and verifies them against the user's signature. Returns `None` if the user has no
+    /// device list yet.
+    pub(in crate::e2e) async fn devices(&self, user: &Handle) -> Result<Option<VerifiedDevices>, Error> {
         let answer = self.client.device_list(user).await?;
-        Devices::read(self.client.cluster_id(), user.clone(), &answer, self.client.core.platform.wall_ms())
+        VerifiedDevices::read(self.client.cluster_id(), user.clone(), &answer, self.client.core.platform.wall_ms())
     }
 
-    /// Those of `users` that this device has met, in any of its programs.
+    /// Loads the pins that the key store has for `users`. Unknown users are left out.
     pub(in crate::e2e) async fn acquaintances(
         &self,
         users: impl IntoIterator<Item = &Handle>,
@@ -132,13 +137,15 @@ impl<P: Platform> Sealer<P> {
         .await
     }
 
-    /// Updates the known state of users; an error if it contradicts what was `known` before their devices were read.
-    /// `replaced` is accepted only if the room's admins have signed the new key as well. Leaves out live devices
-    /// whose end a restore has lost.
-    pub(in crate::e2e) async fn meet(
+    /// Checks the devices of `users` against the trust file and against `known`, which must have been loaded before the
+    /// devices were fetched, and saves the updated pins. Removes devices from `users` whose revocation a restore has
+    /// lost.
+    ///
+    /// `replaced` allows a user's key to change. Pass it only if the room's admins have signed the new key as well.
+    pub(in crate::e2e) async fn check_and_pin_users(
         &self,
         known: &BTreeMap<Handle, Acquaintance>,
-        users: &mut [Devices],
+        users: &mut [VerifiedDevices],
         replaced: Option<&ReplacedKey>,
     ) -> Result<(), Error> {
         let mut changed = Vec::new();
@@ -152,18 +159,18 @@ impl<P: Platform> Sealer<P> {
             let is_comparable = |before: &Acquaintance| before.fingerprint == devices.fingerprint || !is_replaced;
             let now_ms = self.client.core.platform.wall_ms();
             if let Err(error) =
-                Acquaintance::meet(self.shared.trust.user(&devices.user).filter(is_comparable), devices, now_ms)
+                Acquaintance::updated(self.shared.trust.user(&devices.user).filter(is_comparable), devices, now_ms)
             {
                 let found = error.message.split(". Either").next().unwrap_or_default();
                 let message = format!("{found}, according to the trust file. {}", pins_remedy());
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
             let comparable = before.cloned().filter(is_comparable);
-            let person = match Acquaintance::meet(comparable.clone(), devices, now_ms) {
+            let person = match Acquaintance::updated(comparable.clone(), devices, now_ms) {
                 Ok(person) => person,
                 Err(_) => {
                     let notices = self.client.restore_notices().await?;
-                    Acquaintance::meet(comparable.map(|before| before.release(&notices)), devices, now_ms)?
+                    Acquaintance::updated(comparable.map(|before| before.release(&notices)), devices, now_ms)?
                 }
             };
             let person = person.confirm(self.shared.history.load(Ordering::Relaxed));
@@ -181,13 +188,13 @@ impl<P: Platform> Sealer<P> {
             for (user, person, is_replaced) in changed {
                 let is_new_key = known.get(user).is_none_or(|before| before.fingerprint != person.fingerprint);
                 if is_new_key
-                    && let Some(earlier) = compared(records, user)?
+                    && let Some(earlier) = load_compared(records, user)?
                     && earlier.fingerprint != person.fingerprint
                 {
                     if !is_replaced {
-                        return Err(not_as_compared(user));
+                        return Err(compared_key_mismatch_error(user));
                     }
-                    records.put(&compared_place(user), &earlier);
+                    records.put(&compared_key_record_name(user), &earlier);
                     uncompared.push(user.clone());
                 }
                 // A record that another program has changed meanwhile may be newer, so it is not overwritten.
@@ -204,14 +211,15 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Records a change of a user's key, unless the admin's signature is by another key than this device knows the
-    /// admin by. [`replaced_keys`](Self::replaced_keys) lists the change until one of the user's devices is compared.
+    /// Saves a change of a user's key, and returns it. Returns `None` if the signer's key differs from the one that
+    /// this device has pinned for that admin, and the admin's key was never replaced.
+    /// [`replaced_keys`](Self::replaced_keys) lists the change until one of the user's devices is verified.
     pub(in crate::e2e) async fn note_replaced(
         &self,
         user: &Handle,
         replaced: ReplacedKey,
     ) -> Result<Option<ReplacedKey>, Error> {
-        let place = format!("{REPLACED}{user}");
+        let place = format!("{REPLACED_KEY_PREFIX}{user}");
         if self.read(|records| records.get::<ReplacedKey>(&place)).await?.as_ref() == Some(&replaced) {
             return Ok(Some(replaced));
         }
@@ -228,8 +236,9 @@ impl<P: Platform> Sealer<P> {
         Ok(Some(replaced))
     }
 
-    /// Users of this device's encrypted rooms whose key was replaced, until one of their devices is
-    /// [compared](Self::verify). With a root, only the replacement of a compared key needs that.
+    /// Returns the users of this device's encrypted rooms whose key was replaced, and whose new key nobody has
+    /// [verified](Self::verify) yet. If the client has a root, a user is listed only if the replaced key had been
+    /// verified or pinned here.
     #[doc(hidden)]
     pub async fn replaced_keys(&self) -> Result<Vec<(Handle, ReplacedKey)>, Error> {
         if !self.store().await?.exists() {
@@ -237,10 +246,11 @@ impl<P: Platform> Sealer<P> {
         }
         self.read(|records| {
             let mut replaced = Vec::new();
-            for place in records.names(REPLACED)? {
-                let Ok(user) = place.trim_start_matches(REPLACED).parse::<Handle>() else { continue };
+            for place in records.names(REPLACED_KEY_PREFIX)? {
+                let Ok(user) = place.trim_start_matches(REPLACED_KEY_PREFIX).parse::<Handle>() else { continue };
                 let Some(key) = records.get::<ReplacedKey>(&place)? else { continue };
-                let replaces_compared = compared(records, &user)?.is_some_and(|it| it.fingerprint != key.fingerprint);
+                let replaces_compared =
+                    load_compared(records, &user)?.is_some_and(|it| it.fingerprint != key.fingerprint);
                 if self.client.root().is_some() && !replaces_compared {
                     continue;
                 }
@@ -254,21 +264,23 @@ impl<P: Platform> Sealer<P> {
         .await
     }
 
-    /// The last change of a user's key, as a node shows it and an admin has signed it. With a root, that admin must be
-    /// certified.
+    /// Fetches the last change of a user's key, if an admin has signed one. If the client has a root, that admin must
+    /// be certified.
     #[doc(hidden)]
     pub async fn replaced_key(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
         let Some(change) = self.signed_change(user).await? else { return Ok(None) };
         Ok(Box::pin(self.is_by_admin(&change)).await?.then_some(change))
     }
 
-    /// The last change of a user's key, with any signer. [`meet`](Self::meet) checks the signer.
+    /// Fetches the last change of a user's key, without checking that its signer is an admin.
+    /// [`check_and_pin_users`](Self::check_and_pin_users) checks that.
     pub(in crate::e2e) async fn signed_change(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
         let user = User { handle: user.to_string(), ..self.client.user(user).await? };
         Ok(ReplacedKey::read(self.client.cluster_id(), &user))
     }
 
-    /// Returns whether a guest's key is certified. A failed lookup counts as no, so that the message is still delivered.
+    /// Returns whether a guest's key is certified. A failed lookup counts as no, so that the message is still
+    /// delivered.
     pub(in crate::e2e) async fn is_certified_guest(&self, user: Handle, key: [u8; 32]) -> bool {
         let now_ms = self.client.core.platform.wall_ms();
         let guest = (user, key);
@@ -288,20 +300,21 @@ impl<P: Platform> Sealer<P> {
         is_certified
     }
 
-    /// The user as this device knows them; `None` if it never met them. A key that was verified or
-    /// [pinned](Self::pin_key) outweighs one that the device has only met in a room.
+    /// Returns what this device has pinned about a user, or `None` if it has never seen the user. A key that was
+    /// [verified](Self::verify), or taken from the user's public card, takes precedence over one that the device has
+    /// only seen in a room.
     pub async fn known(&self, user: &Handle) -> Result<Option<Acquaintance>, Error> {
         let stored = self.read(|records| {
             let met = Acquaintance::load(records, user)?;
             let differs = |key: &Acquaintance| met.as_ref().is_none_or(|met| met.fingerprint != key.fingerprint);
-            Ok(compared(records, user)?.filter(differs).or(met))
+            Ok(load_compared(records, user)?.filter(differs).or(met))
         });
         Ok(stored.await?.or_else(|| self.shared.trust.user(user)))
     }
 
-    /// Trusts a user's key from now on because one of the user's devices was compared: `device` is the id that the
-    /// user, not a node, stated. Without `user` it may be a device of anybody whom this device has met. Returns the
-    /// device's user.
+    /// Marks a user's key as verified, by comparing the id of one of the user's devices. `device` must come from the
+    /// user directly, and not from a node. Without `user`, it may be a device of any user that this device knows.
+    /// Returns the device's user and the updated pin.
     pub async fn verify(&self, device: DeviceId, user: Option<&Handle>) -> Result<(Handle, Acquaintance), Error> {
         let users = match user {
             Some(user) => vec![user.clone()],

@@ -1,6 +1,6 @@
-//! The room that each subject stands for. A subject that once stood for an encrypted room must stand for the same one,
-//! until an admin of that room signs its removal or its successor, or a signed notice says that a restore has lost
-//! the room. Otherwise a node could redirect secrets.
+//! Pins each subject to its encrypted room. A subject that once belonged to an encrypted room must keep belonging to
+//! that room, until an admin of the room signs its removal or its successor, or a signed notice says that a restore has
+//! lost the room. Otherwise a node could redirect secrets to another room.
 
 use std::collections::BTreeMap;
 
@@ -9,53 +9,53 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomMember, RoomPolicy};
 
-use super::acquaintance::Devices;
+use super::acquaintance::VerifiedDevices;
 use super::file::PinnedRoom;
-use super::plaintext::former_place;
+use super::plaintext::former_room_record_name;
 use super::roster::{Lineage, Roster};
 use super::rosters;
 use crate::e2e::Trust;
-use crate::e2e::messages::signed::{self, signed_place};
-use crate::e2e::sealer::{Purpose, Sealer, State};
+use crate::e2e::messages::signed::{self, signed_pin_record_name};
+use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Reason, Situation};
 
-/// Prefix of the records of the rooms that subjects stand for.
-const PLACES: &str = "room/";
+/// The prefix of the key store's records that pin a subject to an encrypted room.
+const RECORD_PREFIX: &str = "room/";
 
-/// The record of the room that a subject stands for.
-pub(in crate::e2e) fn room_place(subject: &str) -> String {
-    format!("{PLACES}{subject}")
+/// Returns the name of the key store's record that pins `subject` to an encrypted room.
+pub(in crate::e2e) fn room_pin_record_name(subject: &str) -> String {
+    format!("{RECORD_PREFIX}{subject}")
 }
 
 /// The pins of all rooms that the store knows.
 fn stored_pins<P: Platform>(records: &Records<'_, P>) -> Result<Vec<PinnedRoom>, Error> {
     let mut pins = Vec::new();
-    for prefix in [PLACES, signed::PLACES] {
+    for prefix in [RECORD_PREFIX, signed::RECORD_PREFIX] {
         for place in records.names(prefix)? {
             let Some(room) = records.get::<String>(&place)?.and_then(|id| id.parse().ok()) else { continue };
             let pin = rosters::pin_of(records, &place[prefix.len()..], room)?;
-            pins.extend(pin.map(|pin| pin.signed(prefix == signed::PLACES)));
+            pins.extend(pin.map(|pin| pin.signed(prefix == signed::RECORD_PREFIX)));
         }
     }
     Ok(pins)
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Checks the room that nodes name for a subject against the trust file and the store, and remembers an encrypted
-    /// one, whose roster must be in `state`.
-    pub(in crate::e2e) async fn pin(
+    /// Checks the room that the nodes report for a subject against the trust file and the key store. If the room is
+    /// encrypted, pins it. Its roster must then be in `state`.
+    pub(in crate::e2e) async fn check_and_pin_room(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         subject: &Subject,
         id: RoomId,
         is_encrypted: bool,
     ) -> Result<(), Error> {
         let store = self.store().await?;
-        self.check_trusted(state, subject, id, is_encrypted).await?;
-        self.follow_store(state, subject.as_str(), id).await?;
-        let place = room_place(subject.as_str());
+        self.check_trust_file(state, subject, id, is_encrypted).await?;
+        self.sync_pin_with_store(state, subject.as_str(), id).await?;
+        let place = room_pin_record_name(subject.as_str());
         let mut known: Option<RoomId> = match state.rooms.get(subject.as_str()) {
             Some(known) => Some(*known),
             None if store.exists() => {
@@ -64,7 +64,7 @@ impl<P: Platform> Sealer<P> {
             None => None,
         };
         if let Some(other) = known.filter(|known| *known != id)
-            && self.replace(state, subject.as_str(), other, id).await?
+            && self.unpin_if_replaced(state, subject.as_str(), other, id).await?
         {
             known = None;
         }
@@ -109,17 +109,17 @@ impl<P: Platform> Sealer<P> {
     /// The id of the room that the key store pins under this subject.
     pub(in crate::e2e) async fn stored_pin(&self, subject: &str) -> Result<Option<String>, Error> {
         self.read(|records| {
-            let encrypted = records.get::<String>(&room_place(subject))?;
-            Ok(encrypted.or(records.get(&signed_place(subject))?))
+            let encrypted = records.get::<String>(&room_pin_record_name(subject))?;
+            Ok(encrypted.or(records.get(&signed_pin_record_name(subject))?))
         })
         .await
     }
 
-    /// The latest signed time of creation among the rooms that the trust file and the key store pin under a subject, and
-    /// the removed room that it stood for.
+    /// Returns the latest signed creation time among the rooms that are pinned under `subject`, in the trust file or
+    /// the key store, and the removed room that last had the subject. The time is in milliseconds since the Unix epoch.
     pub(in crate::e2e) async fn latest_creation_ms(&self, subject: &Subject) -> Result<Option<u64>, Error> {
         let mut known = Vec::from_iter(self.shared.trust.room(subject).map(PinnedRoom::lineage));
-        known.extend(self.former(subject).await?);
+        known.extend(self.former_lineage(subject).await?);
         if let Some(room) = self.stored_pin(subject.as_str()).await?.and_then(|id| id.parse().ok()) {
             known.extend(self.read(|records| rosters::lineage(records, room)).await?);
         }
@@ -132,8 +132,8 @@ impl<P: Platform> Sealer<P> {
     pub async fn room_with_members(&self, subject: &Subject) -> Result<(Room, Vec<RoomMember>), Error> {
         let room = self.client.room(subject).await?;
         let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
-        let mut state = State::default();
-        let encrypted = match Box::pin(self.verify_room(&mut state, subject, &room, Purpose::Read)).await {
+        let mut state = SealerState::default();
+        let encrypted = match Box::pin(self.verify_room(&mut state, subject, &room, LookupPurpose::Read)).await {
             // Plaintext rooms work without a key store.
             Err(error) if error.situation == Situation::KeyStore && !is_protected => None,
             verified => verified?,
@@ -146,16 +146,16 @@ impl<P: Platform> Sealer<P> {
         Ok((Room { policy: Some(roster.policy()), ..room }, roster.member_list()))
     }
 
-    /// Fails with `FORBIDDEN` if the trust file would refuse a room that this user creates with this policy. Such a room
-    /// would block its subject, because nobody else could remove it.
+    /// Fails with `FORBIDDEN` if the trust file would refuse a room that this user creates with this policy. Such a
+    /// room would block its subject, because nobody else could remove it.
     #[doc(hidden)]
     pub fn check_new_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<(), Error> {
         self.shared.trust.check_new_room(subject, policy, sha256(self.client.identity().user_key.as_bytes()))
     }
 
-    async fn check_trusted(
+    async fn check_trust_file(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         subject: &Subject,
         id: RoomId,
         is_encrypted: bool,
@@ -163,51 +163,53 @@ impl<P: Platform> Sealer<P> {
         let trust = &self.shared.trust;
         trust.check_rules(subject, id, state.rosters.get(&id).filter(|_| is_encrypted))?;
         let Some(pinned) = trust.room(subject) else { return Ok(()) };
-        // A removal proves nothing here: the file does not change, so a node could show it at every start, and then any room.
+        // A removal proves nothing here: the file does not change, so a node could show it at every start, and then any
+        // room.
         let is_signed = state.rosters.get(&id).is_some_and(|roster| roster.policy().sign);
         let agrees = (is_encrypted || (pinned.is_signed() && is_signed))
             && (pinned.id() == id || self.is_successor(state, subject.as_str(), id, &pinned.lineage()).await?);
-        if agrees { Ok(()) } else { Err(Trust::redirected(pinned, id, is_encrypted)) }
+        if agrees { Ok(()) } else { Err(Trust::redirected_error(pinned, id, is_encrypted)) }
     }
 
-    /// Returns whether a subject stands for an encrypted room other than `id`, which no admin has replaced.
+    /// Returns whether `subject` is pinned to an encrypted room other than `id`, and no admin has replaced that room.
     pub(in crate::e2e) async fn is_misbound(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         subject: &str,
         id: RoomId,
     ) -> Result<bool, Error> {
-        self.follow_store(state, subject, id).await?;
+        self.sync_pin_with_store(state, subject, id).await?;
         match state.rooms.get(subject).copied().filter(|known| *known != id) {
-            Some(other) => Ok(!self.replace(state, subject, other, id).await?),
+            Some(other) => Ok(!self.unpin_if_replaced(state, subject, other, id).await?),
             None => Ok(false),
         }
     }
 
-    /// Returns whether the subject of a message stands for another room on this device.
+    /// Returns whether this sealer has pinned the subject of `message` to another room than the message's.
     pub(crate) async fn knows_other_room(&self, message: &crate::Received) -> bool {
         self.state.lock().await.rooms.get(&*message.subject).is_some_and(|known| *known != message.room_id)
     }
 
-    /// Forgets that a subject stands for a room other than `id` if another program of this device has replaced that room
-    /// in the store. That program has also removed the records by which this one could verify the replacement.
-    async fn follow_store(&self, state: &mut State, subject: &str, id: RoomId) -> Result<(), Error> {
+    /// Drops the in-memory pin of `subject` to a room other than `id`, if another program of this device has already
+    /// replaced that room in the key store. That program has also removed the records with which this one could verify
+    /// the replacement.
+    async fn sync_pin_with_store(&self, state: &mut SealerState, subject: &str, id: RoomId) -> Result<(), Error> {
         let Some(known) = state.rooms.get(subject).copied().filter(|known| *known != id) else { return Ok(()) };
-        let place = room_place(subject);
+        let place = room_pin_record_name(subject);
         let is_replaced = self.store().await?.exists()
             && self.read(|records| records.get::<String>(&place)).await? != Some(known.to_string());
         if is_replaced {
-            self.let_go(state, subject, known).await?;
+            self.unpin_room(state, subject, known).await?;
         }
         Ok(())
     }
 
-    /// Forgets that a subject stands for the room `old` if an admin has signed its removal, or has created the room `new`
-    /// later. A former member is not shown the removal. A room that a restore has lost is forgotten too. Returns whether
-    /// the room was forgotten.
-    pub(in crate::e2e) async fn replace(
+    /// Unpins `subject` from the room `old` if that room was legitimately replaced, and returns whether it was. That is
+    /// so if an admin of `old` has signed its removal, or has later created the room `new`, or if a restore has lost
+    /// `old`. The second case serves former members, who are not shown the removal.
+    pub(in crate::e2e) async fn unpin_if_replaced(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         subject: &str,
         old: RoomId,
         new: RoomId,
@@ -223,20 +225,25 @@ impl<P: Platform> Sealer<P> {
             is_replaced = self.stored_pin(subject).await?.is_none_or(|stored| stored == new.to_string());
         }
         if is_replaced {
-            self.let_go(state, subject, old).await?;
+            self.unpin_room(state, subject, old).await?;
         }
         Ok(is_replaced)
     }
 
-    /// Forgets that a subject stands for a room, but not that the room was encrypted.
-    pub(in crate::e2e) async fn let_go(&self, state: &mut State, subject: &str, room: RoomId) -> Result<(), Error> {
+    /// Removes the pin of `subject` to `room`. The device still remembers that the subject was encrypted.
+    pub(in crate::e2e) async fn unpin_room(
+        &self,
+        state: &mut SealerState,
+        subject: &str,
+        room: RoomId,
+    ) -> Result<(), Error> {
         self.change(|records| {
-            if records.get::<String>(&room_place(subject))? == Some(room.to_string()) {
+            if records.get::<String>(&room_pin_record_name(subject))? == Some(room.to_string()) {
                 let lineage = rosters::lineage(records, room)?.unwrap_or_default();
-                records.put(&former_place(subject), &lineage);
+                records.put(&former_room_record_name(subject), &lineage);
             }
             // Another program of this device may have pinned the successor already.
-            for place in [room_place(subject), signed_place(subject)] {
+            for place in [room_pin_record_name(subject), signed_pin_record_name(subject)] {
                 if records.get::<String>(&place)? == Some(room.to_string()) {
                     records.remove(&place);
                 }
@@ -247,25 +254,31 @@ impl<P: Platform> Sealer<P> {
         .await?;
         state.rooms.remove(subject);
         state.signed.subjects.remove(subject);
-        self.retire_unless_for(room, None);
+        self.retire_writer_unless_for(room, None);
         Ok(())
     }
 
-    /// Returns whether an admin has signed that a room is removed. A node cannot claim it: the event must continue the
-    /// roster that began with the creation that this device saw.
-    async fn is_removed(&self, state: &mut State, room: RoomId) -> Result<bool, Error> {
-        Ok(self.proven_roster(state, room).await?.is_some_and(Roster::is_closed))
+    /// Returns whether an admin has signed the removal of a room. A node cannot fake that, because the event must
+    /// continue the roster whose creation this device has seen.
+    async fn is_removed(&self, state: &mut SealerState, room: RoomId) -> Result<bool, Error> {
+        Ok(self.verified_roster(state, room).await?.is_some_and(Roster::is_closed))
     }
 
-    async fn is_successor(&self, state: &mut State, subject: &str, room: RoomId, of: &Lineage) -> Result<bool, Error> {
+    async fn is_successor(
+        &self,
+        state: &mut SealerState,
+        subject: &str,
+        room: RoomId,
+        of: &Lineage,
+    ) -> Result<bool, Error> {
         if !state.rosters.contains_key(&room) {
-            self.proven_roster(state, room).await?;
+            self.verified_roster(state, room).await?;
         }
         Ok(state.rosters.get(&room).is_some_and(|roster| roster.subject() == subject && roster.succeeds(of)))
     }
 
-    /// The current roster of a room; `None` if nodes show none, or none that is valid.
-    async fn proven_roster<'a>(&self, state: &'a mut State, room: RoomId) -> Result<Option<&'a Roster>, Error> {
+    /// Reads and verifies the current roster of a room. Returns `None` if the nodes show no roster, or an invalid one.
+    async fn verified_roster<'a>(&self, state: &'a mut SealerState, room: RoomId) -> Result<Option<&'a Roster>, Error> {
         match self.read_roster(state, room).await {
             Err(error) if error.is_transient() || error.situation == Situation::KeyStore => Err(error),
             Err(_) => Ok(None),
@@ -273,15 +286,15 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Makes a trust file that pins all encrypted and signed rooms of this device's user, and their members, as this device sees
-    /// them now. It keeps the rules of this sealer's own trust file.
+    /// Makes a trust file that pins all encrypted and signed rooms of this device's user, and their members, as this
+    /// device sees them now. It keeps the rules of this sealer's own trust file.
     pub async fn export_trust(&self) -> Result<Trust, Error> {
         let rooms = self.client.list_rooms(None).await?;
         self.export(&rooms, |_| true).await
     }
 
-    /// Like [`export_trust`](Self::export_trust), with only the rooms of these subjects, for a user who must not learn of
-    /// the others.
+    /// Like [`export_trust`](Self::export_trust), with only the rooms of these subjects, for a user who must not learn
+    /// of the others.
     #[doc(hidden)]
     pub async fn export_trust_of(&self, subjects: &[Subject]) -> Result<Trust, Error> {
         let mut rooms = Vec::new();
@@ -294,12 +307,13 @@ impl<P: Platform> Sealer<P> {
         self.export(&rooms, |pinned| subjects.iter().any(|subject| subject.as_str() == pinned)).await
     }
 
-    /// Pins the encrypted and signed ones among `rooms`, and keeps the known pins of the subjects that are `is_wanted`.
+    /// Builds a trust file that pins the encrypted and signed rooms among `rooms`, and their members. It also keeps
+    /// this device's existing pins of the subjects for which `is_wanted` is true.
     async fn export(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
         let mut trust = self.shared.trust.renewed(self.client.cluster_id());
         let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
         for room in rooms {
-            let pinned = match self.pinned_room(room).await {
+            let pinned = match self.verify_listed_protected(room).await {
                 // The new file refuses such a room by the same rule, and the other rooms can still be pinned.
                 Err(error) if error.code == ErrorCode::Corrupt && self.breaks_rule(room).await? => None,
                 Err(error) if error.has(Reason::NotCertified) => None,
@@ -316,7 +330,7 @@ impl<P: Platform> Sealer<P> {
         let stored = self.read(stored_pins).await?;
         for pin in stored.into_iter().chain(self.shared.trust.rooms().cloned()) {
             let is_missing = is_wanted(pin.subject()) && !trust.has_subject_of(&pin);
-            if is_missing && !self.is_removed(&mut State::default(), pin.id()).await? {
+            if is_missing && !self.is_removed(&mut SealerState::default(), pin.id()).await? {
                 trust.insert(pin);
             }
         }
@@ -328,41 +342,51 @@ impl<P: Platform> Sealer<P> {
             else {
                 continue;
             };
-            self.meet(&known, std::slice::from_mut(&mut devices), self.signed_change(user).await?.as_ref()).await?;
+            self.check_and_pin_users(
+                &known,
+                std::slice::from_mut(&mut devices),
+                self.signed_change(user).await?.as_ref(),
+            )
+            .await?;
             match self.compared_key(user).await?.filter(|compared| *compared != devices.fingerprint) {
-                Some(compared) => trust.pin_user(&Devices::none(user.clone(), compared)),
+                Some(compared) => trust.pin_user(&VerifiedDevices::none(user.clone(), compared)),
                 None => trust.pin_user(&devices),
             }
         }
         Ok(trust)
     }
 
-    /// Returns whether a room of a listing is plaintext, or has a creator, that a rule of the trust file forbids.
+    /// Returns whether a listed room breaks a rule of the trust file, by being plaintext or by having a forbidden
+    /// creator.
     async fn breaks_rule(&self, room: &Room) -> Result<bool, Error> {
         let (Ok(subject), Ok(id)) = (room.subject.parse(), RoomId::from_bytes(&room.room_id)) else { return Ok(false) };
         let trust = &self.shared.trust;
         if room.policy.is_none_or(|policy| !policy.encrypt) {
             return Ok(trust.requires_encryption(&subject));
         }
-        let mut state = State::default();
-        let roster = self.proven_roster(&mut state, id).await?;
+        let mut state = SealerState::default();
+        let roster = self.verified_roster(&mut state, id).await?;
         Ok(roster.is_some() && trust.check_rules(&subject, id, roster).is_err())
     }
 
-    /// Verifies a room of a listing, and returns its id with a state that has its roster. `None` if the room is not
-    /// encrypted, has no entitled creator, or this user has lost it since the listing.
-    pub(in crate::e2e) async fn listed_room(&self, room: &Room) -> Result<Option<(RoomId, State)>, Error> {
-        match self.pinned_room(room).await {
+    /// Verifies a room from a listing, and returns its id with a state that holds its roster. Returns `None` if the
+    /// room is not encrypted, its creator is not entitled, or this user has lost access since the listing.
+    pub(in crate::e2e) async fn verify_listed_encrypted(
+        &self,
+        room: &Room,
+    ) -> Result<Option<(RoomId, SealerState)>, Error> {
+        match self.verify_listed_protected(room).await {
             Err(error) if error.has(Reason::NotCertified) => Ok(None),
             pinned => Ok(pinned?.filter(|(_, state)| state.signed.subjects.is_empty())),
         }
     }
 
-    /// Like [`listed_room`](Self::listed_room), also for a signed room.
-    async fn pinned_room(&self, room: &Room) -> Result<Option<(RoomId, State)>, Error> {
+    /// Verifies an encrypted or signed room from a listing, and returns its id with a state that holds its roster.
+    /// Returns `None` for other rooms, and if this user has lost access since the listing.
+    async fn verify_listed_protected(&self, room: &Room) -> Result<Option<(RoomId, SealerState)>, Error> {
         let subject = room.subject.parse().map_err(|error| Error::new(ErrorCode::VersionSkew, format!("{error}")))?;
-        let mut state = State::default();
-        match self.verify_room(&mut state, &subject, room, Purpose::Read).await {
+        let mut state = SealerState::default();
+        match self.verify_room(&mut state, &subject, room, LookupPurpose::Read).await {
             Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => Ok(None),
             verified => {
                 let id = verified?.or(state.signed.subjects.get(room.subject.as_str()).copied());

@@ -1,5 +1,6 @@
-//! Plaintext rooms under subjects that were encrypted. Anybody may take the subject of a removed room, so a device
-//! remembers that room's admins, and sends plaintext only if one of them or its own user has chosen that.
+//! Guards against plaintext rooms under subjects that were encrypted. Anybody may take the subject of a removed room. A
+//! device therefore remembers that room's admins, and sends plaintext only if one of them, or its own user, has created
+//! the new room.
 
 use unibus_proto::id::RoomId;
 use unibus_proto::reason::phrase::{NODE_LIES, WAS_ENCRYPTED};
@@ -7,13 +8,13 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 
 use super::roster::Lineage;
-use super::trail::is_in_period;
-use crate::e2e::sealer::{Purpose, Sealer, State};
+use super::trail::is_in_lost_period;
+use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// The record of the lineage of the encrypted room that a subject stood for last.
-pub(in crate::e2e) fn former_place(subject: &str) -> String {
+/// Returns the name of the record with the [`Lineage`] of the removed encrypted room that last had `subject`.
+pub(in crate::e2e) fn former_room_record_name(subject: &str) -> String {
     format!("former/{subject}")
 }
 
@@ -22,16 +23,17 @@ impl<P: Platform> Sealer<P> {
     /// It applies at once to all programs with this key store. Returns false if there was nothing to accept.
     pub async fn accept_plaintext(&self, subject: &Subject) -> Result<bool, Error> {
         let room = self.client.room(subject).await?;
-        let encrypted = self.verify_room(&mut State::default(), subject, &room, Purpose::Read).await?;
-        if encrypted.is_some() || self.former(subject).await?.is_none() {
+        let encrypted = self.verify_room(&mut SealerState::default(), subject, &room, LookupPurpose::Read).await?;
+        if encrypted.is_some() || self.former_lineage(subject).await?.is_none() {
             return Ok(false);
         }
         self.forget_former(subject).await.map(|()| true)
     }
 
-    /// Refuses to write to a plaintext room that a stranger has put in the place of an encrypted one.
+    /// Fails if `subject` last belonged to an encrypted room, and neither an admin of that room nor this user has
+    /// created the plaintext room `id` in its place.
     pub(in crate::e2e) async fn check_plaintext(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
-        let Some(mut former) = self.former(subject).await? else { return Ok(()) };
+        let Some(mut former) = self.former_lineage(subject).await? else { return Ok(()) };
         former.admins.push(sha256(self.client.identity().user_key.as_bytes()));
 
         let creation = match self.client.room_creation(subject, id).await {
@@ -42,7 +44,7 @@ impl<P: Platform> Sealer<P> {
                     "whose creator is hidden from this user until one of its admins runs `unibusctl room member add \
                      {subject} {user}`"
                 );
-                return Err(refusal(subject, &found));
+                return Err(was_encrypted_error(subject, &found));
             }
             creation => creation?,
         };
@@ -57,34 +59,36 @@ impl<P: Platform> Sealer<P> {
         let is_chosen = match creation.created_ms > former.created_ms {
             true => former.admins.contains(&creation.fingerprint),
             // A restore that has lost the encrypted room brings back the one before it.
-            false => self.client.restore_notices().await?.iter().any(|notice| is_in_period(notice, former.created_ms)),
+            false => {
+                self.client.restore_notices().await?.iter().any(|notice| is_in_lost_period(notice, former.created_ms))
+            }
         };
         if !is_chosen {
             let found =
                 format!("that {} created, expected a later one by an admin of the encrypted room", creation.creator);
-            return Err(refusal(subject, &found));
+            return Err(was_encrypted_error(subject, &found));
         }
         self.forget_former(subject).await
     }
 
-    /// The lineage of the encrypted room that a subject stood for last.
-    pub(in crate::e2e) async fn former(&self, subject: &Subject) -> Result<Option<Lineage>, Error> {
+    /// Returns the [`Lineage`] of the removed encrypted room that last had `subject`, if this device remembers one.
+    pub(in crate::e2e) async fn former_lineage(&self, subject: &Subject) -> Result<Option<Lineage>, Error> {
         if !self.store().await?.exists() {
             return Ok(None);
         }
-        self.read(|records| records.get(&former_place(subject.as_str()))).await
+        self.read(|records| records.get(&former_room_record_name(subject.as_str()))).await
     }
 
     async fn forget_former(&self, subject: &Subject) -> Result<(), Error> {
         self.change(|records| {
-            records.remove(&former_place(subject.as_str()));
+            records.remove(&former_room_record_name(subject.as_str()));
             Ok(())
         })
         .await
     }
 }
 
-fn refusal(subject: &Subject, found: &str) -> Error {
+fn was_encrypted_error(subject: &Subject, found: &str) -> Error {
     let message = format!(
         "{subject}: {WAS_ENCRYPTED}, but found a plaintext room {found}; nothing was sent. To use the room all the same, \
          run `unibusctl room accept-plaintext {subject}` with this program's credentials and key store, or restart a \

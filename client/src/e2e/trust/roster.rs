@@ -1,5 +1,5 @@
-//! The members of a room at each place of its timeline, by the signed events alone. Events go through the state
-//! machine that nodes run, so a node that lies about members is detected.
+//! The members of a room at each sequence, computed from the signed roster events alone. The events run through the
+//! same state machine as on the nodes, which detects a node that lies about members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -19,19 +19,20 @@ use unibus_proto::v1::{
 
 use crate::{Error, ErrorCode, Received, RosterChange};
 
-/// The role and user key from a place on; `None`: not a member.
-type Standing = Option<(RoomRole, [u8; 32])>;
+/// A member's role and the fingerprint of their user key, or `None` for a user who is not a member.
+type RoleAndKey = Option<(RoomRole, [u8; 32])>;
 
-/// The facts by which a device recognises the successor of a room whose removal it has not seen.
+/// A room's creation time and admins. With these, a device recognises the legitimate successor of a room whose removal
+/// it has not seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::e2e) struct Lineage {
     /// Time of the room's creation, as its creator signed it.
     pub created_ms: u64,
-    /// The fingerprints of its admins' user keys.
+    /// The fingerprints of the user keys of the room's admins.
     pub admins: Vec<[u8; 32]>,
 }
 
-/// The members of a room over time.
+/// The verified history of a room's members and settings.
 pub(in crate::e2e) struct Roster {
     room: RoomId,
     machine: Machine<MemoryRows>,
@@ -40,38 +41,39 @@ pub(in crate::e2e) struct Roster {
     height: u64,
     creation: Option<[u8; 32]>,
     anchor: Option<[u8; 32]>,
-    /// Epochs that began with an event: its place, and the epoch from there on without the bumps.
+    /// The key epochs that a roster event began: the event's sequence, and the epoch from then on without counting
+    /// `bumps`.
     epochs: Vec<(u64, u64)>,
-    /// Epochs that began without an event: the epoch, and the first place where it holds.
+    /// The key epochs that began without a roster event: the epoch, and the first sequence to which it applies.
     bumps: Vec<(u64, u64)>,
-    members: BTreeMap<Handle, Vec<(u64, Standing)>>,
-    /// SHA-256 of each event, with its place.
+    members: BTreeMap<Handle, Vec<(u64, RoleAndKey)>>,
+    /// The sequence of each roster event, by the event's SHA-256.
     events: BTreeMap<[u8; 32], u64>,
-    /// Events after which members may share the room's history.
-    shared: BTreeSet<[u8; 32]>,
-    /// The height of each event, and each user's standing by height. Unlike places, heights are signed.
+    /// The hashes of the roster events after which the room's policy shared its history.
+    shared_history_events: BTreeSet<[u8; 32]>,
+    /// The height of each roster event, by the event's SHA-256. Unlike sequences, heights are signed.
     heights: BTreeMap<[u8; 32], u64>,
-    tenures: BTreeMap<Handle, Vec<(u64, Standing)>>,
+    standings_by_height: BTreeMap<Handle, Vec<(u64, RoleAndKey)>>,
     /// The heights of the removals after which a member was to return with a new key.
-    returns: BTreeSet<u64>,
-    /// The signed choices about guests, with their places.
+    rekey_removal_heights: BTreeSet<u64>,
+    /// Each change of whether the room takes guests: the event's sequence, and the new setting.
     guests: Vec<(u64, bool)>,
-    /// The choices about sharing the history, with their places.
+    /// Whether the room shares its history after each change of its policy: the event's sequence, and the setting.
     sharing: Vec<(u64, bool)>,
-    /// The place and the signed time of the event that last added each user.
+    /// For each user, the sequence and the signed time in milliseconds of the event that last added the user.
     joined: BTreeMap<String, (u64, u64)>,
     /// The fingerprint of the creator's user key.
     creator: [u8; 32],
-    /// An admin has chosen keyrings at some time.
+    /// True if the room's signed settings have ever enabled keyrings.
     had_keyrings: bool,
-    /// The node that answered last knows keyrings, and keeps those of this room.
+    /// True if the node that answered last supports keyrings.
     node_knows_keyrings: bool,
     node_keeps_keyrings: bool,
     /// The cluster's history in which the events were read.
     history: u64,
-    /// The membership of each current member, as the first bytes of the hash of the event that began it.
+    /// The id of each current member's membership: the first eight bytes of the hash of the event that began it.
     memberships: BTreeMap<Handle, u64>,
-    /// The memberships whose end this device has seen, here or before a restore.
+    /// The ids of the memberships that this device has seen end, in this roster or before a restore.
     ended: BTreeSet<u64>,
 }
 
@@ -92,10 +94,10 @@ impl Roster {
             bumps: Vec::new(),
             members: BTreeMap::new(),
             events: BTreeMap::new(),
-            shared: BTreeSet::new(),
+            shared_history_events: BTreeSet::new(),
             heights: BTreeMap::new(),
-            tenures: BTreeMap::new(),
-            returns: BTreeSet::new(),
+            standings_by_height: BTreeMap::new(),
+            rekey_removal_heights: BTreeSet::new(),
             guests: Vec::new(),
             sharing: Vec::new(),
             joined: BTreeMap::new(),
@@ -109,39 +111,41 @@ impl Roster {
         }
     }
 
-    /// Applies a page of events and bumps, and returns whether it was the last.
-    pub fn take_page(&mut self, page: ReadRosterResponse) -> Result<bool, Error> {
+    /// Applies a page of roster events and epoch bumps from a node, and returns whether it was the last page.
+    pub fn apply_page(&mut self, page: ReadRosterResponse) -> Result<bool, Error> {
         let is_last = page.is_complete || (page.entries.is_empty() && page.bumps.is_empty());
         self.node_knows_keyrings = page.is_complete;
         self.node_keeps_keyrings = page.keyrings;
         self.history = page.history;
         self.extend(page.entries)?;
-        self.follow(page.bumps);
+        self.add_bumps(page.bumps);
         Ok(is_last)
     }
 
-    /// Returns whether a page may follow the events so far: a restore since they were read may have lost some.
+    /// Returns whether `page` can continue this roster. It cannot if the cluster was restored since the earlier events
+    /// were read, because some of them may be lost.
     pub fn is_continued_by(&self, page: &ReadRosterResponse) -> bool {
         self.height == 0 || self.history == page.history
     }
 
-    /// The cluster's history in which the roster was read, as nodes say.
+    /// Returns the cluster's history in which the roster was read, according to the nodes.
     pub fn history(&self) -> u64 {
         self.history
     }
 
-    /// Adds memberships whose end this device has seen before, and returns all that it knows of.
+    /// Adds the ids of memberships that this device has seen end before. Returns the ids of all memberships known to
+    /// have ended.
     pub fn note_ended(&mut self, ended: &BTreeSet<u64>) -> BTreeSet<u64> {
         self.ended.extend(ended);
         self.ended.clone()
     }
 
-    /// Returns whether one of these memberships is current, and not known to have ended.
+    /// Returns whether any of these membership ids belongs to a current member who is still given keys.
     pub fn has_reader_among(&self, memberships: &BTreeSet<u64>) -> bool {
         self.memberships.values().any(|membership| memberships.contains(membership) && !self.ended.contains(membership))
     }
 
-    /// The members whose removal a restore has lost.
+    /// Returns the members who are given no keys, because this device saw their removal and a restore has lost it.
     pub fn excluded(&self) -> Vec<Handle> {
         self.memberships.keys().filter(|user| self.is_excluded(user)).cloned().collect()
     }
@@ -156,13 +160,13 @@ impl Roster {
         has_ended && !mutants::is(mutants::LOST_REMOVAL_FORGOTTEN)
     }
 
-    /// Returns whether writers use keyrings. A node can deny them, which only costs convenience, but cannot impose them
-    /// on a room whose admins chose forward secrecy.
+    /// Returns whether writers use keyrings in this room. A node can deny that it stores keyrings, which only costs
+    /// convenience. It cannot impose them on a room whose admins chose forward secrecy.
     pub fn uses_keyrings(&self) -> bool {
         uses_keyrings(&self.row) && self.node_keeps_keyrings
     }
 
-    /// Returns whether nodes may keep keyrings of the room, also from before a switch to letters.
+    /// Returns whether the nodes may hold keyrings of the room, including those from before it switched to letters.
     pub fn may_have_keyrings(&self) -> bool {
         self.had_keyrings && self.node_knows_keyrings
     }
@@ -179,36 +183,41 @@ impl Roster {
         Lineage { created_ms: self.row.created_ms, admins: admins.collect() }
     }
 
-    /// Returns whether an admin of an earlier room has created this one, and later than that room.
+    /// Returns whether this room is a legitimate successor of an `earlier` one: an admin of that room has created this
+    /// one, at a later time.
     pub fn succeeds(&self, earlier: &Lineage) -> bool {
         self.row.created_ms > earlier.created_ms && earlier.admins.contains(&self.creator)
     }
 
-    /// The fingerprint of a user's key if they were a member right after an event.
+    /// Returns the fingerprint of a user's key if the user was a member right after the roster event with the hash
+    /// `event`.
     pub fn member_after(&self, user: &Handle, event: &[u8; 32]) -> Option<[u8; 32]> {
         self.standing_after(user, event).map(|(_, fingerprint)| fingerprint)
     }
 
-    /// The role and user key of a user right after an event.
-    pub fn standing_after(&self, user: &Handle, event: &[u8; 32]) -> Standing {
+    /// Returns a user's role and key fingerprint right after the roster event with the hash `event`, if the user was a
+    /// member then.
+    pub fn standing_after(&self, user: &Handle, event: &[u8; 32]) -> RoleAndKey {
         let height = self.heights.get(event)? + 1;
-        *at(self.tenures.get(user)?, height)?
+        *value_before(self.standings_by_height.get(user)?, height)?
     }
 
-    /// The document of an invitation, if the holder of its key could join the room now.
+    /// Returns the invitation in `proof` if it is still open, so that the holder of its key could join the room now.
     pub fn open_invitation(&self, proof: &RoomInvitationProof, now_ms: u64) -> Option<RoomInvitation> {
         self.machine.open_invitation(self.room, proof, now_ms)
     }
 
-    /// Returns whether a user was a member with any key right after an event, or was between two keys then.
+    /// Returns whether a user was a member, under any key, right after the roster event with the hash `event`. A user
+    /// who was removed only to return with a new key counts as a member.
     pub fn belonged_after(&self, user: &Handle, event: &[u8; 32]) -> bool {
         let Some(height) = self.heights.get(event) else { return false };
-        let Some(tenures) = self.tenures.get(user) else { return false };
-        let last = tenures.iter().rfind(|(from, _)| from <= height);
-        last.is_some_and(|(from, standing)| standing.is_some() || self.returns.contains(from))
+        let Some(standings_by_height) = self.standings_by_height.get(user) else { return false };
+        let last = standings_by_height.iter().rfind(|(from, _)| from <= height);
+        last.is_some_and(|(from, standing)| standing.is_some() || self.rekey_removal_heights.contains(from))
     }
 
-    /// Each event, with the sequences between it and the next event. Those of the newest event stop before `end`.
+    /// Returns the hash of each roster event with the range of sequences between it and the next event. The range of
+    /// the newest event stops before `end`.
     pub fn spans(&self, end: u64) -> Vec<([u8; 32], Range<u64>)> {
         let mut events: Vec<_> = self.events.iter().map(|(event, sequence)| (*sequence, *event)).collect();
         events.sort_unstable();
@@ -221,14 +230,14 @@ impl Roster {
         self.height
     }
 
-    /// The first epoch whose bump is not known here.
+    /// Returns the epoch from which to request further epoch bumps from a node.
     pub fn next_bump(&self) -> u64 {
         self.bumps.last().map_or(0, |(epoch, _)| epoch.saturating_add(1))
     }
 
-    /// Adds epochs that began without an event. Nobody signs them: a node that invents one causes new keys, or keeps
-    /// messages from being read, which it could do anyway.
-    pub fn follow(&mut self, bumps: Vec<EpochBump>) {
+    /// Adds key epochs that began without a roster event. Nobody signs these bumps. A node that invents one only causes
+    /// new keys, or keeps messages from being read, which it could do anyway.
+    pub fn add_bumps(&mut self, bumps: Vec<EpochBump>) {
         for EpochBump { epoch, from_sequence, .. } in bumps {
             if epoch >= self.next_bump() {
                 self.bumps.push((epoch, from_sequence));
@@ -261,7 +270,7 @@ impl Roster {
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
             self.row = self.machine.room(self.room).unwrap_or_default();
-            self.note(sequence, &event.subject_user);
+            self.record_standing(sequence, &event.subject_user);
             if matches!(event.op(), RosterOp::Create | RosterOp::Policy) {
                 self.guests.extend(event.guests.map(|guests| (sequence, guests)));
                 self.sharing.push((sequence, self.policy().share_history));
@@ -270,7 +279,7 @@ impl Roster {
                 self.joined.insert(event.subject_user.clone(), (sequence, event.created_ms));
             }
             if event.op() == RosterOp::Remove && !event.returning_key.is_empty() {
-                self.returns.insert(self.height);
+                self.rekey_removal_heights.insert(self.height);
             }
             self.had_keyrings |= uses_keyrings(&self.row);
             if self.height == 0 {
@@ -283,14 +292,14 @@ impl Roster {
                 }
                 self.events.insert(hash, sequence);
                 self.heights.insert(hash, self.height);
-                self.shared.extend(self.policy().share_history.then_some(hash));
+                self.shared_history_events.extend(self.policy().share_history.then_some(hash));
             }
             self.height += 1;
         }
         Ok(())
     }
 
-    fn note(&mut self, sequence: u64, about: &str) {
+    fn record_standing(&mut self, sequence: u64, about: &str) {
         let epoch = self.signed_epoch();
         if self.epochs.last().is_none_or(|(_, last)| *last != epoch) {
             self.epochs.push((sequence, epoch));
@@ -304,11 +313,11 @@ impl Roster {
         } else {
             self.ended.extend(self.memberships.remove(&user));
         }
-        self.tenures.entry(user.clone()).or_default().push((self.height, standing));
+        self.standings_by_height.entry(user.clone()).or_default().push((self.height, standing));
         self.members.entry(user).or_default().push((sequence, standing));
     }
 
-    /// The current key generation.
+    /// Returns the room's current epoch, which is the generation of its encryption keys.
     pub fn epoch(&self) -> u64 {
         self.signed_epoch() + self.bumps.len() as u64
     }
@@ -332,7 +341,8 @@ impl Roster {
         self.creation
     }
 
-    /// SHA-256 of the newest event that may have taken a right away. All events after it only add members.
+    /// Returns the anchor: the SHA-256 of the newest event that may have taken a right away. All events after the
+    /// anchor only add members.
     pub fn anchor(&self) -> Option<[u8; 32]> {
         self.anchor
     }
@@ -347,17 +357,19 @@ impl Roster {
         self.row.closed_ms > 0
     }
 
-    /// Returns whether members may give others the keys of sessions that began after an event.
-    pub fn shares(&self, event: &[u8; 32]) -> bool {
-        self.shared.contains(event)
+    /// Returns whether the room shared its history right after the roster event with the hash `event`. Members may then
+    /// pass on the keys of sessions that began under that event.
+    pub fn shares_history_after(&self, event: &[u8; 32]) -> bool {
+        self.shared_history_events.contains(event)
     }
 
     /// Returns whether new members are given the key of a message at `sequence`.
-    pub fn shares_at(&self, sequence: u64) -> bool {
-        self.policy().share_history && at(&self.sharing, sequence).is_some_and(|shares| *shares)
+    pub fn shares_history_at(&self, sequence: u64) -> bool {
+        self.policy().share_history && value_before(&self.sharing, sequence).is_some_and(|shares| *shares)
     }
 
-    /// The place of the event that last added a user, and its time in milliseconds by its signer's clock.
+    /// Returns the sequence of the event that last added a user, and the event's time by its signer's clock, in
+    /// milliseconds since the Unix epoch.
     pub fn joined(&self, user: &str) -> Option<(u64, u64)> {
         self.joined.get(user).copied()
     }
@@ -374,7 +386,7 @@ impl Roster {
 
     /// The current members, with the fingerprints of their user keys.
     pub fn members(&self) -> Vec<(Handle, [u8; 32])> {
-        let now = |(user, standings): (&Handle, &Vec<(u64, Standing)>)| {
+        let now = |(user, standings): (&Handle, &Vec<(u64, RoleAndKey)>)| {
             let (_, fingerprint) = standings.last()?.1?;
             Some((user.clone(), fingerprint))
         };
@@ -383,7 +395,7 @@ impl Roster {
 
     /// The current members, in the form in which nodes list them.
     pub fn member_list(&self) -> Vec<RoomMember> {
-        let listed = |(user, standings): (&Handle, &Vec<(u64, Standing)>)| {
+        let listed = |(user, standings): (&Handle, &Vec<(u64, RoleAndKey)>)| {
             let (role, fingerprint) = standings.last()?.1?;
             Some(RoomMember {
                 user: user.to_string(),
@@ -398,39 +410,42 @@ impl Roster {
     /// The key generation that was in force for a message at `sequence`.
     pub fn epoch_at(&self, sequence: u64) -> u64 {
         let bumps = self.bumps.partition_point(|(_, from)| *from <= sequence);
-        at(&self.epochs, sequence).copied().unwrap_or_default() + bumps as u64
+        value_before(&self.epochs, sequence).copied().unwrap_or_default() + bumps as u64
     }
 
-    /// Returns whether an event stood before a message at `sequence`.
-    pub fn has(&self, event: &[u8; 32], sequence: u64) -> bool {
+    /// Returns whether the roster event with the hash `event` is known, and comes before `sequence`.
+    pub fn has_event_before(&self, event: &[u8; 32], sequence: u64) -> bool {
         self.events.get(event).is_some_and(|at| *at < sequence)
     }
 
-    /// Returns whether a change that nodes show is signed and stands at the place that they say.
-    pub fn stands(&self, change: &RosterChange) -> bool {
+    /// Returns whether a delivered roster change is a verified event of this roster, at the sequence that the nodes
+    /// report.
+    pub fn confirms_change(&self, change: &RosterChange) -> bool {
         let event = change.entry.event.as_ref().map(Signed::payload_hash);
         event.is_some_and(|event| self.events.get(&event) == Some(&change.sequence.0))
     }
 
     /// Returns whether the room's admins had let guests in when a message at `sequence` was stored.
     pub fn takes_guests_at(&self, sequence: u64) -> bool {
-        at(&self.guests, sequence).is_some_and(|guests| *guests)
+        value_before(&self.guests, sequence).is_some_and(|guests| *guests)
     }
 
-    /// The role and user key of a user when a message at `sequence` was stored.
-    pub fn standing_at(&self, user: &str, sequence: u64) -> Standing {
+    /// Returns a user's role and key fingerprint at `sequence`, if the user was a member then. Pass `u64::MAX` for the
+    /// present.
+    pub fn standing_at(&self, user: &str, sequence: u64) -> RoleAndKey {
         let user: Handle = user.parse().ok()?;
-        at(self.members.get(&user)?, sequence).copied().flatten()
+        value_before(self.members.get(&user)?, sequence).copied().flatten()
     }
 }
 
-/// The place of a message on its room's timeline; a message that is not stored comes after all stored ones.
-pub(in crate::e2e) fn place_of(message: &Received) -> u64 {
+/// Returns the sequence at which a message is checked against the roster. For an ephemeral message it is `u64::MAX`, so
+/// that the newest roster applies.
+pub(in crate::e2e) fn roster_sequence_of(message: &Received) -> u64 {
     if message.ephemeral { u64::MAX } else { message.sequence.0 }
 }
 
-/// The value in force at a place: the newest change before it.
-fn at<T>(changes: &[(u64, T)], sequence: u64) -> Option<&T> {
+/// Returns the value of the last change before `sequence`. `changes` must be sorted by their sequence.
+fn value_before<T>(changes: &[(u64, T)], sequence: u64) -> Option<&T> {
     let next = changes.partition_point(|(from, _)| *from < sequence);
     changes[..next].last().map(|(_, value)| value)
 }

@@ -7,8 +7,8 @@
 //!
 //! A hash that the store lacks, such as one that an earlier release did not write, is trusted at first sight.
 //!
-//! A signed notice of a restore sets the anchor back along its [`Trail`]. The store also has the memberships whose end
-//! this device has seen, so that a member whom the restore brings back is given no keys.
+//! A signed notice of a restore sets the anchor back along its [`PinTrail`]. The store also has the memberships whose
+//! end this device has seen, so that a member whom the restore brings back is given no keys.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -19,11 +19,11 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::ReadRosterResponse;
 
 use super::file::PinnedRoom;
-use super::pins::room_place;
+use super::pins::room_pin_record_name;
 use super::roster::{Lineage, Roster};
-use super::trail::{Trail, is_in_period};
+use super::trail::{PinTrail, is_in_lost_period};
 use crate::e2e::messages::outbound::OutboundSession;
-use crate::e2e::sealer::{Sealer, State};
+use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, HistoryCut};
@@ -39,12 +39,13 @@ pub struct RestoredRoster {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// The roster that nodes show for an encrypted room, if this device refuses it or some of its members because
-    /// changes are missing. Changes nothing. A roster with another creation is an error, since no restore explains it.
+    /// Returns the roster that the nodes show for an encrypted room, if it lacks changes that this device has seen, so
+    /// that the device refuses the room or some members. Changes nothing. Fails if the roster has a different creation
+    /// event, which no restore explains.
     pub async fn restored_roster(&self, subject: &Subject) -> Result<Option<RestoredRoster>, Error> {
-        let known: Option<String> = self.read(|records| records.get(&room_place(subject.as_str()))).await?;
+        let known: Option<String> = self.read(|records| records.get(&room_pin_record_name(subject.as_str()))).await?;
         let Some(room) = known.and_then(|known| known.parse().ok()) else { return Ok(None) };
-        let seen = self.read(|records| Seen::load(records, room)).await?;
+        let seen = self.read(|records| RosterPins::load(records, room)).await?;
 
         let mut roster = Roster::new(room, self.client.cluster_id());
         self.fetch_events(room, &mut roster, None).await?;
@@ -60,19 +61,19 @@ impl<P: Platform> Sealer<P> {
     pub async fn accept_restored(&self, roster: &RestoredRoster) -> Result<(), Error> {
         let mut state = self.state.lock().await;
         state.drop_roster(roster.room);
-        self.retire_unless_for(roster.room, None);
+        self.retire_writer_unless_for(roster.room, None);
         self.change(|records| {
-            records.put(&anchor_place(roster.room), &roster.anchor);
-            records.remove(&ended_place(roster.room));
+            records.put(&anchor_record_name(roster.room), &roster.anchor);
+            records.remove(&ended_memberships_record_name(roster.room));
             // The session's certificate may name a lost event, and readers would refuse its messages.
-            records.remove(&OutboundSession::place(roster.room));
+            records.remove(&OutboundSession::record_name(roster.room));
             Ok(())
         })
         .await
     }
 
     /// Brings a room's roster in `state` up to date.
-    pub(in crate::e2e) async fn read_roster(&self, state: &mut State, room: RoomId) -> Result<(), Error> {
+    pub(in crate::e2e) async fn read_roster(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
         self.continue_roster(state, room, None).await
     }
 
@@ -82,11 +83,11 @@ impl<P: Platform> Sealer<P> {
     /// failing the request for the second.
     pub(in crate::e2e) async fn continue_roster(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         room: RoomId,
         page: Option<ReadRosterResponse>,
     ) -> Result<(), Error> {
-        if state.is_only_saved(room) {
+        if state.is_only_in_backup(room) {
             return Ok(());
         }
         if let Some(roster) = state.rosters.get_mut(&room) {
@@ -98,7 +99,8 @@ impl<P: Platform> Sealer<P> {
         self.check_roster(state, room, Some(roster)).await
     }
 
-    /// Adds the events that follow a roster. After a restore it replaces the roster, but only by a complete one.
+    /// Fetches the events that follow `roster`, and applies them. If the cluster was restored meanwhile, reads the
+    /// whole roster again, and replaces `roster` only once that has succeeded.
     pub(in crate::e2e) async fn fetch_events(
         &self,
         room: RoomId,
@@ -124,7 +126,8 @@ impl<P: Platform> Sealer<P> {
         roster.creation().map(drop).ok_or_else(|| Error::new(ErrorCode::Corrupt, empty()))
     }
 
-    /// Adds pages to a roster, and returns false if one of them belongs to another history of the cluster.
+    /// Fetches and applies all remaining pages of a roster, starting with `sent` if given. Returns false if a page
+    /// belongs to another history of the cluster.
     async fn fetch_pages(
         &self,
         room: RoomId,
@@ -139,17 +142,18 @@ impl<P: Platform> Sealer<P> {
             if !roster.is_continued_by(&page) {
                 return Ok(false);
             }
-            if roster.take_page(page)? {
+            if roster.apply_page(page)? {
                 return Ok(true);
             }
         }
     }
 
-    /// Compares the `new` roster, or else the one in `state`, with the store, and saves its hashes. After an error,
-    /// `state` has no roster of the room.
+    /// Checks a roster against the pins in the trust file and the key store, updates the stored pins, and puts the
+    /// roster into `state`. The roster is `new`, or else the one already in `state`. After an error, `state` has no
+    /// roster of the room.
     pub(in crate::e2e) async fn check_roster(
         &self,
-        state: &mut State,
+        state: &mut SealerState,
         room: RoomId,
         new: Option<Roster>,
     ) -> Result<(), Error> {
@@ -157,7 +161,7 @@ impl<P: Platform> Sealer<P> {
         let Some(mut roster) = new.or(state.drop_roster(room)) else { return Ok(()) };
         self.shared.trust.check_roster(room, &roster)?;
         self.check_accepted(room, &roster)?;
-        let mut seen = self.read(|records| Seen::load(records, room)).await?;
+        let mut seen = self.read(|records| RosterPins::load(records, room)).await?;
         let mut read_in = None;
         loop {
             let trail = self.compare_roster(room, &mut roster, &seen).await?;
@@ -167,7 +171,7 @@ impl<P: Platform> Sealer<P> {
             if (found.anchor == compared && found.anchor != seen.anchor && !is_released) || found == seen {
                 break;
             }
-            let saved = self.change(|records| found.replace(records, room, &seen)).await?;
+            let saved = self.change(|records| found.save_if_unchanged(records, room, &seen)).await?;
             self.shared.saved_rosters.fetch_add(1, Ordering::Relaxed);
             if saved == seen {
                 read_in = seen.anchor.map(|_| seen.trail.history()).filter(|history| *history < roster.history());
@@ -176,7 +180,7 @@ impl<P: Platform> Sealer<P> {
             seen = saved;
         }
         state.anchors.extend(roster.anchor().map(|anchor| (room, anchor)));
-        self.retire_unless_for(room, Some(&roster));
+        self.retire_writer_unless_for(room, Some(&roster));
         state.rosters.insert(room, roster);
         if let Some(history) = read_in {
             self.report_cut(room, &state.rosters[&room], history).await;
@@ -190,27 +194,32 @@ impl<P: Platform> Sealer<P> {
         let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
         let cut = HistoryCut { room_id, subject: roster.subject().into(), sequence, excluded: roster.excluded() };
         tracing::warn!("{cut}");
-        self.client.cuts().emit(cut);
+        self.client.cut_events().emit(cut);
     }
 
     /// Returns whether a signed notice says that a restore has lost a room: it was created after the backup, and this
     /// device has not seen it since the restore.
     pub(in crate::e2e) async fn is_lost(&self, room: RoomId) -> Result<bool, Error> {
-        let seen = self.read(|records| Seen::load(records, room)).await?;
+        let seen = self.read(|records| RosterPins::load(records, room)).await?;
         let Some(Lineage { created_ms, .. }) = seen.lineage else { return Ok(false) };
         let mut notices = self.client.restore_notices().await?;
-        notices.retain(|notice| is_in_period(notice, created_ms));
+        notices.retain(|notice| is_in_lost_period(notice, created_ms));
         Ok(seen.trail.release(&notices).is_some_and(|rest| rest.pin().is_none()))
     }
 
     /// Refuses a roster from a backup of the cluster whose creation is not the one that this device has seen.
     pub(in crate::e2e) async fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
-        self.read(|records| Seen::load(records, room)).await?.check_creation(room, roster)
+        self.read(|records| RosterPins::load(records, room)).await?.check_creation(room, roster)
     }
 
-    /// Refuses a roster that contradicts what was `seen`, or lacks a part of it that no notice releases. Returns the trail
-    /// of the anchors that still hold.
-    async fn compare_roster(&self, room: RoomId, roster: &mut Roster, seen: &Seen) -> Result<Trail<[u8; 32]>, Error> {
+    /// Fails if a roster contradicts the pins in `seen`, or lacks a pinned event whose loss no signed restore notice
+    /// explains. Returns the trail of the anchors that remain valid.
+    async fn compare_roster(
+        &self,
+        room: RoomId,
+        roster: &mut Roster,
+        seen: &RosterPins,
+    ) -> Result<PinTrail<[u8; 32]>, Error> {
         seen.check_creation(room, roster)?;
         if seen.is_ahead_of(roster) {
             // Another program of this device may have read the roster later than this one. Reads are linearizable,
@@ -239,47 +248,47 @@ impl<P: Platform> Sealer<P> {
     }
 }
 
-impl State {
+impl SealerState {
     /// Returns whether a room's roster has an anchor that was not compared with the store yet.
     pub(in crate::e2e) fn has_new_anchor(&self, room: RoomId) -> bool {
         self.rosters.get(&room).and_then(Roster::anchor) != self.anchors.get(&room).copied()
     }
 
     pub(in crate::e2e) fn drop_roster(&mut self, room: RoomId) -> Option<Roster> {
-        self.checked.remove(&room);
+        self.reader_checks.remove(&room);
         self.anchors.remove(&room);
         self.rosters.remove(&room)
     }
 }
 
-/// The hashes that the store has of a room's roster.
+/// The pins that the key store holds for one room's roster.
 #[derive(PartialEq, Eq)]
-struct Seen {
+struct RosterPins {
     creation: Option<[u8; 32]>,
     anchor: Option<[u8; 32]>,
     lineage: Option<Lineage>,
-    /// The anchors over time.
-    trail: Trail<[u8; 32]>,
-    /// The memberships that have ended.
+    /// The roster's recent anchors, to which a restore of the cluster can set the pin back.
+    trail: PinTrail<[u8; 32]>,
+    /// The ids of the memberships that this device has seen end.
     ended: BTreeSet<u64>,
 }
 
-impl Seen {
+impl RosterPins {
     fn load<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Self, Error> {
         let hash = |place: String| records.get::<Option<[u8; 32]>>(&place).map(Option::flatten);
-        let anchor = hash(anchor_place(room))?;
+        let anchor = hash(anchor_record_name(room))?;
         Ok(Self {
-            creation: hash(creation_place(room))?,
+            creation: hash(creation_record_name(room))?,
             anchor,
             lineage: lineage(records, room)?,
-            trail: records.get::<Trail<_>>(&trail_place(room))?.unwrap_or_default().of(anchor),
-            ended: records.get(&ended_place(room))?.unwrap_or_default(),
+            trail: records.get::<PinTrail<_>>(&trail_record_name(room))?.unwrap_or_default().reconciled_with(anchor),
+            ended: records.get(&ended_memberships_record_name(room))?.unwrap_or_default(),
         })
     }
 
-    /// The hashes after a roster was accepted, given the `trail` of the anchors that still hold. Tells the roster which
-    /// memberships have ended.
-    fn after(&self, roster: &mut Roster, trail: Trail<[u8; 32]>, now_ms: u64) -> Self {
+    /// Returns the pins to store after `roster` was accepted, given the `trail` of the anchors that remain valid. Also
+    /// tells the roster which memberships have ended.
+    fn after(&self, roster: &mut Roster, trail: PinTrail<[u8; 32]>, now_ms: u64) -> Self {
         let trail = roster.anchor().into_iter().fold(trail, |trail, anchor| trail.learn(anchor, now_ms));
         Self {
             creation: roster.creation(),
@@ -290,17 +299,22 @@ impl Seen {
         }
     }
 
-    /// Saves these hashes unless another program has changed them since they were `expected`. Returns those that the
-    /// store had.
-    fn replace<P: Platform>(&self, records: &mut Records<'_, P>, room: RoomId, expected: &Self) -> Result<Self, Error> {
+    /// Saves these pins if the stored ones still equal `expected`, that is, if no other program has changed them.
+    /// Returns the pins that were stored before.
+    fn save_if_unchanged<P: Platform>(
+        &self,
+        records: &mut Records<'_, P>,
+        room: RoomId,
+        expected: &Self,
+    ) -> Result<Self, Error> {
         let saved = Self::load(records, room)?;
         if saved == *expected {
-            records.put(&creation_place(room), &self.creation);
-            records.put(&anchor_place(room), &self.anchor);
-            records.put(&lineage_place(room), &self.lineage);
-            records.put(&trail_place(room), &self.trail);
+            records.put(&creation_record_name(room), &self.creation);
+            records.put(&anchor_record_name(room), &self.anchor);
+            records.put(&lineage_record_name(room), &self.lineage);
+            records.put(&trail_record_name(room), &self.trail);
             if self.ended != saved.ended {
-                records.put(&ended_place(room), &self.ended);
+                records.put(&ended_memberships_record_name(room), &self.ended);
             }
         }
         Ok(saved)
@@ -323,18 +337,19 @@ impl Seen {
     }
 }
 
-/// Saves the hashes of a room that this device has created, unless another of its programs has read the room already.
+/// Pins the roster of a room that this device has created. If another program of the device has pinned the room
+/// already, only checks that the creation is the same.
 pub(in crate::e2e) fn save_created<P: Platform>(
     records: &mut Records<'_, P>,
     room: RoomId,
     roster: &mut Roster,
     now_ms: u64,
 ) -> Result<(), Error> {
-    let seen = Seen::load(records, room)?;
+    let seen = RosterPins::load(records, room)?;
     if seen.creation.is_some() {
         return seen.check_creation(room, roster);
     }
-    seen.after(roster, seen.trail.clone(), now_ms).replace(records, room, &seen).map(drop)
+    seen.after(roster, seen.trail.clone(), now_ms).save_if_unchanged(records, room, &seen).map(drop)
 }
 
 /// Adds the memberships that have ended in a roster to those in the store.
@@ -343,71 +358,74 @@ pub(in crate::e2e) fn save_ended<P: Platform>(
     room: RoomId,
     roster: &mut Roster,
 ) -> Result<(), Error> {
-    let ended = roster.note_ended(&Seen::load(records, room)?.ended);
-    records.put(&ended_place(room), &ended);
+    let ended = roster.note_ended(&RosterPins::load(records, room)?.ended);
+    records.put(&ended_memberships_record_name(room), &ended);
     Ok(())
 }
 
-/// Removes the hashes of a room that was removed. Its ended memberships stay, because a restore may bring the room back.
+/// Removes the pins of a removed room's roster. Its ended memberships stay, because a restore may bring the room back.
 pub(in crate::e2e) fn forget<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
-    records.remove(&creation_place(room));
-    records.remove(&anchor_place(room));
-    records.remove(&lineage_place(room));
-    records.remove(&trail_place(room));
+    records.remove(&creation_record_name(room));
+    records.remove(&anchor_record_name(room));
+    records.remove(&lineage_record_name(room));
+    records.remove(&trail_record_name(room));
 }
 
 /// The newest anchor that this device has seen in a room's roster.
 pub(in crate::e2e) fn anchor<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<[u8; 32]>, Error> {
-    records.get::<Option<[u8; 32]>>(&anchor_place(room)).map(Option::flatten)
+    records.get::<Option<[u8; 32]>>(&anchor_record_name(room)).map(Option::flatten)
 }
 
-/// Returns whether the store has a change that a roster lacks, or the removal of one of its readers.
+/// Returns whether the key store pins a change that `roster` lacks, or the removal of a member who is still a reader in
+/// `roster`.
 pub(in crate::e2e) fn is_outdated<P: Platform>(
     records: &Records<'_, P>,
     room: RoomId,
     roster: &Roster,
 ) -> Result<bool, Error> {
-    let seen = Seen::load(records, room)?;
+    let seen = RosterPins::load(records, room)?;
     Ok(seen.is_ahead_of(roster) || roster.has_reader_among(&seen.ended))
 }
 
-/// The pin of a room as the store has it, if that is complete.
+/// Returns a room's pin from the key store in the form of a trust file, or `None` if its creation or anchor is not
+/// stored.
 pub(in crate::e2e) fn pin_of<P: Platform>(
     records: &Records<'_, P>,
     subject: &str,
     room: RoomId,
 ) -> Result<Option<PinnedRoom>, Error> {
-    let Seen { creation: Some(creation), anchor: Some(anchor), lineage, .. } = Seen::load(records, room)? else {
+    let RosterPins { creation: Some(creation), anchor: Some(anchor), lineage, .. } = RosterPins::load(records, room)?
+    else {
         return Ok(None);
     };
     Ok(Some(PinnedRoom::new(subject, room, (creation, anchor), lineage.unwrap_or_default())))
 }
 
-/// The lineage of a room, as this device saw it last.
+/// Loads the [`Lineage`] of a room as this device last saw it.
 pub(in crate::e2e) fn lineage<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<Lineage>, Error> {
-    records.get::<Option<Lineage>>(&lineage_place(room)).map(Option::flatten)
+    records.get::<Option<Lineage>>(&lineage_record_name(room)).map(Option::flatten)
 }
 
-fn lineage_place(room: RoomId) -> String {
+fn lineage_record_name(room: RoomId) -> String {
     format!("lineage/{room}")
 }
 
-/// The record of the first event of a room's roster.
-fn creation_place(room: RoomId) -> String {
+/// Returns the name of the record with the hash of a room's creation event.
+fn creation_record_name(room: RoomId) -> String {
     format!("creation/{room}")
 }
 
-/// The record of the newest anchor that this device has seen in a room's roster.
-fn anchor_place(room: RoomId) -> String {
+/// Returns the name of the record with the newest anchor that this device has seen in a room's roster.
+fn anchor_record_name(room: RoomId) -> String {
     format!("anchor/{room}")
 }
 
-/// The record of the earlier anchors.
-fn trail_place(room: RoomId) -> String {
+/// Returns the name of the record with the [`PinTrail`] of a room's anchors.
+fn trail_record_name(room: RoomId) -> String {
     format!("anchors/{room}")
 }
 
-/// The record of the memberships whose end this device has seen.
-fn ended_place(room: RoomId) -> String {
+/// Returns the name of the record with the ids of a room's memberships that this device has seen end.
+fn ended_memberships_record_name(room: RoomId) -> String {
     format!("ended/{room}")
 }

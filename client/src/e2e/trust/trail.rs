@@ -1,44 +1,50 @@
-//! The values that a pin has had, with the times at which this device learnt them. A signed notice of a restore releases
-//! those that were learnt between the backup and the restore, and the newest of the others holds again.
+//! The recent values of a pin, with the times at which this device learnt them. A signed notice of a restore discards
+//! the values that were learnt between the backup and the restore, and the newest remaining value becomes the pin
+//! again.
 //!
-//! The times are those of this device's clock. By the nodes' clocks, a node could date a new pin into the period of an old
-//! notice.
+//! The times come from this device's clock. If they came from the nodes, a node could date a new pin into the period of
+//! an old notice.
 
 use serde::{Deserialize, Serialize};
 use unibus_proto::v1::RestoreNotice;
 
 /// Largest difference between this device's clock and the clocks that dated a notice, in milliseconds.
-const SKEW_MS: u64 = 5 * 60 * 1_000;
-/// Values that are kept: the first one and the newest. If a restore has lost more, the pin falls back to the first.
-const STEPS_MAX: usize = 8;
+const CLOCK_SKEW_MAX_MS: u64 = 5 * 60 * 1_000;
+/// The maximum number of values in a trail: the first one and the newest ones. If a restore has lost more, the pin
+/// falls back to the first value.
+const TRAIL_ENTRIES_MAX: usize = 8;
 
-/// The values of a pin, oldest first.
+/// The recent values of a pin, oldest first. They let a device set the pin back after a confirmed restore of the
+/// cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(in crate::e2e) struct Trail<T>(Vec<Step<T>>);
+pub(in crate::e2e) struct PinTrail<T>(Vec<TrailEntry<T>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Step<T> {
+struct TrailEntry<T> {
     pin: T,
-    /// Milliseconds since the Unix epoch; 0 if an earlier release has learnt it.
+    /// The time at which this device learnt the value, in milliseconds since the Unix epoch. It is 0 if an older
+    /// release of the SDK saved the value.
     learnt_ms: u64,
-    /// The newest history of the cluster in which nodes have shown it.
+    /// The newest history of the cluster in which the nodes have shown this value.
     history: u64,
 }
 
-impl<T> Default for Trail<T> {
+impl<T> Default for PinTrail<T> {
     fn default() -> Self {
         Self(Vec::new())
     }
 }
 
-/// Returns whether a time lies in the period whose changes a restore has lost.
-pub(in crate::e2e) fn is_in_period(notice: &RestoreNotice, time_ms: u64) -> bool {
-    (notice.lost_from_ms.saturating_sub(SKEW_MS)..=notice.lost_until_ms.saturating_add(SKEW_MS)).contains(&time_ms)
+/// Returns whether `time_ms` lies in the period whose changes the restore in `notice` has lost, allowing for clock
+/// skew.
+pub(in crate::e2e) fn is_in_lost_period(notice: &RestoreNotice, time_ms: u64) -> bool {
+    (notice.lost_from_ms.saturating_sub(CLOCK_SKEW_MAX_MS)..=notice.lost_until_ms.saturating_add(CLOCK_SKEW_MAX_MS))
+        .contains(&time_ms)
 }
 
-impl<T: Copy + PartialEq> Trail<T> {
-    /// The newest value.
+impl<T: Copy + PartialEq> PinTrail<T> {
+    /// Returns the pin's current value, which is the newest in the trail.
     pub fn pin(&self) -> Option<T> {
         self.0.last().map(|step| step.pin)
     }
@@ -48,27 +54,28 @@ impl<T: Copy + PartialEq> Trail<T> {
         self.0.last().map_or(0, |step| step.history)
     }
 
-    /// The trail of a pin whose value is `stored`. An earlier release changes the value without its trail.
-    pub fn of(self, stored: Option<T>) -> Self {
+    /// Returns this trail if it ends with the pin's `stored` value, and otherwise a new trail with only that value.
+    /// They differ if an older release, which keeps no trail, has changed the pin.
+    pub fn reconciled_with(self, stored: Option<T>) -> Self {
         if self.pin() == stored {
             return self;
         }
-        Self(stored.map(|pin| Step { pin, learnt_ms: 0, history: 0 }).into_iter().collect())
+        Self(stored.map(|pin| TrailEntry { pin, learnt_ms: 0, history: 0 }).into_iter().collect())
     }
 
-    /// Adds a value, unless it is the newest one.
+    /// Appends a new value of the pin, unless it equals the current one.
     pub fn learn(mut self, pin: T, now_ms: u64) -> Self {
         if self.pin() != Some(pin) {
-            self.0.push(Step { pin, learnt_ms: now_ms, history: self.history() });
+            self.0.push(TrailEntry { pin, learnt_ms: now_ms, history: self.history() });
         }
-        if self.0.len() > STEPS_MAX {
+        if self.0.len() > TRAIL_ENTRIES_MAX {
             self.0.remove(1);
         }
         self
     }
 
-    /// Records that nodes have shown the pin in a history. The notice of the restore that began it no longer releases the
-    /// pin.
+    /// Records that the nodes have shown the current value in this `history` of the cluster. The notice of the restore
+    /// that began that history then no longer discards the value.
     pub fn confirm(mut self, history: u64) -> Self {
         if let Some(newest) = self.0.last_mut() {
             newest.history = newest.history.max(history);
@@ -76,10 +83,11 @@ impl<T: Copy + PartialEq> Trail<T> {
         self
     }
 
-    /// Drops the newest values as far as verified notices release them. Returns `None` if the pin stays.
+    /// Returns the trail without the newest values that were lost in the restores of the verified `notices`. Returns
+    /// `None` if the current value stays valid.
     pub fn release(&self, notices: &[RestoreNotice]) -> Option<Self> {
-        let is_released = |step: &&Step<T>| {
-            notices.iter().any(|notice| step.history < notice.history && is_in_period(notice, step.learnt_ms))
+        let is_released = |step: &&TrailEntry<T>| {
+            notices.iter().any(|notice| step.history < notice.history && is_in_lost_period(notice, step.learnt_ms))
         };
         let released = self.0.iter().rev().take_while(is_released).count();
         (released > 0).then(|| Self(self.0[..self.0.len() - released].to_vec()))
@@ -97,8 +105,8 @@ mod tests {
         [RestoreNotice { history: 20 * HOUR, lost_from_ms: 10 * HOUR, lost_until_ms: 20 * HOUR, signatures: vec![] }]
     }
 
-    fn learnt_at(hours: &[u64]) -> Trail<u64> {
-        hours.iter().fold(Trail::default(), |trail, hour| trail.learn(*hour, hour * HOUR))
+    fn learnt_at(hours: &[u64]) -> PinTrail<u64> {
+        hours.iter().fold(PinTrail::default(), |trail, hour| trail.learn(*hour, hour * HOUR))
     }
 
     #[test]
@@ -120,6 +128,6 @@ mod tests {
 
     #[test]
     fn a_pin_of_an_earlier_release_stays() {
-        assert_eq!(learnt_at(&[12]).of(Some(13)).release(&notices()), None);
+        assert_eq!(learnt_at(&[12]).reconciled_with(Some(13)).release(&notices()), None);
     }
 }
