@@ -149,7 +149,8 @@ fn only_the_decoders_read_the_texts_of_errors() {
         "why.contains(STARTING)",
     ];
     let mut readings = Vec::new();
-    for method in ["contains", "starts_with", "ends_with", "strip_prefix", "strip_suffix", "split_once", "rsplit_once"]
+    for method in
+        ["contains", "starts_with", "ends_with", "strip_prefix", "strip_suffix", "split", "split_once", "rsplit_once"]
     {
         readings.extend(["message", "why", "error.to_string()"].map(|text| format!("{text}.{method}(")));
     }

@@ -170,22 +170,28 @@ impl Acquaintance {
             let ended = devices.ended.clone();
             return Ok(Self { fingerprint, since_ms: now_ms, verified_ms: None, version, hash, trail, ended });
         };
-        if before.fingerprint != fingerprint {
-            return Err(node_lie_error(&devices.user, "their key differs from the one that was seen before"));
-        }
-        if version < before.version {
-            let what = format!(
-                "the node returned version {version} of this user's device list, although the newer version {} \
-                     was seen before",
-                before.version
-            );
+        if let Some(what) = before.contradiction(devices) {
             return Err(node_lie_error(&devices.user, &what));
-        }
-        if version == before.version && hash != before.hash {
-            return Err(node_lie_error(&devices.user, &format!("there are two lists with version {version}")));
         }
         let trail = before.trail.reconciled_with(Some((before.version, before.hash))).learn((version, hash), now_ms);
         Ok(Self { version, hash, trail, ended: &before.ended | &devices.ended, ..before })
+    }
+
+    /// Describes how a user's `devices` contradict this pin; `None` if they agree with it.
+    pub(in crate::e2e) fn contradiction(&self, devices: &VerifiedDevices) -> Option<String> {
+        let version = devices.version;
+        if self.fingerprint != devices.fingerprint {
+            return Some("their key differs from the one that was seen before".into());
+        }
+        if version < self.version {
+            return Some(format!(
+                "the node returned version {version} of this user's device list, although the newer version {} was seen \
+                 before",
+                self.version
+            ));
+        }
+        let is_fork = version == self.version && devices.hash != self.hash;
+        is_fork.then(|| format!("there are two lists with version {version}"))
     }
 
     /// Records that the nodes have shown the pinned device list in this `history` of the cluster.

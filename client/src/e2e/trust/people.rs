@@ -158,11 +158,10 @@ impl<P: Platform> Sealer<P> {
             }
             let is_comparable = |before: &Acquaintance| before.fingerprint == devices.fingerprint || !is_replaced;
             let now_ms = self.client.core.platform.wall_ms();
-            if let Err(error) =
-                Acquaintance::updated(self.shared.trust.user(&devices.user).filter(is_comparable), devices, now_ms)
-            {
-                let found = error.message.split(". Either").next().unwrap_or_default();
-                let message = format!("{found}, according to the trust file. {}", pins_remedy());
+            let in_trust_file = self.shared.trust.user(&devices.user).filter(is_comparable);
+            if let Some(what) = in_trust_file.and_then(|pin| pin.contradiction(devices)) {
+                let message =
+                    format!("devices of {}: {what}, according to the trust file. {}", devices.user, pins_remedy());
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
             let comparable = before.cloned().filter(is_comparable);
