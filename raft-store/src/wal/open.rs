@@ -237,6 +237,7 @@ async fn recover<E: Env>(
             "WAL {} at byte {offset}: corrected one flipped bit in a frame's header",
             file_name(*generation)
         );
+        let path = dir.join(file_name(*generation));
         overwrite(&files[generation], *offset, head).await.map_err(WalError::io("correct WAL", &path))?;
     }
     env.disk().sync_dir(dir).await.map_err(WalError::io("sync WAL directory", dir))?;

@@ -59,9 +59,10 @@ impl<E: Env> Shards<E> {
             match replica.leader() {
                 Some(leader) if leader == new_leader => return Ok(()),
                 Some(leader) if leader != self.node() => return Err(format!("node {leader} was elected instead")),
-                leader if now::<E>() >= deadline => {
-                    return Err(format!("node {leader:?} still leads after {PROPOSE_PATIENCE:?}"));
+                Some(leader) if now::<E>() >= deadline => {
+                    return Err(format!("node {leader} still leads after {PROPOSE_PATIENCE:?}"));
                 }
+                None if now::<E>() >= deadline => return Err(format!("no node leads after {PROPOSE_PATIENCE:?}")),
                 _ => sleep::<E>(LEADER_POLL_INTERVAL).await,
             }
         }
