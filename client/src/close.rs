@@ -38,7 +38,7 @@ impl<P: Platform> Unibus<P> {
         let settling = timeout(&core.platform, deadline, pending.settle());
         let (settled, ()) = join(settling, self.end_direct_requests(deadline)).await;
         settled.unwrap_or_else(|| {
-            Err(Error::lost(format_args!(
+            Err(Error::outcome_unknown(format_args!(
                 "close: some messages have no answer after {deadline:?}, so they may or may not be stored"
             )))
         })

@@ -39,5 +39,5 @@ pub fn within_wait<P: Platform, F: Future>(
     wait: Duration,
     calls: F,
 ) -> impl Future<Output = F::Output> {
-    retries::until(retries::end_of_wait(&bus.client.core.platform, wait), calls)
+    retries::with_deadline(retries::deadline_for_wait(&bus.client.core.platform, wait), calls)
 }

@@ -12,7 +12,7 @@ use unibus_proto::v1::create_backup_response::Part;
 use unibus_proto::v1::{BackupRecord, CreateBackupRequest, CreateBackupResponse};
 
 use crate::transport::core::{CallFuture, Rpc};
-use crate::transport::link::{Watch, until};
+use crate::transport::link::{CallWatchdog, run_until_deadline};
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error};
@@ -31,7 +31,7 @@ pub struct Backup<P: Platform> {
     requests: mpsc::UnboundedSender<CreateBackupRequest>,
     bytes_per_second: u64,
     answers: Streaming<CreateBackupResponse>,
-    watch: Watch,
+    watch: CallWatchdog,
 }
 
 impl<P: Platform> Client<P> {
@@ -64,7 +64,7 @@ impl<P: Platform> Backup<P> {
             match self.next_part(SNAPSHOT_TIMEOUT).await? {
                 Part::Source(source) => self.record.source = Some(source),
                 Part::Group(group) => self.record.groups.push(group),
-                Part::Chunk(_) => return Err(Error::lost("the node sent data that was not requested")),
+                Part::Chunk(_) => return Err(Error::outcome_unknown("the node sent data that was not requested")),
             }
             let shards = self.record.source.as_ref().map_or(0, |source| source.shards as usize);
             if self.record.groups.len() > shards {
@@ -95,18 +95,22 @@ impl<P: Platform> Backup<P> {
     pub async fn next(&mut self) -> Result<Bytes, Error> {
         match self.next_part(CHUNK_TIMEOUT).await? {
             Part::Chunk(chunk) => Ok(chunk.data),
-            Part::Source(_) | Part::Group(_) => Err(Error::lost("the node sent a snapshot, expected bytes of a file")),
+            Part::Source(_) | Part::Group(_) => {
+                Err(Error::outcome_unknown("the node sent a snapshot, expected bytes of a file"))
+            }
         }
     }
 
     async fn next_part(&mut self, patience: Duration) -> Result<Part, Error> {
         let begun = self.platform.now();
-        let answer = until(&self.platform, || self.watch.no_data_at(begun, patience), self.answers.message()).await;
-        let answer = answer.ok_or_else(|| Error::lost(format_args!("the node has sent nothing for {patience:?}")))?;
+        let answer =
+            run_until_deadline(&self.platform, || self.watch.no_data_at(begun, patience), self.answers.message()).await;
+        let answer =
+            answer.ok_or_else(|| Error::outcome_unknown(format_args!("the node has sent nothing for {patience:?}")))?;
         match answer.map_err(|status| Error::from_status(&status))? {
             Some(CreateBackupResponse { part: Some(part) }) => Ok(part),
-            Some(_) => Err(Error::lost("the node sent a part that this version does not know")),
-            None => Err(Error::lost("the node has ended the backup")),
+            Some(_) => Err(Error::outcome_unknown("the node sent a part that this version does not know")),
+            None => Err(Error::outcome_unknown("the node has ended the backup")),
         }
     }
 }

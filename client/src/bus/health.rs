@@ -125,8 +125,9 @@ impl<P: Platform> Unibus<P> {
     /// connected from its first sign-in on.
     fn connection_state(&self) -> (ConnectionState, Option<Error>) {
         let core = &self.client.core;
-        let assumed = if core.nodes().learnt() { ConnectionState::Connected } else { ConnectionState::Connecting };
-        core.vitals.verdict.lock().clone().unwrap_or((assumed, None))
+        let assumed =
+            if core.nodes().has_topology() { ConnectionState::Connected } else { ConnectionState::Connecting };
+        core.vitals.connection_state.lock().clone().unwrap_or((assumed, None))
     }
 
     /// Starts the task that watches for outages, unless it is already running. The task ends when the last handle of
@@ -134,9 +135,9 @@ impl<P: Platform> Unibus<P> {
     pub(crate) fn start_monitor(&self) {
         let core = &self.client.core;
         let (alarm, alarms) = mpsc::channel(1);
-        if core.vitals.alarm.set(alarm).is_ok() {
+        if core.vitals.monitor_waker.set(alarm).is_ok() {
             let (state, _) = self.connection_state();
-            *core.vitals.verdict.lock() = Some((state, None));
+            *core.vitals.connection_state.lock() = Some((state, None));
             let is_connecting = state == ConnectionState::Connecting;
             core.platform.spawn(Box::pin(run_monitor(
                 core.platform.clone(),

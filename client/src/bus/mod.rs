@@ -144,7 +144,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub fn keys_in(self, dir: impl Into<PathBuf>) -> Self {
-        let sealer = self.keys().keeping(KeyStore::in_dir(dir));
+        let sealer = self.keys().with_key_store(KeyStore::in_dir(dir));
         self.with_sealer(sealer)
     }
 
@@ -157,7 +157,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub fn keys_in_memory(self) -> Self {
-        let sealer = self.keys().keeping(KeyStore::in_memory());
+        let sealer = self.keys().with_key_store(KeyStore::in_memory());
         self.with_sealer(sealer)
     }
 

@@ -19,7 +19,7 @@ pub(crate) type ContentHash = [u8; 32];
 const IGNORED_HEADERS: [&str; 4] = [message_signature::HEADER, UNVERIFIED, TRACEPARENT, TRACESTATE];
 
 /// Hashes the headers and bodies of messages in the form in which they are sent, without the [`IGNORED_HEADERS`].
-pub(crate) fn hash_of(messages: &[Message]) -> ContentHash {
+pub(crate) fn hash_messages(messages: &[Message]) -> ContentHash {
     let mut hash = digest::Context::new(&digest::SHA256);
     let mut add = |part: &[u8]| {
         hash.update(&(part.len() as u64).to_be_bytes());

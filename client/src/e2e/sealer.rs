@@ -144,7 +144,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Makes the sealer use another key store.
-    pub(crate) fn keeping(self, keys: KeyStore) -> Self {
+    pub(crate) fn with_key_store(self, keys: KeyStore) -> Self {
         Self::of(self.client, keys, self.shared.trust.clone())
     }
 

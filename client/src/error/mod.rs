@@ -94,13 +94,13 @@ impl Error {
     }
 
     /// Creates the `OUTCOME_UNKNOWN` error for a call that got no answer, and so may have been carried out.
-    pub(crate) fn lost(what: impl fmt::Display) -> Self {
+    pub(crate) fn outcome_unknown(what: impl fmt::Display) -> Self {
         Self::new(ErrorCode::OutcomeUnknown, what.to_string())
     }
 
     /// Chooses the more informative of two errors: `before` if it is a node's answer and `self` is only `UNREACHABLE`,
     /// and otherwise `self`.
-    pub(crate) fn or_said(self, before: Option<Self>) -> Self {
+    pub(crate) fn or_earlier_answer(self, before: Option<Self>) -> Self {
         let was_said = |error: &Self| !matches!(error.code, ErrorCode::Unreachable | ErrorCode::OutcomeUnknown);
         before.filter(|before| self.code == ErrorCode::Unreachable && was_said(before)).unwrap_or(self)
     }
@@ -122,7 +122,7 @@ impl Error {
         let Some(info) = info else {
             let why = status.message();
             let why = if why.is_empty() { status.code().description() } else { why };
-            return Self::lost(format_args!("the answer was lost: {why}"));
+            return Self::outcome_unknown(format_args!("the answer was lost: {why}"));
         };
         let number = |name: &str| info.metadata.get(name).and_then(|text| text.parse::<u64>().ok());
         let code = info.reason.parse().unwrap_or_else(|()| closest_known_code(status.code()));

@@ -226,7 +226,9 @@ mod tests {
 
     #[test]
     fn a_reason_survives_added_context() {
-        let error = Error::lost("no answer").after_consuming_source().after_retries(std::time::Duration::from_secs(1));
+        let error = Error::outcome_unknown("no answer")
+            .after_consuming_source()
+            .after_retries(std::time::Duration::from_secs(1));
         assert!(error.has(Reason::SourceConsumed) && !error.is_transient(), "{error}");
     }
 

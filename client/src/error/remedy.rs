@@ -152,6 +152,6 @@ mod tests {
         let doubtful = refused.after_lost_attempt();
         assert_eq!((doubtful.retry(), doubtful.happened()), (Retry::SameId, Outcome::Unknown));
         assert!(doubtful.remedy().is_some_and(|remedy| remedy.contains("took effect")));
-        assert_eq!(Error { outcome: Outcome::None, ..Error::lost("never sent") }.retry(), Retry::Safe);
+        assert_eq!(Error { outcome: Outcome::None, ..Error::outcome_unknown("never sent") }.retry(), Retry::Safe);
     }
 }

@@ -4,7 +4,7 @@ use ring::digest;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::Header;
 
-use crate::e2e::digest::{ContentHash, hash_of};
+use crate::e2e::digest::{ContentHash, hash_messages};
 use crate::publish::compare::StoredMessages;
 use crate::{Comparison, Error, Message, MessageId, Platform, RoomPublisher};
 
@@ -46,5 +46,5 @@ impl<P: Platform> RoomPublisher<P> {
 /// Hashes a file's name, the headers that its sender has added, and the SHA-256 of its content.
 pub(super) fn hash_of_file(name: &str, headers: &[Header], content: digest::Context) -> ContentHash {
     let content = Message { headers: headers.to_vec(), body: content.finish().as_ref().to_vec().into() };
-    hash_of(&[name.to_owned().into(), content])
+    hash_messages(&[name.to_owned().into(), content])
 }

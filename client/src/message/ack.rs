@@ -50,7 +50,7 @@ impl Future for Receipt {
     type Output = Result<Ack, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let gone = |_| Err(Error::lost("the publisher was dropped before the message was answered"));
+        let gone = |_| Err(Error::outcome_unknown("the publisher was dropped before the message was answered"));
         Pin::new(&mut self.answer).poll(context).map(|answer| answer.unwrap_or_else(gone))
     }
 }

@@ -7,7 +7,7 @@ use unibus_proto::state::PROOF_HEADER;
 use crate::Message;
 
 /// The name and value of the header that marks a message whose body refers to a blob, such as a file.
-pub(crate) const TYPE: (&str, &str) = ("unibus-type", "blob");
+pub(crate) const BLOB_TYPE_HEADER: (&str, &str) = ("unibus-type", "blob");
 use crate::headers::{FAILED, UNVERIFIED};
 
 impl Message {
@@ -21,7 +21,7 @@ impl Message {
     /// ```
     #[must_use]
     pub fn without_protocol_headers(self) -> Self {
-        self.without_routing().without(&[FAILED, TYPE.0, UNVERIFIED, message_signature::HEADER])
+        self.without_routing().without(&[FAILED, BLOB_TYPE_HEADER.0, UNVERIFIED, message_signature::HEADER])
     }
 
     /// Removes the headers of the request protocol, which would misdirect a new request or reply. The headers for files

@@ -45,7 +45,7 @@ impl MessageId {
     }
 
     /// Derives a separate id for the message at `index` of a batch, for a cluster that does not support batch ids.
-    pub(crate) fn of_line(&self, index: usize) -> Self {
+    pub(crate) fn derived_for_index(&self, index: usize) -> Self {
         let id = Self::new(line_id(&self.0.text, index as u32));
         if self.0.room_wide { id.room_wide() } else { id }
     }
@@ -56,7 +56,7 @@ impl MessageId {
     }
 
     /// Sets the producer that deduplicated this id's messages before the cluster supported message ids.
-    pub(crate) fn after(mut self, producer: ProducerId) -> Self {
+    pub(crate) fn with_producer(mut self, producer: ProducerId) -> Self {
         self.0.producer_id = producer.to_bytes();
         self
     }

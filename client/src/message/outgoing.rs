@@ -57,7 +57,7 @@ impl Outgoing {
 
     /// Returns whether `ack` reports a duplicate of this message's id. Its sequence may then be that of an earlier
     /// message with the same id.
-    pub fn is_repeated(&self, ack: &Ack) -> bool {
+    pub fn is_duplicate_by_id(&self, ack: &Ack) -> bool {
         ack.duplicate && self.id.is_some()
     }
 

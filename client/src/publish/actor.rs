@@ -290,7 +290,7 @@ impl<P: Platform> PublishTask<P> {
         };
         match self.core.publish_stream(&node).await {
             Ok(stream) => {
-                self.failover.arrive(&self.core, &stream.node);
+                self.failover.note_node_used(&self.core, &stream.node);
                 self.stream = Some(stream);
                 true
             }
@@ -353,8 +353,9 @@ impl<P: Platform> PublishTask<P> {
     /// Returns the time at which the publisher fails with a timeout, unless the node responds before.
     fn timeout_at(&self) -> Duration {
         let at = self.deadline.at();
-        self.busy_stream()
-            .map_or(at, |stream| stream.watch.postponed(at, self.last_activity_at, self.core.config.answer_timeout))
+        self.busy_stream().map_or(at, |stream| {
+            stream.watch.extended_deadline(at, self.last_activity_at, self.core.config.answer_timeout)
+        })
     }
 
     async fn handle_timer(&mut self) {
@@ -367,9 +368,9 @@ impl<P: Platform> PublishTask<P> {
                 stream.abandon();
                 self.core.note_silence(&stream.node);
             }
-            self.handle_stream_failure(Error::lost("publish: the node does not answer")).await;
+            self.handle_stream_failure(Error::outcome_unknown("publish: the node does not answer")).await;
         } else if now >= self.timeout_at() {
-            let lost = || Error::lost("publish: no answer before the timeout");
+            let lost = || Error::outcome_unknown("publish: no answer before the timeout");
             let error = self.last_error.clone().unwrap_or_else(lost);
             self.fail(error);
         } else if self.window.in_flight() == 0 && now >= self.paused_until {
@@ -386,7 +387,7 @@ impl<P: Platform> PublishTask<P> {
             self.deadline = Deadline::new(now + self.timeout);
             (self.resends, self.opening_corrections, self.last_error) = (0, 0, None);
             *self.producer.no_space_error.lock() = None;
-            self.failover.succeed();
+            self.failover.reset();
             if let Some(stream) = &self.stream {
                 self.core.nodes().note_success(&stream.node);
             }
@@ -478,8 +479,8 @@ impl<P: Platform> PublishTask<P> {
     }
 
     async fn fail_at(&mut self, address: &str, generation: u64, error: Error) {
-        if !self.failover.signs_in_anew(&self.core, generation, &error).await {
-            self.failover.leave(&self.core, address, &error);
+        if !self.failover.should_sign_in_again(&self.core, generation, &error).await {
+            self.failover.note_node_failed(&self.core, address, &error);
             self.pause(error);
         }
     }
@@ -500,7 +501,7 @@ impl<P: Platform> PublishTask<P> {
             }
         }
         self.core.events.emit(ClientEvent::Retrying { why: error.clone(), after });
-        self.last_error = Some(error.or_said(self.last_error.take()));
+        self.last_error = Some(error.or_earlier_answer(self.last_error.take()));
     }
 
     fn fail(&mut self, error: Error) {

@@ -12,7 +12,7 @@ use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::{self, FoundId};
 
 use crate::e2e::Sealer;
-use crate::e2e::digest::hash_of;
+use crate::e2e::digest::hash_messages;
 use crate::transport::core::unary;
 use crate::{Ack, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Received, RoomPublisher};
 
@@ -59,7 +59,7 @@ impl<P: Platform> RoomPublisher<P> {
             let mut ids = Vec::with_capacity(chunk.len());
             for (id, messages, _) in chunk {
                 let id = if messages.len() > 1 { id.in_batch(0, messages.len()) } else { id.clone() };
-                ids.push(digester.attach(id, &hash_of(messages)));
+                ids.push(digester.attach(id, &hash_messages(messages)));
             }
             let mut found = self.find_ids(ids).await?.into_iter();
             for (_, messages, first) in chunk {
@@ -142,7 +142,7 @@ impl<'a, P: Platform> StoredMessages<'a, P> {
         let mut equal = 0;
         for (sequence, message) in sequences.into_iter().zip(messages) {
             let Some(Received { headers, body, .. }) = self.read(sequence).await? else { continue };
-            if hash_of(&[Message { headers, body }]) != hash_of(slice::from_ref(message)) {
+            if hash_messages(&[Message { headers, body }]) != hash_messages(slice::from_ref(message)) {
                 return Ok(Comparison::Different);
             }
             equal += 1;

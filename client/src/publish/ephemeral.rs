@@ -76,7 +76,7 @@ impl<P: Platform> EphemeralTask<P> {
             room_id: self.room.to_bytes(),
             producer_id: self.producer.to_bytes(),
             first_number: self.next_number,
-            traceparents: trace::together(batch.iter().map(|push| &push.traceparent)),
+            traceparents: trace::distinct_traceparents(batch.iter().map(|push| &push.traceparent)),
             messages: batch.iter_mut().map(|push| std::mem::take(&mut push.message)).collect(),
             ..PublishRequest::default()
         };
@@ -97,7 +97,7 @@ impl<P: Platform> EphemeralTask<P> {
                 Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };
-            if failover.signs_in_anew(&self.core, generation, &error).await {
+            if failover.should_sign_in_again(&self.core, generation, &error).await {
                 continue;
             }
             let after = failover.pause(&self.core.platform, &error);
@@ -116,14 +116,14 @@ impl<P: Platform> EphemeralTask<P> {
         let stream = match self.core.publish_stream(&node).await {
             Ok(stream) => stream,
             Err((generation, error)) => {
-                failover.leave(&self.core, &node.address, &error);
+                failover.note_node_failed(&self.core, &node.address, &error);
                 // The stream is not open, so nothing was sent on it.
                 return Err((generation, error.without_effect()));
             }
         };
-        failover.arrive(&self.core, &node.address);
+        failover.note_node_used(&self.core, &node.address);
         let mut failed = |error: Error| {
-            failover.leave(&self.core, &node.address, &error);
+            failover.note_node_failed(&self.core, &node.address, &error);
             (stream.generation, error)
         };
         let (reply, mut answers) = mpsc::unbounded_channel();
@@ -147,7 +147,9 @@ impl<P: Platform> EphemeralTask<P> {
 }
 
 fn outcome_unknown(why: &dyn std::fmt::Display) -> Error {
-    Error::lost(format_args!("publish to an ephemeral room: {why}; the messages may or may not have been sent"))
+    Error::outcome_unknown(format_args!(
+        "publish to an ephemeral room: {why}; the messages may or may not have been sent"
+    ))
 }
 
 /// Resolves the receipt of each message of a batch with its outcome in `response`.

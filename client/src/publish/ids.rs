@@ -12,7 +12,7 @@ use unibus_proto::signed::sha256;
 use super::publisher::{await_all_stored, into_batch_error};
 use super::queue::Series;
 use crate::e2e::AckFuture;
-use crate::e2e::digest::{ContentHash, hash_of};
+use crate::e2e::digest::{ContentHash, hash_messages};
 use crate::message::outgoing::Outgoing;
 use crate::{Ack, Error, ErrorCode, Message, MessageId, Platform, PublisherBuilder, RoomPublisher};
 
@@ -51,7 +51,7 @@ impl<P: Platform> RoomPublisher<P> {
         let outgoing = |(id, message): (MessageId, Message)| {
             let id = match (knows_digests, &self.sealer) {
                 (false, _) => id.alias(""),
-                (true, Some(_)) => digester.attach(id, &hash_of(slice::from_ref(&message))),
+                (true, Some(_)) => digester.attach(id, &hash_messages(slice::from_ref(&message))),
                 // The nodes compare plaintext themselves.
                 (true, None) => id,
             };
@@ -87,7 +87,7 @@ impl<P: Platform> RoomPublisher<P> {
         self.publisher.require_ids(&self.client).await?;
 
         let ids: Vec<MessageId> = if self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
-            let id = self.digester().await.attach(id, &hash_of(&messages));
+            let id = self.digester().await.attach(id, &hash_messages(&messages));
             if let Some(dropped) = Box::pin(self.check_interrupted_batch(&id, &messages)).await? {
                 return Ok(dropped);
             }
@@ -98,7 +98,7 @@ impl<P: Platform> RoomPublisher<P> {
             // The first attempt was made with `send_once`.
             return self.send_plaintext_as_producer(producer, PRODUCER_LIFETIME, messages).await;
         } else {
-            (0..size).map(|index| id.of_line(index)).collect()
+            (0..size).map(|index| id.derived_for_index(index)).collect()
         };
         let messages = ids.into_iter().zip(messages).map(Outgoing::from).collect();
         let answers = self.publisher.submit(messages, &Series::default()).await;
@@ -133,7 +133,7 @@ impl<P: Platform> RoomPublisher<P> {
     pub fn id_of_key(&self, key: &str) -> MessageId {
         let fits = (1..=MESSAGE_ID_BYTES_MAX).contains(&key.len());
         let text = if fits { key.to_owned() } else { hex::encode(sha256(key.as_bytes())) };
-        MessageId::new(text).after(self.client.producer_named(key))
+        MessageId::new(text).with_producer(self.client.producer_named(key))
     }
 
     /// Like [`submit`](Self::submit), for messages with [ids](Self::send_with_id).

@@ -105,22 +105,22 @@ mod tests {
     fn every_close_reports_a_failure_that_an_earlier_one_has_seen() {
         let publishes = PendingPublishes::default();
         let (answer, answered) = futures::channel::oneshot::channel();
-        drop(publishes.track(producer(1), vec![ready(Err(Error::lost(1))).boxed()]));
-        drop(publishes.track(producer(2), vec![answered.map(|_| Err(Error::lost(2))).boxed()]));
+        drop(publishes.track(producer(1), vec![ready(Err(Error::outcome_unknown(1))).boxed()]));
+        drop(publishes.track(producer(2), vec![answered.map(|_| Err(Error::outcome_unknown(2))).boxed()]));
         assert_eq!(publishes.settle().now_or_never(), None);
 
         answer.send(()).expect("the answer is remembered");
-        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::lost(1))));
-        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::lost(1))));
+        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::outcome_unknown(1))));
+        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::outcome_unknown(1))));
     }
 
     #[test]
     fn short_lived_publishers_are_forgotten_but_an_unseen_failure_is_not() {
         let publishes = PendingPublishes::default();
         for number in 0..1_000 {
-            drop(publishes.track(producer(number), vec![ready(Err(Error::lost(number))).boxed()]));
+            drop(publishes.track(producer(number), vec![ready(Err(Error::outcome_unknown(number))).boxed()]));
         }
         assert!(publishes.answers.lock().by_producer.len() <= PRUNE_AT_MIN);
-        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::lost(0))));
+        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::outcome_unknown(0))));
     }
 }

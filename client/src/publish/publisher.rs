@@ -144,8 +144,8 @@ impl<P: Platform> PublisherBuilder<P> {
 
     /// Looks up the room, within the publisher's time limit.
     pub(super) async fn look_up(&self) -> Result<v1::Room, Error> {
-        let retries_end = self.client.core.end_of_patience(self.timeout);
-        retries::until(retries_end, self.client.room_to_publish(self.room.clone())).await
+        let retries_end = self.client.core.deadline_for_step(self.timeout);
+        retries::with_deadline(retries_end, self.client.room_to_publish(self.room.clone())).await
     }
 
     /// Looks up the room and starts the publisher.

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::feed::WindowHandle;
 use super::queue::{PendingMessage, SealingStage};
-use crate::e2e::{KeyringSession, RoomSealer, SEALS_MAX, changed_too_often};
+use crate::e2e::{KeyringSession, RoomSealer, SEAL_ATTEMPTS_MAX, members_changed_error};
 use crate::transport::{retries, trace};
 use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
 
@@ -69,7 +69,9 @@ impl<P: Platform> SealingTask<P> {
                 self.waiting.extend(more);
             }
             if let Some(first) = self.waiting.front() {
-                if let Err(error) = trace::within(first.plaintext.traceparent.clone(), self.send_batch()).await {
+                if let Err(error) =
+                    trace::with_traceparent(first.plaintext.traceparent.clone(), self.send_batch()).await
+                {
                     self.waiting.drain(..).for_each(|message| message.finish(Err(error.clone())));
                 }
                 continue;
@@ -95,7 +97,7 @@ impl<P: Platform> SealingTask<P> {
 
         let retries_end = self.retries_end();
         if let Some(session) = &mut self.session {
-            retries::until(retries_end, self.sealer.recheck_session(session)).await?;
+            retries::with_deadline(retries_end, self.sealer.recheck_session(session)).await?;
         }
         let now_ms = self.platform.wall_ms();
         if !self.session.as_ref().is_some_and(|session| session.is_usable(now_ms)) {
@@ -119,7 +121,7 @@ impl<P: Platform> SealingTask<P> {
     }
 
     fn retries_end(&self) -> Duration {
-        self.sealer.sealer.client().core.end_of_patience(self.timeout)
+        self.sealer.sealer.client().core.deadline_for_step(self.timeout)
     }
 
     /// Takes the next waiting message that may still be sent. Earlier ones fail, because their series has failed or
@@ -129,7 +131,9 @@ impl<P: Platform> SealingTask<P> {
             let message = self.waiting.pop_front()?;
             match message.series.error() {
                 Some(error) => message.finish(Err(error)),
-                None if message.refusals >= SEALS_MAX => message.finish(Err(changed_too_often(self.sealer.room))),
+                None if message.refusals >= SEAL_ATTEMPTS_MAX => {
+                    message.finish(Err(members_changed_error(self.sealer.room)))
+                }
                 None => return Some(message),
             }
         }
@@ -145,7 +149,8 @@ impl<P: Platform> SealingTask<P> {
         }
         // A failure must not leave the previous session in place.
         self.session = None;
-        self.session = retries::until(self.retries_end(), self.sealer.begin_session(self.is_stored, now_ms)).await?;
+        self.session =
+            retries::with_deadline(self.retries_end(), self.sealer.begin_session(self.is_stored, now_ms)).await?;
         Ok(())
     }
 
@@ -160,7 +165,10 @@ impl<P: Platform> SealingTask<P> {
                     refused.push(message);
                 }
                 answer => {
-                    self.note_stored(index, answer.as_ref().ok().filter(|ack| !message.plaintext.is_repeated(ack)));
+                    self.note_stored(
+                        index,
+                        answer.as_ref().ok().filter(|ack| !message.plaintext.is_duplicate_by_id(ack)),
+                    );
                     message.finish(answer);
                 }
             }

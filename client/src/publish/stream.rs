@@ -15,7 +15,7 @@ use unibus_proto::v1::{PublishRequest, PublishResponse};
 
 use crate::Error;
 use crate::transport::core::{CallFuture, Core, Rpc};
-use crate::transport::link::Watch;
+use crate::transport::link::CallWatchdog;
 use crate::transport::nodes::Node;
 use crate::transport::platform::Platform;
 use crate::transport::signin::Authorization;
@@ -41,7 +41,7 @@ pub(super) struct PublishStream {
     /// The time after which publishers should switch to a stream with a fresh token, because nodes check the token with
     /// each request.
     pub renew_at: Duration,
-    pub watch: Watch,
+    pub watch: CallWatchdog,
     /// The requests to write to the stream. The publishers' windows bound their number.
     requests: mpsc::UnboundedSender<PublishRequest>,
     routes: Arc<Mutex<ReplyRoutes>>,
@@ -200,7 +200,7 @@ async fn route_answers(
                     let _ = reply.send(StreamReply::Response(tag, response));
                 }
             }
-            Ok(None) => break Error::lost("the node has closed the publish stream"),
+            Ok(None) => break Error::outcome_unknown("the node has closed the publish stream"),
             Err(status) => break Error::from_status(&status),
         }
     };

@@ -259,7 +259,8 @@ impl Window {
             return Err(FlushThreshold::NONE);
         }
         let range = (start - self.first) as usize..(end - self.first) as usize;
-        let traceparents = trace::together(self.slots.range(range.clone()).map(|slot| &slot.push.traceparent));
+        let traceparents =
+            trace::distinct_traceparents(self.slots.range(range.clone()).map(|slot| &slot.push.traceparent));
         let (mut messages, mut resent) = (Vec::with_capacity(range.len()), 0);
         for slot in self.slots.range_mut(range) {
             resent += usize::from(slot.attempts > 0);
@@ -363,7 +364,9 @@ impl Window {
         self.linger = self.linger(&sent, at);
         if verdict == NextAction::Continue && !sent.is_superseded && self.has_unanswered(&sent) {
             self.rewind();
-            return NextAction::Retry(Error::lost("publish: the node's response does not cover all messages"));
+            return NextAction::Retry(Error::outcome_unknown(
+                "publish: the node's response does not cover all messages",
+            ));
         }
         verdict
     }

@@ -305,7 +305,9 @@ impl<P: Platform> Reader<P> {
         let (done, opened) = tokio::sync::oneshot::channel();
         let task = async move { drop(done.send(open_all(&sealer, items).await)) };
         self.client.core.platform.spawn(in_same_trace(task.boxed()).boxed());
-        opened.await.unwrap_or_else(|_| Err(Error::lost("decrypt messages: the task ended without a result")))
+        opened
+            .await
+            .unwrap_or_else(|_| Err(Error::outcome_unknown("decrypt messages: the task ended without a result")))
     }
 }
 

@@ -21,7 +21,7 @@ use super::protocol::{
 };
 use crate::bus::{Unibus, filter_of, room_id, subject};
 use crate::e2e::{Opener, Refusal};
-use crate::transport::link::Watch;
+use crate::transport::link::CallWatchdog;
 use crate::transport::platform::{Platform, random, timeout};
 use crate::{Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription, in_same_trace};
 
@@ -60,7 +60,7 @@ struct ChannelState {
     counter: u64,
     waiting: BTreeMap<RequestId, mpsc::UnboundedSender<ProtocolMessage>>,
     /// Observes the download progress of the subscription's current stream.
-    watch: Option<Watch>,
+    watch: Option<CallWatchdog>,
     last_used: Duration,
     /// True if the channel still serves its waiting requests, but accepts no new ones.
     is_retired: bool,
@@ -400,7 +400,7 @@ impl<P: Platform> RequestTransport for RunningRequest<P> {
     }
 
     fn is_downloading(&self) -> bool {
-        self.channel.state.lock().watch.as_ref().is_some_and(Watch::is_downloading)
+        self.channel.state.lock().watch.as_ref().is_some_and(CallWatchdog::is_downloading)
     }
 
     fn no_space_error(&self) -> Option<Error> {

@@ -356,13 +356,13 @@ async fn send_question(
         let user = &replier.user;
         let cause = exchange.no_space_error().map(|refusal| format!(": {}", refusal.message)).unwrap_or_default();
         if has_invited {
-            return Error::lost(format_args!(
+            return Error::outcome_unknown(format_args!(
                 "the request went directly to the last replier, of user {user}, which did not reply within \
                  {patience:?}{cause}; that replier may be slow or gone (with the service's option `direct` turned off, \
                  every request searches for a free replier)"
             ));
         }
-        Error::lost(format_args!("{user} offered to answer, but did not reply within {patience:?}{cause}"))
+        Error::outcome_unknown(format_args!("{user} offered to answer, but did not reply within {patience:?}{cause}"))
     })?;
 
     if kind == BUSY {

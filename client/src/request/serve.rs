@@ -203,7 +203,8 @@ impl<P: Platform> Service<P> {
             let answer = |result: Result<A, E>| result.map_or_else(|why| failure_reply(why.to_string()), A::into);
             let traceparent = message.traceparent().map(Arc::from);
             let request = Request { message, id, sender: sender.clone() };
-            dispatcher.start(id, trace::continued(traceparent, catch_panics(|| handler(request).map(answer))));
+            dispatcher
+                .start(id, trace::continue_in_handler(traceparent, catch_panics(|| handler(request).map(answer))));
         }
     }
 }

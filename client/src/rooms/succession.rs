@@ -6,7 +6,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Dependency, RoomRole, StateKind, UserStatus};
 
 use crate::bus::{Unibus, invalid, subject};
-use crate::rpc::spare_admin::is_for_answers;
+use crate::rpc::spare_admin::is_agent_answer_room;
 use crate::state::Entry;
 use crate::{Error, ErrorCode, Handover, Platform};
 
@@ -51,7 +51,7 @@ impl<P: Platform> Unibus<P> {
 
         let mut done = Handover::default();
         for room in rooms {
-            if is_for_answers(room) {
+            if is_agent_answer_room(room) {
                 continue;
             }
             let at = dependencies.binary_search_by(|found| found.subject.as_str().cmp(room.as_str()));

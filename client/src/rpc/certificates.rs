@@ -12,7 +12,7 @@ use unibus_proto::v1::{self, CertificatePath, GetCertificatesResponse, RoomPolic
 
 use super::rooms::RoomKey;
 use super::signing::node_lie_error;
-use super::spare_admin::is_for_answers;
+use super::spare_admin::is_agent_answer_room;
 use crate::transport::core::{CallFuture, Rpc, none_if_unimplemented};
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
@@ -49,7 +49,7 @@ impl RoomCreation {
     /// Fails with `INVALID` if the room holds an agent's answers to a user. Such a room cannot be certified: only the
     /// agent or that user may create it, with a certified key.
     pub fn check_certifiable(&self) -> Result<(), Error> {
-        if !is_for_answers(&self.subject) {
+        if !is_agent_answer_room(&self.subject) {
             return Ok(());
         }
         let message = format!(

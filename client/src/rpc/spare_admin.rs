@@ -13,7 +13,7 @@ use crate::{Client, Error, ErrorCode};
 
 /// Returns whether `subject` names the room for an agent's answers to one user (`agent.NAME.to.USER`). Such a room
 /// allows no third member.
-pub(crate) fn is_for_answers(subject: &Subject) -> bool {
+pub(crate) fn is_agent_answer_room(subject: &Subject) -> bool {
     subject.as_str().strip_prefix("agent.").is_some_and(|rest| rest.contains(".to."))
 }
 
@@ -23,7 +23,7 @@ impl RoomSettings {
     #[doc(hidden)]
     pub fn takes_spare_admin(&self, subject: &Subject) -> bool {
         let is_forward_secret = self.policy.encrypt && self.keyrings == Some(false);
-        !(self.private || is_forward_secret || is_for_answers(subject))
+        !(self.private || is_forward_secret || is_agent_answer_room(subject))
     }
 }
 

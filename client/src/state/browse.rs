@@ -9,7 +9,7 @@ use unibus_proto::v1::{GetStateRequest, ListStateRequest, StateEntry, StateKind}
 
 use super::watch::check_selected;
 use super::{Change, Entry, RoomState, StateError};
-use crate::e2e::Rank;
+use crate::e2e::ValueRank;
 use crate::{Error, Platform};
 
 /// The fractions of the maximum history lifetime that are tried in turn, down to one second. Nodes do not report how
@@ -84,7 +84,7 @@ impl<P: Platform> RoomState<P> {
             let mut changes = Vec::new();
             for change in stored.into_iter().rev() {
                 changes.push(match change.content {
-                    Some(_) => Change::Put(self.open_entry(change, Rank::default()).await?.into()),
+                    Some(_) => Change::Put(self.open_entry(change, ValueRank::default()).await?.into()),
                     None => Change::removal(change),
                 });
             }

@@ -8,7 +8,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Header, StateEntry, StateKind};
 
 use super::{Unreadable, When};
-use crate::e2e::{Rank, Refusal};
+use crate::e2e::{Refusal, ValueRank};
 
 /// A key, a held lock or a schedule.
 #[derive(Clone, PartialEq)]
@@ -89,8 +89,8 @@ impl Entry {
         self.value.as_ref().is_err_and(|unreadable| unreadable.refusal == refusal)
     }
 
-    pub(super) fn rank(&self) -> Rank {
-        self.stored.content.as_ref().map(Rank::of).unwrap_or_default()
+    pub(super) fn rank(&self) -> ValueRank {
+        self.stored.content.as_ref().map(ValueRank::of).unwrap_or_default()
     }
 }
 

@@ -69,7 +69,7 @@ impl<P: Platform> Acquire<P> {
     pub async fn until(self, stop: impl Future<Output = ()>) -> Result<Option<Lock<P>>, StateError> {
         let platform = &self.state.core().platform;
         let ends = self.wait.and_then(|wait| platform.now().checked_add(wait)).unwrap_or(Duration::MAX);
-        let retries_end = retries::end_of_wait(platform, self.wait.unwrap_or_default());
+        let retries_end = retries::deadline_for_wait(platform, self.wait.unwrap_or_default());
         let mut stop = pin!(stop);
         while stop.as_mut().now_or_never().is_none() {
             let refusal = match self.request_once(retries_end).await {
@@ -80,7 +80,7 @@ impl<P: Platform> Acquire<P> {
             tokio::select! {
                 biased;
                 () = &mut stop => break,
-                waited = retries::until(retries_end, self.await_turn(refusal, ends)) => waited?,
+                waited = retries::with_deadline(retries_end, self.await_turn(refusal, ends)) => waited?,
             }
         }
         Ok(None)
@@ -134,7 +134,7 @@ impl<P: Platform> Acquire<P> {
         let write = Write::new(state.clone(), StateKind::Lock, &name, Some(self.value.clone())).ttl(ttl);
         let asking = async move {
             let sent = state.core().platform.now_with_suspensions();
-            let answer = retries::until(retries_end, write.send_for_decision()).await?;
+            let answer = retries::with_deadline(retries_end, write.send_for_decision()).await?;
             if answer.outcome() != WriteOutcome::Done {
                 return Ok(Err(answer));
             }
@@ -144,7 +144,9 @@ impl<P: Platform> Acquire<P> {
 
         let (answer, answered) = oneshot::channel();
         self.state.core().platform.spawn(Box::pin(async move { drop(answer.send(asking.await)) }));
-        answered.await.unwrap_or_else(|_| Err(Error::lost("the request for a lock ended without an answer").into()))
+        answered
+            .await
+            .unwrap_or_else(|_| Err(Error::outcome_unknown("the request for a lock ended without an answer").into()))
     }
 
     async fn await_change(&self, mut position: u64, ends: Duration) -> Result<(), Error> {

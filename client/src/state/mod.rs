@@ -54,7 +54,7 @@ pub use write::{Write, Written};
 pub use zone::time_zone;
 
 use crate::bus::{self, Unibus};
-use crate::e2e::{Bases, EntrySeals, Rank, Refusal, Sealer, SharedState};
+use crate::e2e::{HighestBases, Refusal, Sealer, SharedState, StateSealer, ValueRank};
 use crate::transport::core::Core;
 use crate::transport::nodes::Target;
 use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
@@ -81,8 +81,8 @@ struct Inner<P: Platform> {
     /// The cluster's feature level when the state was opened.
     feature_level: u32,
     /// Encrypts, signs and verifies the entries; `None` in a room that is neither encrypted nor signed.
-    seals: Option<EntrySeals<P>>,
-    bases: Bases,
+    seals: Option<StateSealer<P>>,
+    bases: HighestBases,
     /// The highest position of the room's state that a node has reported.
     position: AtomicU64,
 }
@@ -125,7 +125,7 @@ impl<P: Platform> RoomState<P> {
         let shard = GroupId(found.shard);
         client.core.nodes().note_leader(shard, found.leader);
 
-        let seals = Box::pin(EntrySeals::of(sealer, subject, &found)).await?;
+        let seals = Box::pin(StateSealer::of(sealer, subject, &found)).await?;
         let inner = Inner {
             client,
             subject: subject.clone(),
@@ -133,7 +133,7 @@ impl<P: Platform> RoomState<P> {
             shard,
             feature_level: found.feature_level,
             seals,
-            bases: Bases::new(room),
+            bases: HighestBases::new(room),
             position: 0.into(),
         };
         let state = Self { inner: Arc::new(inner) };
@@ -157,7 +157,7 @@ impl<P: Platform> RoomState<P> {
 
     /// True if the room was encrypted when its state was opened. This object then never sends a value in plaintext.
     pub fn is_encrypted(&self) -> bool {
-        self.inner.seals.as_ref().is_some_and(EntrySeals::is_encrypted)
+        self.inner.seals.as_ref().is_some_and(StateSealer::is_encrypted)
     }
 
     /// Returns a key, or `None` if it is absent. The read is linearizable. A value that cannot be read is an error.
@@ -183,7 +183,7 @@ impl<P: Platform> RoomState<P> {
     async fn read_entry(&self, kind: StateKind, name: &str) -> Result<Option<Entry>, Error> {
         let least_basis = match &self.inner.seals {
             Some(seals) if kind == StateKind::Key => self.inner.bases.of_key(seals.sealer(), name).await?,
-            _ => Rank::default(),
+            _ => ValueRank::default(),
         };
         let request = GetStateRequest { room_id: self.inner.room.to_bytes(), kind: kind.into(), name: name.into() };
         let answer = self.core().get_state(&self.target(), request).await?;
@@ -279,7 +279,7 @@ impl<P: Platform> RoomState<P> {
 
     /// Verifies and decrypts an entry. A key's value that ranks below `least_basis` is older than one that this device
     /// has seen, and is refused as a rollback.
-    async fn open_entry(&self, stored: StateEntry, least_basis: Rank) -> Result<Entry, Error> {
+    async fn open_entry(&self, stored: StateEntry, least_basis: ValueRank) -> Result<Entry, Error> {
         let body = stored.content.as_ref().map(|content| content.body.clone()).unwrap_or_default();
         let is_bare_lock = stored.kind() == StateKind::Lock && body.is_empty();
         let Some(seals) = self.inner.seals.as_ref().filter(|_| !is_bare_lock) else {
@@ -295,7 +295,7 @@ impl<P: Platform> RoomState<P> {
 
         let mut value = seals.open(&stored).await?;
         if let Some(terms) = stored.terms().filter(|_| value.is_ok() && stored.kind() == StateKind::Key) {
-            let rank = stored.content.as_ref().map(Rank::of).unwrap_or_default();
+            let rank = stored.content.as_ref().map(ValueRank::of).unwrap_or_default();
             if rank < least_basis {
                 value = Err(Refusal::Rollback);
             }
@@ -305,7 +305,7 @@ impl<P: Platform> RoomState<P> {
     }
 
     /// Drops the cached rollback protection if another program has reset it, and returns its generation. See
-    /// [`Bases::refresh`].
+    /// [`HighestBases::refresh`].
     async fn refresh_bases(&self) -> Result<u64, Error> {
         match &self.inner.seals {
             Some(seals) => self.inner.bases.refresh(seals.sealer()).await,

@@ -8,7 +8,7 @@ use unibus_proto::limits::ROOM_STATE_ENTRIES_MAX;
 use unibus_proto::v1::{ListStateRequest, StateEntry, StateKind, WatchStateRequest, WatchStateResponse};
 
 use super::{Entry, RoomState, StateError};
-use crate::e2e::{Rank, Refusal};
+use crate::e2e::{Refusal, ValueRank};
 use crate::{Error, ErrorCode, Platform, TokioPlatform};
 
 /// Time for which one call waits for changes. It is shorter than the silence after which a call is abandoned.
@@ -80,7 +80,7 @@ pub struct Watch<P: Platform = TokioPlatform> {
     position: Option<u64>,
     fetched: VecDeque<StateEntry>,
     /// For each key, the lowest rank that its next value may have. A lower one is refused as a rollback.
-    least_bases: BTreeMap<String, Rank>,
+    least_bases: BTreeMap<String, ValueRank>,
     /// For each keyring that this device lacked, an entry that was delivered as unreadable for that reason.
     missing_keyrings: BTreeMap<Bytes, StateEntry>,
     /// The generation of the rollback protection from which `least_bases` was loaded. It rises when a program accepts
@@ -180,7 +180,7 @@ impl<P: Platform> Watch<P> {
     /// Returns whether this device has since received a keyring whose absence made a delivered entry unreadable.
     async fn has_received_keyring(&self) -> Result<bool, Error> {
         for stored in self.missing_keyrings.values() {
-            if !self.state.open_entry(stored.clone(), Rank::default()).await?.is_refused_as(Refusal::KeyPending) {
+            if !self.state.open_entry(stored.clone(), ValueRank::default()).await?.is_refused_as(Refusal::KeyPending) {
                 return Ok(true);
             }
         }

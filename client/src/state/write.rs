@@ -15,8 +15,8 @@ use unibus_proto::v1::{
 use super::resume::CLOCK_SKEW_MAX_MS;
 use super::when::{millis, stable_description};
 use super::{RoomState, StateError, When};
-use crate::e2e::Rank;
-use crate::e2e::digest::{Digester, hash_of};
+use crate::e2e::ValueRank;
+use crate::e2e::digest::{Digester, hash_messages};
 use crate::{Comparison, Error, ErrorCode, Message, MessageId, Platform, TokioPlatform};
 
 /// A write of a key, a lock or a schedule, which is sent when it is awaited. The SDK retries it at other nodes, and it
@@ -126,7 +126,7 @@ impl<P: Platform> Write<P> {
         let digester = if self.state.is_encrypted() { Digester::secret(client, room) } else { Digester::Public };
         let message = Message { headers: self.terms.headers.clone(), body: self.body.clone().unwrap_or_default() };
         let times = self.terms.timetable.as_ref().map(stable_description).unwrap_or_default();
-        let hash = hash_of(&[self.request.name.clone().into(), times.into(), message]);
+        let hash = hash_messages(&[self.request.name.clone().into(), times.into(), message]);
         self.request.id = Some(digester.attach(MessageId(id), &hash).0);
         Ok(())
     }
@@ -209,7 +209,7 @@ impl<P: Platform> Write<P> {
             let attempt = async {
                 let sealed = Box::pin(seals.seal(kind, &request.name, terms.clone(), body.clone())).await;
                 let content = sealed.map_err(Error::without_effect)?;
-                let rank = Rank::of(&content);
+                let rank = ValueRank::of(&content);
                 Ok::<_, Error>((
                     state.send(WriteStateRequest { content: Some(content), ..request.clone() }).await?,
                     rank,

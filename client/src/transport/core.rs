@@ -18,7 +18,7 @@ use crate::transport::config::ClientConfig;
 use crate::transport::event::EventBroadcaster;
 use crate::transport::failover::{Deadline, Failover};
 use crate::transport::hedge::AttemptResult;
-use crate::transport::link::{Link, Watch, until};
+use crate::transport::link::{CallWatchdog, Link, run_until_deadline};
 use crate::transport::nodes::{Node, NodeDirectory, Target};
 use crate::transport::platform::{Channel, Platform, random, timeout};
 use crate::transport::retries;
@@ -84,12 +84,12 @@ type AttemptFn<'a> = dyn Fn(Rpc) -> CallFuture<UntypedResponse> + Send + Sync + 
 /// The connection and the sign-in token for one attempt of a call.
 pub(crate) struct Rpc {
     pub channel: Channel,
-    pub watch: Watch,
+    pub watch: CallWatchdog,
     pub authorization: Authorization,
 }
 
 impl Rpc {
-    pub fn new(watch: &Watch, authorization: Authorization) -> Self {
+    pub fn new(watch: &CallWatchdog, authorization: Authorization) -> Self {
         Self { channel: watch.channel(), watch: watch.clone(), authorization }
     }
 
@@ -178,7 +178,7 @@ impl<P: Platform> Core<P> {
     /// first.
     pub fn node<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Node, Error>> {
         Box::pin(async move {
-            if matches!(target, Target::Only(name) if !name.contains(':')) && !self.nodes().learnt() {
+            if matches!(target, Target::Only(name) if !name.contains(':')) && !self.nodes().has_topology() {
                 self.read(&Target::Any, request_topology).await.map(|topology| self.nodes().learn(&topology))?;
             }
             self.nodes().pick(&self.platform, target)
@@ -261,7 +261,7 @@ impl<P: Platform> Core<P> {
 
     /// Returns the deadline for the retries of a step that begins now and may take `patience`. Returns `Duration::MAX`
     /// if the client's own time limit is at least as strict.
-    pub fn end_of_patience(&self, patience: Duration) -> Duration {
+    pub fn deadline_for_step(&self, patience: Duration) -> Duration {
         if patience < self.config.patience { self.platform.now() + patience } else { Duration::MAX }
     }
 
@@ -293,14 +293,14 @@ impl<P: Platform> Core<P> {
     ) -> Result<UntypedResponse, Error> {
         let called_at = self.platform.now();
         let deadline = &Mutex::new(Deadline::new(called_at + patience));
-        let retries_end = retries::end();
+        let retries_end = retries::deadline();
         let mut failover = Failover::default();
         let mut lost = false;
         let mut target = target.clone();
         let mut said = None;
         loop {
-            let node = retries::until(called_at + patience, self.node(&target)).await?;
-            failover.arrive(self, &node.address);
+            let node = retries::with_deadline(called_at + patience, self.node(&target)).await?;
+            failover.note_node_used(self, &node.address);
             let begun = self.platform.now();
             let may_hedge = kind == CallKind::Read && !matches!(target, Target::Only(_));
             let ask = |node, watch| -> BoxFuture<'_, _> {
@@ -315,7 +315,7 @@ impl<P: Platform> Core<P> {
                 Err(failed) => failed,
             };
             lost |= error.outcome == Outcome::Unknown;
-            if failover.signs_in_anew(self, generation, &error).await {
+            if failover.should_sign_in_again(self, generation, &error).await {
                 continue;
             }
             let pause = failover.pause(&self.platform, &error);
@@ -327,7 +327,8 @@ impl<P: Platform> Core<P> {
                 if error.is_transient() || error.refuses_credentials_of(self.identity.handle.as_str()) {
                     self.vitals.suspect_outage();
                 }
-                let error = if said.is_some() { error.or_said(said).after_retries(now - called_at) } else { error };
+                let error =
+                    if said.is_some() { error.or_earlier_answer(said).after_retries(now - called_at) } else { error };
                 return Err(match kind {
                     // A read changes nothing, whatever became of its answer.
                     CallKind::Read | CallKind::Probe => error.without_effect(),
@@ -335,8 +336,8 @@ impl<P: Platform> Core<P> {
                     _ => error,
                 });
             }
-            failover.leave(self, &node.address, &error);
-            said = Some(error.clone().or_said(said));
+            failover.note_node_failed(self, &node.address, &error);
+            said = Some(error.clone().or_earlier_answer(said));
             if let (Some(leader), Target::Any | Target::Prefer(_)) = (error.leader, &target) {
                 target = Target::Prefer(leader);
             }
@@ -348,7 +349,7 @@ impl<P: Platform> Core<P> {
     async fn attempt(
         &self,
         node: &Node,
-        watch: Watch,
+        watch: CallWatchdog,
         kind: CallKind,
         deadline: &Mutex<Deadline>,
         attempt: &AttemptFn<'_>,
@@ -363,14 +364,14 @@ impl<P: Platform> Core<P> {
             signed_in.unwrap_or_else(|| Err(silent_node_error(node, "the sign-in"))).map_err(|error| (0, error))?;
         let generation = authorization.generation;
 
-        let seat = (kind == CallKind::Wait).then(|| self.nodes().seat(&self.platform, node));
+        let seat = (kind == CallKind::Wait).then(|| self.nodes().reserve_stream(&self.platform, node));
         let watch = seat.as_ref().map_or(watch, |seat| seat.link.watch());
         watch.restart();
         let sent_at = self.platform.now();
         let gives_up = gives_up.max(sent_at + ATTEMPT_TIME_MIN);
         let limit = self.silence_limit(&node.link);
-        let ends = || watch.silent_at(sent_at, limit).min(watch.postponed(gives_up, sent_at, limit));
-        let answer = until(&self.platform, ends, attempt(Rpc::new(&watch, authorization))).await;
+        let ends = || watch.silent_at(sent_at, limit).min(watch.extended_deadline(gives_up, sent_at, limit));
+        let answer = run_until_deadline(&self.platform, ends, attempt(Rpc::new(&watch, authorization))).await;
         deadline.lock().note_attempt(sent_at, &watch);
 
         match answer {
@@ -381,7 +382,7 @@ impl<P: Platform> Core<P> {
                 }
                 let waited = (self.platform.now() - begun).as_secs_f64();
                 let message = format_args!("node {} has not answered within {waited:.1} s", node.label);
-                Err((generation, Error::lost(message)))
+                Err((generation, Error::outcome_unknown(message)))
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use unibus_proto::code::ErrorCode;
 
 use crate::transport::core::Core;
-use crate::transport::link::Watch;
+use crate::transport::link::CallWatchdog;
 use crate::transport::platform::{Platform, random};
 use crate::{ClientEvent, Error};
 
@@ -28,7 +28,7 @@ pub(crate) struct Failover {
 
 impl Failover {
     /// Discards the refused token if a new sign-in may cure `error`. Returns whether the caller should retry at once.
-    pub async fn signs_in_anew<P: Platform>(&mut self, core: &Core<P>, generation: u64, error: &Error) -> bool {
+    pub async fn should_sign_in_again<P: Platform>(&mut self, core: &Core<P>, generation: u64, error: &Error) -> bool {
         let anew = error.code == ErrorCode::Unauthenticated && self.may_sign_in();
         if anew {
             self.sign_ins += 1;
@@ -52,26 +52,26 @@ impl Failover {
     }
 
     /// Records that the node at `address` has failed with `error`. The client then avoids that node for a while.
-    pub fn leave<P: Platform>(&mut self, core: &Core<P>, address: &str, error: &Error) {
+    pub fn note_node_failed<P: Platform>(&mut self, core: &Core<P>, address: &str, error: &Error) {
         core.vitals.retries.add(1);
         core.note_failure(address, error);
         self.last_failure = Some((address.to_owned(), error.clone()));
     }
 
     /// Records that the next attempt uses the node at `address`. Emits `FailedOver` if another node failed before.
-    pub fn arrive<P: Platform>(&mut self, core: &Core<P>, address: &str) {
+    pub fn note_node_used<P: Platform>(&mut self, core: &Core<P>, address: &str) {
         if let Some((from, why)) = self.last_failure.take_if(|(from, _)| from != address) {
             core.events.emit(ClientEvent::FailedOver { from, to: address.to_owned(), why });
         }
     }
 
     /// Returns the error of the node that failed last.
-    pub fn why(&self) -> Option<&Error> {
+    pub fn last_error(&self) -> Option<&Error> {
         self.last_failure.as_ref().map(|(_, error)| error)
     }
 
     /// Resets the backoff and the count of sign-ins after a success.
-    pub fn succeed(&mut self) {
+    pub fn reset(&mut self) {
         (self.failures, self.sign_ins) = (0, 0);
     }
 }
@@ -95,7 +95,7 @@ impl Deadline {
 
     /// Extends the deadline after a slow attempt that began at `begun` and failed, so that time remains for retries.
     /// Only the longest such attempt counts, so that the retries end eventually.
-    pub fn note_attempt(&mut self, begun: Duration, watch: &Watch) {
+    pub fn note_attempt(&mut self, begun: Duration, watch: &CallWatchdog) {
         let alive = watch.heard_at().unwrap_or_default().saturating_sub(begun);
         if alive > STALLED_REQUEST_TIME_MAX {
             self.extension = self.extension.max(alive);

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
 use crate::transport::core::{Core, silent_node_error};
-use crate::transport::link::{Watch, until};
+use crate::transport::link::{CallWatchdog, run_until_deadline};
 use crate::transport::nodes::Node;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
@@ -19,7 +19,7 @@ pub(crate) type AttemptResult<T> = Result<T, (u64, Error)>;
 
 /// The nodes to which a hedged request has been sent so far.
 struct HedgedRequest {
-    nodes: Vec<(Node, Watch)>,
+    nodes: Vec<(Node, CallWatchdog)>,
     /// The nodes that failed with an error that another node may not have, in the order of their answers.
     failed: Vec<(Node, (u64, Error))>,
 }
@@ -36,7 +36,7 @@ impl<P: Platform> Core<P> {
         hedge: Duration,
         may_hedge: bool,
         step: &str,
-        ask: impl Fn(Node, Watch) -> BoxFuture<'a, AttemptResult<T>>,
+        ask: impl Fn(Node, CallWatchdog) -> BoxFuture<'a, AttemptResult<T>>,
     ) -> (Node, AttemptResult<T>) {
         let one = |asked: &mut HedgedRequest, node: Node| {
             let watch = node.link.watch();
@@ -67,7 +67,7 @@ impl<P: Platform> Core<P> {
                         return (node, answer);
                     }
                 },
-                _ = until(&self.platform, || asked.next_hedge_at(hedge, self.config.answer_timeout), pending::<()>()),
+                _ = run_until_deadline(&self.platform, || asked.next_hedge_at(hedge, self.config.answer_timeout), pending::<()>()),
                     if next.is_some() => {
                     if let Some(next) = next {
                         running.push(one(&mut asked, next));
@@ -99,7 +99,8 @@ impl HedgedRequest {
     /// Progress frames do not count as data. A node that sends them for a read is waiting for its peers, and another
     /// node may not have to wait.
     fn next_hedge_at(&self, hedge: Duration, stall: Duration) -> Duration {
-        let due = |watch: &Watch| watch.no_data_at(Duration::ZERO, if watch.is_downloading() { stall } else { hedge });
+        let due =
+            |watch: &CallWatchdog| watch.no_data_at(Duration::ZERO, if watch.is_downloading() { stall } else { hedge });
         self.nodes.iter().map(|(_, watch)| due(watch)).max().unwrap_or_default()
     }
 

@@ -60,7 +60,7 @@ impl fmt::Display for NodeLabel {
 }
 
 /// A reserved place on a connection, for one stream or long poll. Dropping the permit releases the place.
-pub(crate) struct Seat {
+pub(crate) struct StreamPermit {
     pub link: Link,
     _permit_counter: Arc<()>,
 }
@@ -150,7 +150,7 @@ impl NodeDirectory {
     }
 
     /// Returns whether a node has sent the topology.
-    pub fn learnt(&self) -> bool {
+    pub fn has_topology(&self) -> bool {
         !self.members.is_empty()
     }
 
@@ -254,11 +254,11 @@ impl NodeDirectory {
 
     /// Reserves a place for a stream or long poll on a connection to `node`. A connection carries a limited number of
     /// requests, and streams must not hold up other calls, so this opens an overflow connection if needed.
-    pub fn seat<P: Platform>(&mut self, platform: &P, node: &Node) -> Seat {
+    pub fn reserve_stream<P: Platform>(&mut self, platform: &P, node: &Node) -> StreamPermit {
         let entry = self.entry(&node.address);
         entry.overflow.retain(|overflow| permits_in_use(&overflow.permit_counter) > 0);
         if permits_in_use(&entry.permit_counter) < MAIN_CONNECTION_STREAMS_MAX {
-            return Seat { link: node.link.clone(), _permit_counter: entry.permit_counter.clone() };
+            return StreamPermit { link: node.link.clone(), _permit_counter: entry.permit_counter.clone() };
         }
         let has_room =
             |overflow: &OverflowConnection| permits_in_use(&overflow.permit_counter) < OVERFLOW_CONNECTION_STREAMS_MAX;
@@ -268,7 +268,7 @@ impl NodeDirectory {
             entry.overflow.len() - 1
         });
         let OverflowConnection { link, permit_counter } = &entry.overflow[at];
-        Seat { link: link.clone(), _permit_counter: permit_counter.clone() }
+        StreamPermit { link: link.clone(), _permit_counter: permit_counter.clone() }
     }
 
     fn connect<P: Platform>(&mut self, platform: &P, at: usize) -> Node {

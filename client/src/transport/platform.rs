@@ -170,6 +170,6 @@ fn error_to_status(error: &(dyn StdError + Send + Sync + 'static), label: &NodeL
     let why = describe_cause(error);
     match chain().any(|link| link.is::<tonic::ConnectError>()) {
         true => Error::unreachable(&label.to_string(), &why).into_status(),
-        false => Error::lost(format_args!("the connection to {label} broke: {why}")).into_status(),
+        false => Error::outcome_unknown(format_args!("the connection to {label} broke: {why}")).into_status(),
     }
 }

@@ -12,22 +12,22 @@ use crate::transport::platform::Platform;
 const FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
-    static END: Duration;
+    static DEADLINE: Duration;
 }
 
 /// Returns the current task's deadline for retries, by [`Platform::now`], or `Duration::MAX` if there is none.
-pub(crate) fn end() -> Duration {
-    END.try_with(|end| *end).unwrap_or(Duration::MAX)
+pub(crate) fn deadline() -> Duration {
+    DEADLINE.try_with(|end| *end).unwrap_or(Duration::MAX)
 }
 
 /// Wraps a future so that its calls are not retried after `time`, or after the caller's deadline if that is earlier.
 /// The future may be spawned as a task of its own.
-pub(crate) fn until<F: Future>(time: Duration, calls: F) -> impl Future<Output = F::Output> {
-    END.scope(time.min(end()), calls)
+pub(crate) fn with_deadline<F: Future>(time: Duration, calls: F) -> impl Future<Output = F::Output> {
+    DEADLINE.scope(time.min(deadline()), calls)
 }
 
 /// Returns the deadline for the retries of a call that begins now and waits up to `wait` for a job or a lock. If `wait`
 /// is zero, returns `Duration::MAX`, so that only the client's time limit applies.
-pub(crate) fn end_of_wait<P: Platform>(platform: &P, wait: Duration) -> Duration {
+pub(crate) fn deadline_for_wait<P: Platform>(platform: &P, wait: Duration) -> Duration {
     if wait.is_zero() { Duration::MAX } else { platform.now().saturating_add(wait).saturating_add(FAILOVER_TIME) }
 }

@@ -18,7 +18,7 @@ use unibus_proto::v1::{
 };
 
 use crate::transport::core::{Core, Rpc, request_topology, silent_node_error};
-use crate::transport::link::Watch;
+use crate::transport::link::CallWatchdog;
 use crate::transport::nodes::Node;
 use crate::transport::platform::{Channel, Platform};
 use crate::{ClientEvent, Error, ErrorCode};
@@ -121,7 +121,7 @@ impl<P: Platform> Core<P> {
 
     /// Signs in at `node`. While no node answers, also tries the other nodes, unless the client is restricted to one.
     async fn sign_in_hedged(&self, node: &Node) -> Result<SignInResult, Error> {
-        let ask = |issuer: Node, watch: Watch| -> BoxFuture<'_, _> {
+        let ask = |issuer: Node, watch: CallWatchdog| -> BoxFuture<'_, _> {
             Box::pin(async move {
                 let signing_in = Box::pin(self.sign_in(&issuer, &watch));
                 let signed_in = watch.until_silent(&self.platform, self.silence_limit(&issuer.link), signing_in).await;
@@ -162,7 +162,7 @@ impl<P: Platform> Core<P> {
         slot.1.take_if(|current| current.authorization.generation == generation);
     }
 
-    async fn sign_in(&self, node: &Node, watch: &Watch) -> Result<SignInResult, Error> {
+    async fn sign_in(&self, node: &Node, watch: &CallWatchdog) -> Result<SignInResult, Error> {
         let mut auth = AuthServiceClient::new(watch.channel());
         let challenge = self.challenge(&mut auth).await?;
         let mut request = SignInRequest { claims: Some(self.claims(&challenge)?), ..SignInRequest::default() };

@@ -39,12 +39,12 @@ pub fn in_same_trace<F: Future>(calls: F) -> impl Future<Output = F::Output> {
 }
 
 /// Wraps a future so that its calls belong to `traceparent`, which [`current`] has returned in another task.
-pub(crate) fn within<F: Future>(traceparent: Option<Arc<str>>, calls: F) -> impl Future<Output = F::Output> {
+pub(crate) fn with_traceparent<F: Future>(traceparent: Option<Arc<str>>, calls: F) -> impl Future<Output = F::Output> {
     TRACEPARENT.scope(traceparent, calls)
 }
 
 /// Wraps a handler so that its calls continue the trace of the message that it handles, if that message has one.
-pub(crate) fn continued<T: 'static>(
+pub(crate) fn continue_in_handler<T: 'static>(
     traceparent: Option<Arc<str>>,
     handler: BoxFuture<'static, T>,
 ) -> BoxFuture<'static, T> {
@@ -56,7 +56,7 @@ pub(crate) fn continued<T: 'static>(
 
 #[cfg(not(feature = "otlp"))]
 fn run_as_child_of<T: 'static>(traceparent: Arc<str>, handler: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
-    Box::pin(within(Some(traceparent), handler))
+    Box::pin(with_traceparent(Some(traceparent), handler))
 }
 
 /// Runs a handler as a child of `traceparent`. Only the context of `opentelemetry` is set, so that calls belong to the
@@ -70,7 +70,10 @@ fn run_as_child_of<T: 'static>(traceparent: Arc<str>, handler: BoxFuture<'static
     let span = SpanId::from_hex(fields[2]).unwrap_or(SpanId::INVALID);
     let flags = TraceFlags::new(u8::from_str_radix(fields[3], 16).unwrap_or(0));
     let parent = SpanContext::new(trace, span, flags, true, TraceState::default());
-    Box::pin(within(None, handler.with_context(opentelemetry::Context::current().with_remote_span_context(parent))))
+    Box::pin(with_traceparent(
+        None,
+        handler.with_context(opentelemetry::Context::current().with_remote_span_context(parent)),
+    ))
 }
 
 pub(crate) fn is_well_formed(traceparent: &str) -> bool {
@@ -100,7 +103,7 @@ fn from_opentelemetry_context() -> Option<Arc<str>> {
 }
 
 /// Returns the distinct `traceparent`s of messages that are sent in one request, at most [`TRACES_MAX`].
-pub(crate) fn together<'a>(of_messages: impl Iterator<Item = &'a Option<Arc<str>>>) -> Vec<String> {
+pub(crate) fn distinct_traceparents<'a>(of_messages: impl Iterator<Item = &'a Option<Arc<str>>>) -> Vec<String> {
     let mut traceparents: Vec<String> = Vec::new();
     for traceparent in of_messages.flatten() {
         if traceparents.len() < TRACES_MAX && !traceparents.iter().any(|known| **known == **traceparent) {

@@ -123,15 +123,15 @@ pub(crate) struct ClientHealth {
     pub events: EventBroadcaster<ConnectionEvent>,
     /// The connection's state according to the monitor task, with the error during an outage. `None` until the monitor
     /// is started.
-    pub verdict: Mutex<Option<(ConnectionState, Option<Error>)>>,
+    pub connection_state: Mutex<Option<(ConnectionState, Option<Error>)>>,
     /// The channel that wakes the monitor task. It is set when the monitor is started.
-    pub alarm: OnceLock<mpsc::Sender<()>>,
+    pub monitor_waker: OnceLock<mpsc::Sender<()>>,
 }
 
 impl ClientHealth {
     /// Asks the monitor task to check whether a failure at one node is an outage of the whole cluster.
     pub fn suspect_outage(&self) {
-        if let Some(alarm) = self.alarm.get() {
+        if let Some(alarm) = self.monitor_waker.get() {
             alarm.try_send(()).ok();
         }
     }
@@ -147,7 +147,7 @@ impl ClientHealth {
 
         // A caller who sees the new state also finds its event queued.
         let state = if event.error.is_some() { ConnectionState::Disconnected } else { ConnectionState::Connected };
-        let mut verdict = self.verdict.lock();
+        let mut verdict = self.connection_state.lock();
         *verdict = Some((state, event.error.clone()));
         self.events.emit(event);
     }

@@ -76,7 +76,7 @@ impl<P: Platform> Jobs<P> {
     /// # Ok(()) }
     /// ```
     pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<LeasedJob<P>>, Error> {
-        self.fetch_until(count_max, wait, retries::end_of_wait(self.source.platform(), wait)).await
+        self.fetch_until(count_max, wait, retries::deadline_for_wait(self.source.platform(), wait)).await
     }
 
     /// Like [`fetch`](Self::fetch), but retries failed calls until the time `retries_end`.
@@ -92,7 +92,7 @@ impl<P: Platform> Jobs<P> {
         let jobs = self.clone();
         let untaken = fetched.clone();
         self.source.platform().spawn(Box::pin(in_same_trace(async move {
-            let result = retries::until(retries_end, jobs.fetch_while_awaited(&caller, count_max, wait)).await;
+            let result = retries::with_deadline(retries_end, jobs.fetch_while_awaited(&caller, count_max, wait)).await;
             let result = result.map(|found| *untaken.lock() = found);
             drop(caller.send(result).await);
             caller.closed().await;
@@ -123,12 +123,12 @@ impl<P: Platform> Jobs<P> {
         };
         let platform = self.source.platform();
         let ends = platform.now().saturating_add(wait);
-        let retries_end = retries::end_of_wait(platform, wait);
-        retries::until(retries_end, self.source.expect_keys()).await?;
+        let retries_end = retries::deadline_for_wait(platform, wait);
+        retries::with_deadline(retries_end, self.source.expect_keys()).await?;
         loop {
             let left = ends.saturating_sub(platform.now());
             let fetch = consumer.fetch_with_key(key, count_max, left.min(FETCH_WAIT));
-            let fetched = retries::until(retries_end, fetch).await?;
+            let fetched = retries::with_deadline(retries_end, fetch).await?;
             let sealed = self.source.lease(consumer, fetched);
             if sealed.is_empty() && left <= FETCH_WAIT {
                 return Ok(Vec::new());
@@ -136,7 +136,7 @@ impl<P: Platform> Jobs<P> {
 
             // Decryption must run to its end.
             let (caller, opened) = oneshot::channel();
-            let open = retries::until(retries_end, self.source.clone().open(sealed));
+            let open = retries::with_deadline(retries_end, self.source.clone().open(sealed));
             platform.spawn(Box::pin(in_same_trace(async move { drop(caller.send(open.await)) })));
             let deliveries = opened.await.map_err(|_| task_ended())??;
             if !deliveries.is_empty() {

@@ -112,7 +112,7 @@ where
         run.release_queue_if_due();
         while let Some((job, lease)) = run.next_job() {
             let traceparent = job.message.traceparent().map(Arc::from);
-            run.start(trace::continued(traceparent, catch_panics(|| handler(job))), lease);
+            run.start(trace::continue_in_handler(traceparent, catch_panics(|| handler(job))), lease);
         }
         run.acknowledge_if_due();
         run.check_turn_if_needed();

@@ -37,7 +37,7 @@ const MESSAGES_PER_COMMIT_MAX: usize = 128;
 /// The time for which a check of a room's members and devices stays valid. A publisher checks at most this often.
 const READERS_CHECK_LIFETIME: Duration = Duration::from_secs(1);
 /// The maximum number of times that a message is encrypted while the room's members keep changing.
-pub(crate) const SEALS_MAX: u32 = 16;
+pub(crate) const SEAL_ATTEMPTS_MAX: u32 = 16;
 /// The maximum number of times that an attempt checks the readers again because another program has begun a session
 /// meanwhile. A busy program begins several sessions a second, so without a limit it could starve this one.
 const READER_RECHECKS_MAX: u32 = 3;
@@ -142,7 +142,7 @@ impl<P: Platform> Sealer<P> {
         let mut state = self.state.lock().await;
         let is_main_store = self.prepare_letters(&mut state, room).await?;
 
-        for _ in 0..SEALS_MAX {
+        for _ in 0..SEAL_ATTEMPTS_MAX {
             let left: Vec<usize> = (0..messages.len()).filter(|at| acks[*at].is_none()).collect();
             let unsealed: Vec<&Outgoing> = left.iter().map(|at| messages[*at]).collect();
             let earlier_check = state
@@ -175,7 +175,7 @@ impl<P: Platform> Sealer<P> {
                 // Later readers do not see a message whose time to live is over, so no other message may refer to it.
                 if let (Some((session, index)), Some(Some(ack))) = (state.last_sealed.remove(&room), acks.last())
                     && !window.has_ttl()
-                    && !messages.last().is_some_and(|last| last.is_repeated(ack))
+                    && !messages.last().is_some_and(|last| last.is_duplicate_by_id(ack))
                 {
                     state.last_stored.insert(room, (session, index, ack.sequence.0));
                 }
@@ -186,7 +186,7 @@ impl<P: Platform> Sealer<P> {
             }
             state.reader_checks.remove(&room);
         }
-        Err(changed_too_often(room))
+        Err(members_changed_error(room))
     }
 
     /// Returns whether the verified roster of a room lets writers use keyrings, so that it is not forward secret.
@@ -476,9 +476,9 @@ fn key_generation(roster: &Roster) -> (u64, u64, Option<Bytes>) {
 
 /// Creates the `EPOCH_STALE` error for a message that was not sent because the room's members changed during every
 /// attempt.
-pub(crate) fn changed_too_often(room: RoomId) -> Error {
+pub(crate) fn members_changed_error(room: RoomId) -> Error {
     let message = format!(
-        "room {room}: the message was not sent, because the room's members changed during each of {SEALS_MAX} attempts to \
+        "room {room}: the message was not sent, because the room's members changed during each of {SEAL_ATTEMPTS_MAX} attempts to \
          encrypt and send it; try again"
     );
     Error::new(ErrorCode::EpochStale, message)

@@ -23,9 +23,9 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 /// bytes of its signature. The signature breaks ties, so that a node cannot alternate between two values with the same
 /// basis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Rank(u64, u64);
+pub(crate) struct ValueRank(u64, u64);
 
-impl Rank {
+impl ValueRank {
     pub fn of(content: &StateContent) -> Self {
         let basis = content.terms.as_ref().map_or(0, |terms| terms.basis);
         Self(basis, content.signature.first_chunk().copied().map_or(0, u64::from_be_bytes))
@@ -39,7 +39,7 @@ impl Rank {
 
 /// The highest basis that this device has seen for each key of one room. A value with a lower basis has been rolled
 /// back.
-pub(crate) struct Bases {
+pub(crate) struct HighestBases {
     /// The prefix of the key store's records for this room's bases.
     record_prefix: String,
     /// The name of the record that counts how often any program with this key store has reset the room's bases.
@@ -51,15 +51,15 @@ pub(crate) struct Bases {
 struct BasesInMemory {
     /// The highest basis of each key that this program has seen or loaded. A key that the key store lacks has the
     /// lowest possible rank.
-    highest: BTreeMap<String, Rank>,
-    unsaved: BTreeMap<String, Rank>,
+    highest: BTreeMap<String, ValueRank>,
+    unsaved: BTreeMap<String, ValueRank>,
     saved_at: Option<Duration>,
     /// The number of resets of the room's bases that preceded these bases.
     generation: u64,
 }
 
 /// Raises the basis of a key in a bounded map, and returns whether it has risen.
-fn raise_basis(bases: &mut BTreeMap<String, Rank>, key: &str, basis: Rank) -> bool {
+fn raise_basis(bases: &mut BTreeMap<String, ValueRank>, key: &str, basis: ValueRank) -> bool {
     if let Some(known) = bases.get_mut(key) {
         return std::mem::replace(known, basis.max(*known)) < basis;
     }
@@ -67,10 +67,10 @@ fn raise_basis(bases: &mut BTreeMap<String, Rank>, key: &str, basis: Rank) -> bo
         bases.pop_first();
     }
     bases.insert(key.into(), basis);
-    basis > Rank::default()
+    basis > ValueRank::default()
 }
 
-impl Bases {
+impl HighestBases {
     pub fn new(room: RoomId) -> Self {
         Self {
             record_prefix: format!("basis/{room}/"),
@@ -105,7 +105,7 @@ impl Bases {
     }
 
     /// Returns the lowest rank that the value of `key` may have in any answer that is requested from now on.
-    pub async fn of_key<P: Platform>(&self, sealer: &Sealer<P>, key: &str) -> Result<Rank, Error> {
+    pub async fn of_key<P: Platform>(&self, sealer: &Sealer<P>, key: &str) -> Result<ValueRank, Error> {
         if let Some(known) = self.known.lock().highest.get(key) {
             return Ok(*known);
         }
@@ -113,7 +113,7 @@ impl Bases {
             true => {
                 sealer.read(|records| records.get(&format!("{}{key}", self.record_prefix))).await?.unwrap_or_default()
             }
-            false => Rank::default(),
+            false => ValueRank::default(),
         };
         raise_basis(&mut self.known.lock().highest, key, saved);
         Ok(saved)
@@ -124,7 +124,7 @@ impl Bases {
         &self,
         sealer: &Sealer<P>,
         prefix: &str,
-    ) -> Result<BTreeMap<String, Rank>, Error> {
+    ) -> Result<BTreeMap<String, ValueRank>, Error> {
         let load = |records: &Records<'_, P>| {
             let mut saved = BTreeMap::new();
             for place in records.names(&format!("{}{prefix}", self.record_prefix))? {
@@ -142,7 +142,7 @@ impl Bases {
 
     /// Records the basis of a verified value. If the key `expires`, the basis is kept only in memory, because such keys
     /// come and go.
-    pub fn note(&self, key: &str, basis: Rank, expires: bool) {
+    pub fn note(&self, key: &str, basis: ValueRank, expires: bool) {
         let mut known = self.known.lock();
         if raise_basis(&mut known.highest, key, basis) && !expires {
             raise_basis(&mut known.unsaved, key, basis);
@@ -172,7 +172,7 @@ impl Bases {
             }
             for (key, basis) in unsaved {
                 let place = format!("{}{key}", self.record_prefix);
-                if records.get::<Rank>(&place)?.is_none_or(|saved| saved < basis) {
+                if records.get::<ValueRank>(&place)?.is_none_or(|saved| saved < basis) {
                     records.put(&place, &basis);
                 }
             }

@@ -42,7 +42,7 @@ struct StateWriter {
 }
 
 /// Encrypts, signs and verifies the keys, locks and schedules of one encrypted or signed room.
-pub(crate) struct EntrySeals<P: Platform> {
+pub(crate) struct StateSealer<P: Platform> {
     sealer: Sealer<P>,
     room: RoomId,
     subject: Subject,
@@ -54,7 +54,7 @@ pub(crate) struct EntrySeals<P: Platform> {
     last_store_check: parking_lot::Mutex<Option<(Duration, u64)>>,
 }
 
-impl<P: Platform> EntrySeals<P> {
+impl<P: Platform> StateSealer<P> {
     /// Verifies the room that a node has named for a subject. `None` if it is neither encrypted nor signed.
     pub async fn of(sealer: Sealer<P>, subject: &Subject, found: &Room) -> Result<Option<Self>, Error> {
         let mut state = sealer.state.lock().await;

@@ -10,7 +10,7 @@ use unibus_proto::v1::{DeviceKind, RoomMember, RoomPolicy};
 
 use super::roster::Roster;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
-use crate::rpc::spare_admin::is_for_answers;
+use crate::rpc::spare_admin::is_agent_answer_room;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomCreation};
 
@@ -86,7 +86,7 @@ fn not_entitled_message(creation: &RoomCreation) -> String {
     let grant = format!("`unibusctl grant add {creator} create {subject}`");
     let ask = "If the room is genuine, an admin of the cluster must run";
     let certify = format!("{ask} `unibusctl trust room {subject}`, or entitle the current key of {creator} with");
-    let remedy = match (creation.is_certified, is_for_answers(subject)) {
+    let remedy = match (creation.is_certified, is_agent_answer_room(subject)) {
         (true, false) => format!("{certify} {grant}. Otherwise"),
         (false, false) => format!("{certify} `unibusctl trust init`, and then {grant}. Otherwise"),
         (false, true) => format!("{ask} `unibusctl trust init`. Otherwise"),

@@ -51,7 +51,10 @@ impl<P: Platform> Download<P> {
     pub async fn next(&mut self) -> Result<Vec<Bytes>, Error> {
         self.request_more();
         let Some(call) = self.calls.front_mut() else { return Ok(Vec::new()) };
-        match (&mut call.answer).await.unwrap_or_else(|_| Err(Error::lost("blob: the runtime is shutting down"))) {
+        match (&mut call.answer)
+            .await
+            .unwrap_or_else(|_| Err(Error::outcome_unknown("blob: the runtime is shutting down")))
+        {
             Ok((parts, latency)) => {
                 self.limit.note_answer(call.parts_in_flight * FILE_PART_BYTES, latency);
                 self.calls.pop_front();

@@ -20,7 +20,7 @@ use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::v1::{Blob, Header, PartRun, RoomPolicy};
 
 use crate::message::ack::Receipt;
-use crate::message::forwarding::TYPE;
+use crate::message::forwarding::BLOB_TYPE_HEADER;
 use crate::rpc::rooms::RoomKey;
 use crate::transport::platform::{Platform, random};
 use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
@@ -239,7 +239,7 @@ impl Message {
     /// Creates the message that names a blob. Its body holds the blob's key.
     #[doc(hidden)]
     pub fn of_blob(blob: &Blob) -> Self {
-        Self::new(blob.encode_to_vec()).header(TYPE.0, TYPE.1)
+        Self::new(blob.encode_to_vec()).header(BLOB_TYPE_HEADER.0, BLOB_TYPE_HEADER.1)
     }
 }
 
@@ -247,7 +247,7 @@ impl Received {
     /// Returns the blob that this message names, or `None` for an ordinary message.
     #[doc(hidden)]
     pub fn blob(&self) -> Option<Blob> {
-        let is_named = |header: &Header| (&*header.name, &*header.value) == TYPE;
+        let is_named = |header: &Header| (&*header.name, &*header.value) == BLOB_TYPE_HEADER;
         // A message that cannot be decrypted is shown without its body, which would decode as a file without parts.
         let has_body = !self.body.is_empty();
         (has_body && self.headers.iter().any(is_named)).then(|| Blob::decode(self.body.clone()).ok())?

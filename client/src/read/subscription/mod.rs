@@ -44,8 +44,8 @@ pub(crate) use entry::{item_of, malformed, messages};
 
 use crate::transport::core::{CallFuture, Core, Rpc};
 use crate::transport::failover::Failover;
-use crate::transport::link::{Watch, until};
-use crate::transport::nodes::{Node, Seat, Target};
+use crate::transport::link::{CallWatchdog, run_until_deadline};
+use crate::transport::nodes::{Node, StreamPermit, Target};
 use crate::transport::platform::Platform;
 use crate::{Client, ClientEvent, Error, ErrorCode, Item, Position};
 use demand::Demand;
@@ -100,9 +100,9 @@ pub struct SubscribeOptions {
 struct Connection {
     stream: Streaming<SubscribeResponse>,
     node: Node,
-    watch: Watch,
+    watch: CallWatchdog,
     reports_progress: bool,
-    _seat: Seat,
+    _seat: StreamPermit,
     generation: u64,
 }
 
@@ -290,7 +290,7 @@ impl<P: Platform> Subscription<P> {
     }
 
     /// Returns a handle with which another task can observe the progress of the current stream.
-    pub(crate) fn watch(&self) -> Option<Watch> {
+    pub(crate) fn watch(&self) -> Option<CallWatchdog> {
         self.connection.as_ref().map(|connection| connection.watch.clone())
     }
 
@@ -312,7 +312,7 @@ impl<P: Platform> Subscription<P> {
             let silent_at = watch.silent_at(Duration::ZERO, config.answer_timeout.max(2 * progress::STREAM_INTERVAL));
             if *reports_progress { no_message_at.min(silent_at.max(begun + progress::INTERVAL)) } else { no_message_at }
         };
-        let heard = until(&self.core.platform, ends, stream.message()).await;
+        let heard = run_until_deadline(&self.core.platform, ends, stream.message()).await;
         match heard {
             Some(Ok(Some(response))) => self.handle_response(response),
             Some(Ok(None)) => self.handle_stream_end().await,
@@ -376,7 +376,7 @@ impl<P: Platform> Subscription<P> {
     }
 
     fn note_progress(&mut self) {
-        self.failover.succeed();
+        self.failover.reset();
         if !self.queue.is_empty() {
             (self.failing_since, self.gaps_in_a_row) = (None, 0);
         }
@@ -417,7 +417,7 @@ impl<P: Platform> Subscription<P> {
     /// Handles a broken stream: continues at the next node, unless the error is final.
     async fn handle_stream_error(&mut self, error: Error) -> Result<(), Error> {
         if let Some(connection) = &self.connection
-            && self.failover.signs_in_anew(&self.core, connection.generation, &error).await
+            && self.failover.should_sign_in_again(&self.core, connection.generation, &error).await
         {
             self.connection = None;
             return Ok(());
@@ -461,7 +461,7 @@ impl<P: Platform> Subscription<P> {
     }
 
     fn fail_at(&mut self, node: &Node, error: Error) {
-        self.failover.leave(&self.core, &node.address, &error);
+        self.failover.note_node_failed(&self.core, &node.address, &error);
         self.failing_since.get_or_insert_with(|| self.core.platform.now());
         let after = self.failover.pause(&self.core.platform, &error);
         self.pause = Some(after);
@@ -481,7 +481,7 @@ impl<P: Platform> Subscription<P> {
             match self.open(&node).await {
                 Ok(connection) => self.use_connection(connection),
                 Err((generation, error)) => {
-                    if self.failover.signs_in_anew(&self.core, generation, &error).await
+                    if self.failover.should_sign_in_again(&self.core, generation, &error).await
                         || self.drop_deleted_starts(&error).await?
                     {
                         continue;
@@ -498,7 +498,7 @@ impl<P: Platform> Subscription<P> {
 
     fn check_timeout(&self, patience: Option<Duration>) -> Result<(), Error> {
         let (Some(patience), Some(since)) = (patience, self.failing_since) else { return Ok(()) };
-        match self.failover.why() {
+        match self.failover.last_error() {
             Some(error) if self.core.platform.now() >= since + patience => Err(error.clone()),
             _ => Ok(()),
         }
@@ -507,7 +507,7 @@ impl<P: Platform> Subscription<P> {
     async fn open(&self, node: &Node) -> Result<Connection, (u64, Error)> {
         let authorization = self.core.authorization(node).await.map_err(|error| (0, error))?;
         let generation = authorization.generation;
-        let seat = self.core.nodes().seat(&self.core.platform, node);
+        let seat = self.core.nodes().reserve_stream(&self.core.platform, node);
         let watch = seat.link.watch();
         let rpc = Rpc::new(&watch, authorization);
         let mut request = self.track.request(&self.filter, self.options.until_end);
@@ -530,7 +530,7 @@ impl<P: Platform> Subscription<P> {
     }
 
     fn use_connection(&mut self, connection: Connection) {
-        self.failover.arrive(&self.core, &connection.node.address);
+        self.failover.note_node_used(&self.core, &connection.node.address);
         self.track.change_node();
         self.connection = Some(connection);
     }

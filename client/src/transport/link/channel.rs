@@ -1,4 +1,4 @@
-//! The gRPC channel of a call that has a [`Watch`]. It asks the node for progress frames, reports all traffic to the
+//! The gRPC channel of a call that has a [`CallWatchdog`]. It asks the node for progress frames, reports all traffic to the
 //! watch, and hides the progress frames from the gRPC library.
 
 use std::pin::Pin;
@@ -13,11 +13,11 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 use unibus_proto::progress::{EARLY, HEADER, ON};
 
-use super::Watch;
+use super::CallWatchdog;
 use super::frames::FrameFilter;
 use crate::transport::platform::Channel;
 
-impl Watch {
+impl CallWatchdog {
     /// Returns a gRPC channel that reports its traffic to this watch. Several calls may use it one after another.
     pub fn channel(&self) -> Channel {
         let watch = self.clone();
@@ -25,7 +25,7 @@ impl Watch {
     }
 }
 
-async fn call(watch: Watch, mut request: Request<Body>) -> Result<Response<Body>, Status> {
+async fn call(watch: CallWatchdog, mut request: Request<Body>) -> Result<Response<Body>, Status> {
     request.headers_mut().insert(HEADER, HeaderValue::from_static(ON));
     let meter = watch.link.meter.clone();
     let note_sent = move |frame: Frame<Bytes>| {
@@ -54,7 +54,7 @@ async fn call(watch: Watch, mut request: Request<Body>) -> Result<Response<Body>
 
 struct WatchedBody {
     body: Body,
-    watch: Watch,
+    watch: CallWatchdog,
     filter: FrameFilter,
     /// The body's first frame, if it was read ahead to find out whether the node refuses the call.
     first_frame: Option<Frame<Bytes>>,

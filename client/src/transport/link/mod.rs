@@ -1,7 +1,7 @@
 //! A connection to a node with its measurements, and the timeouts that follow from them.
 //!
 //! A call times out if the node is silent for too long, however long the call takes in total. Each call has a
-//! [`Watch`], which records when the node last sent anything: bytes of the answer, or the [progress
+//! [`CallWatchdog`], which records when the node last sent anything: bytes of the answer, or the [progress
 //! frames](unibus_proto::progress) that a node sends while it receives a request or works on it.
 
 mod channel;
@@ -96,10 +96,10 @@ impl Link {
         *self.meter.readings.lock()
     }
 
-    /// Returns a new [`Watch`] for one call on this connection.
-    pub fn watch(&self) -> Watch {
+    /// Returns a new [`CallWatchdog`] for one call on this connection.
+    pub fn watch(&self) -> CallWatchdog {
         let call = CallProgress { data_at: self.meter.now(), heard_at: None, download: None };
-        Watch { link: self.clone(), call: Arc::new(Mutex::new(call)) }
+        CallWatchdog { link: self.clone(), call: Arc::new(Mutex::new(call)) }
     }
 
     pub fn round_trip(&self) -> Duration {
@@ -144,7 +144,7 @@ impl Link {
 
 /// Records when a call or stream last received anything, in order to time out on silence. Clones share the record.
 #[derive(Clone)]
-pub(crate) struct Watch {
+pub(crate) struct CallWatchdog {
     link: Link,
     call: Arc<Mutex<CallProgress>>,
 }
@@ -159,7 +159,7 @@ struct CallProgress {
     download: Option<(Duration, usize)>,
 }
 
-impl Watch {
+impl CallWatchdog {
     pub fn link(&self) -> &Link {
         &self.link
     }
@@ -195,7 +195,7 @@ impl Watch {
     ///
     /// A node also sends progress frames during the two seconds in which it looks for a quorum. They prove real
     /// progress only once the attempt has lasted for `limit`, so an earlier deadline is not extended.
-    pub fn postponed(&self, deadline: Duration, begun: Duration, limit: Duration) -> Duration {
+    pub fn extended_deadline(&self, deadline: Duration, begun: Duration, limit: Duration) -> Duration {
         let is_heard = self.heard_at().is_some_and(|at| at > begun);
         let is_queued = self.link.readings().congested_at.is_some_and(|at| at > begun);
         let is_alive = (is_heard || is_queued) && deadline.saturating_sub(begun) >= limit;
@@ -210,7 +210,7 @@ impl Watch {
         future: impl Future<Output = T>,
     ) -> Option<T> {
         let begun = platform.now();
-        until(platform, || self.silent_at(begun, limit), future).await
+        run_until_deadline(platform, || self.silent_at(begun, limit), future).await
     }
 
     fn note_heard(&self) {
@@ -247,7 +247,7 @@ impl Watch {
 
 /// Runs `future`, and returns `None` if the deadline passes first. `deadline` is called again whenever it is reached,
 /// so it can be extended meanwhile.
-pub(crate) async fn until<P: Platform, T>(
+pub(crate) async fn run_until_deadline<P: Platform, T>(
     platform: &P,
     deadline: impl Fn() -> Duration,
     future: impl Future<Output = T>,

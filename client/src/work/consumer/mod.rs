@@ -425,8 +425,8 @@ impl<P: Platform> Consumer<P> {
     /// On a slow connection, it returns as many messages as download in about two seconds, and their leases do not
     /// expire meanwhile. A lost answer never makes a message a dead letter.
     pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        let retries_end = retries::end_of_wait(&self.core.platform, wait);
-        retries::until(retries_end, self.fetch_with_id(self.new_fetch_id(), count_max, wait)).await
+        let retries_end = retries::deadline_for_wait(&self.core.platform, wait);
+        retries::with_deadline(retries_end, self.fetch_with_id(self.new_fetch_id(), count_max, wait)).await
     }
 
     fn new_fetch_id(&self) -> u64 {

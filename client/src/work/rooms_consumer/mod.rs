@@ -67,8 +67,8 @@ impl<P: Platform> RoomsConsumer<P> {
         count_max: u32,
         wait: Duration,
     ) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
-        let retries_end = retries::end_of_wait(&self.client.core.platform, wait);
-        retries::until(retries_end, self.fetch_except(&[], count_max, wait)).await
+        let retries_end = retries::deadline_for_wait(&self.client.core.platform, wait);
+        retries::with_deadline(retries_end, self.fetch_except(&[], count_max, wait)).await
     }
 
     /// Like [`fetch`](Self::fetch), but asks the nodes to leave out the `parked` rooms.
