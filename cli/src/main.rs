@@ -2,10 +2,12 @@
 //!
 //! Imports point down through these layers:
 //!
-//! 1. The front ends [`terminal`], [`gate`], [`mcp`] and [`console`] parse and render. None imports another.
-//! 2. [`operations`] has each operation that several of them offer, and [`http`] the connections of the two servers.
+//! 1. The front ends [`terminal`], [`gate`], [`mcp`] and [`console`] parse input and render results. No front end
+//!    imports another.
+//! 2. [`operations`] has the operations that several front ends offer, and [`http`] manages the connections of the gate
+//!    and the console.
 //! 3. [`session`] turns a profile or the environment into a signed-in client.
-//! 4. [`base`] has failures, text, times and the operating system.
+//! 4. [`base`] has the error type, text and time formatting, and access to the operating system.
 
 // A program that users run: real clocks, tasks and files. Nothing here runs in the simulator.
 #![allow(clippy::disallowed_methods)]
@@ -49,7 +51,7 @@ fn main() -> ExitCode {
         }
     };
     let ended = runtime.block_on(Box::pin(run(&cli, out)));
-    // Commands that run until Ctrl-C have worked as well.
+    // A command that was ended by Ctrl-C has used the cluster too, so its node addresses are saved as well.
     if ended.as_ref().map_or_else(|failure| failure.exit == Exit::Interrupted, |_| true) {
         cli.global.followed.record();
     }

@@ -1,29 +1,29 @@
-//! The command line of this process, changed and ready to be typed again, for remedies.
+//! Rebuilds the command line of this process with changed options, so that an error can suggest a command to run.
 
 use std::ffi::OsString;
 
 use unibus_proto::input::text::shell_word;
 
-/// Longest command that is repeated in full, in characters; of a longer one the long words are omitted.
-const SHOWN_MAX: usize = 400;
+/// Maximum length in bytes of a command line that is shown in full. A longer one is shown without its long arguments.
+const COMMAND_BYTES_MAX: usize = 400;
 
-/// The arguments of a command.
+/// The arguments of a `unibusctl` command, without the program's name. They can be edited and printed as a suggestion.
 #[derive(Clone, Debug)]
 pub struct Again(Vec<String>);
 
 impl Again {
-    /// The command of this process.
+    /// Returns the command line with which this process was started.
     pub fn of_process() -> Self {
         Self::of(std::env::args_os())
     }
 
-    /// The command with these arguments, the program's name first.
+    /// Builds a command line from `arguments`, whose first element is the program's name.
     pub fn of(arguments: impl IntoIterator<Item = OsString>) -> Self {
         let arguments = arguments.into_iter().skip(1).map(|word| word.to_string_lossy().into_owned());
         Self(arguments.collect())
     }
 
-    /// Sets an option that takes a value, in place of an earlier value.
+    /// Sets `option` to `value`, replacing any earlier value of that option.
     pub fn with(self, option: &str, value: &str) -> Self {
         self.without(option).with_flag(option).with_flag(value)
     }
@@ -56,16 +56,16 @@ impl Again {
         self
     }
 
-    /// The position of `--`, after which everything is data.
+    /// Returns the index of `--`, after which no argument is an option, or else the number of arguments.
     fn end_of_options(&self) -> usize {
         self.0.iter().position(|word| word == "--").unwrap_or(self.0.len())
     }
 
-    /// The command in shell syntax.
+    /// Formats the command in shell syntax. A very long command is shortened, with a note that says so.
     pub fn line(&self) -> String {
         let words = self.0.iter().map(|word| shell_word(word));
         let line = std::iter::once("unibusctl".to_owned()).chain(words).collect::<Vec<_>>().join(" ");
-        if line.len() <= SHOWN_MAX {
+        if line.len() <= COMMAND_BYTES_MAX {
             return line;
         }
         let is_short = |word: &&String| word.len() < 80;

@@ -1,4 +1,4 @@
-//! The results of the program: exit codes, and the error type that leads to them.
+//! The program's exit codes, and [`Failure`], the error type of all commands.
 
 use std::io;
 
@@ -6,22 +6,23 @@ use serde_json::{Value, json};
 use unibus_client::{Error, Reason};
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
 
-/// The exit codes. `check` has those of Nagios instead, and `lock` and `kv run` pass on that of their command.
+/// The exit codes of `unibusctl`. `check` uses the Nagios codes instead, and `lock` and `kv run` exit with the code of
+/// the command that they ran.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// Done.
+    /// The command succeeded.
     Done = 0,
-    /// Refused or failed.
+    /// The command was refused or has failed.
     Failed = 1,
-    /// Wrong usage.
+    /// The command line is invalid.
     Usage = 2,
-    /// Partly done; the output says how much.
+    /// The command did only part of its work. Its output says how much.
     Partly = 3,
-    /// Not signed in, or not permitted.
+    /// The user could not sign in, or lacks the permission.
     Denied = 4,
-    /// Unavailable: nothing happened, a retry is safe.
+    /// The cluster is unavailable. Nothing happened, so a retry is safe.
     Unavailable = 5,
-    /// Outcome unknown; the error says how to continue.
+    /// The command may or may not have taken effect. The error says how to continue.
     Unknown = 6,
     /// Interrupted by Ctrl-C.
     Interrupted = 130,
@@ -42,7 +43,7 @@ Exit codes:
   `lock` and `kv run`: the exit code of their command, once it has started; `lock`: 6 if the lock was lost";
 
 impl Exit {
-    /// The exit code that an [`ErrorCode`] leads to.
+    /// Maps an [`ErrorCode`] to the exit code of a command that fails with that error.
     pub fn of(code: ErrorCode) -> Self {
         match code {
             ErrorCode::Unauthenticated | ErrorCode::Forbidden => Self::Denied,
@@ -54,20 +55,20 @@ impl Exit {
         }
     }
 
-    /// The number for the operating system.
+    /// Returns the numeric exit status of the process.
     pub fn number(self) -> u8 {
         self as u8
     }
 }
 
-/// The effect of a command, as far as this program knows.
+/// Whether a failed command took effect, as far as this program knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Happened {
-    /// It did not.
+    /// The command had no effect.
     No,
-    /// It did in part; the message says how much.
+    /// The command took effect in part. The error message says how much.
     Partly,
-    /// It may have.
+    /// The command may or may not have taken effect.
     Unknown,
 }
 
@@ -81,24 +82,25 @@ impl Happened {
     }
 }
 
-/// The reason why a command did not do its work.
+/// The error of a command, with its exit code, retry rule and remedy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Failure {
     /// The exit code.
     pub exit: Exit,
-    /// The [`ErrorCode`]'s name, or another one, such as USAGE, LOCAL, INTERRUPTED, NODE_DOWN or CONDITION_FAILED.
+    /// The name of an [`ErrorCode`], or a code of the CLI itself, such as USAGE, LOCAL, INTERRUPTED, NODE_DOWN or
+    /// CONDITION_FAILED.
     pub code: String,
-    /// The failed step and its object, what was found and what was expected.
+    /// The error message. It names the failed step and its object, what was found, and what was expected.
     pub message: String,
-    /// The way in which it may be tried again.
+    /// The retry rule: `never`, `safe`, `same_id` or `after_repair`.
     pub retry: &'static str,
-    /// The effect that the command had.
+    /// Whether the command took effect despite the failure.
     pub happened: Happened,
-    /// The remedy, if possible as a command.
+    /// What the user should do next, if possible as a command to run.
     pub remedy: Option<String>,
-    /// The current revision of a key or lock whose condition has failed.
+    /// After a failed conditional write, the current revision of the key or lock.
     pub revision: Option<u64>,
-    /// Prints nothing: the reader of standard output is gone.
+    /// If true, the failure is not printed. This is the case after Ctrl-C, and when standard output was closed.
     pub silent: bool,
 }
 
@@ -108,7 +110,7 @@ pub type Result<T> = std::result::Result<T, Failure>;
 impl Failure {
     const USAGE_REMEDY: &str = "unibusctl help COMMAND";
 
-    /// A failure of this machine: a file, a profile, a terminal.
+    /// Creates a failure whose cause is on this machine, such as a file, a profile or the terminal.
     pub fn local(message: impl Into<String>) -> Self {
         Self {
             exit: Exit::Failed,
@@ -122,21 +124,22 @@ impl Failure {
         }
     }
 
-    /// A refusal whose code is not an [`ErrorCode`], such as that of a condition or a lock.
+    /// Creates a failure whose `code` is not an [`ErrorCode`], as for a failed condition or a lost lock.
     pub fn named(code: &str, message: impl Into<String>) -> Self {
         Self { code: code.into(), ..Self::local(message) }
     }
 
-    /// Wrong usage that clap cannot detect.
+    /// Creates a usage error, for invalid arguments that clap cannot detect.
     pub fn usage(message: impl Into<String>) -> Self {
         let remedy = Some(Self::USAGE_REMEDY.into());
         Self { exit: Exit::Usage, code: "USAGE".into(), remedy, ..Self::local(message) }
     }
 
-    /// An answer of the cluster, or an error of the SDK on the way there.
+    /// Creates a failure for an error code from the cluster or the SDK, with that code's exit code, retry rule and
+    /// remedy.
     pub fn of_code(code: ErrorCode, message: impl Into<String>) -> Self {
         let error = Error::new(code, message);
-        // The remedies of codes name commands, but that of an unreadable message depends on its refusal.
+        // The CLI's own remedies name commands. The SDK's remedy is used where it depends on more than the code.
         let remedy = match error.refusal() {
             Some(_) => error.remedy(),
             None if error.has(Reason::TooManyConnections) => error.remedy(),
@@ -144,7 +147,7 @@ impl Failure {
                 "`unibusctl room info ROOM` shows the size and the quota; an admin of the cluster can raise it with: \
                  unibusctl policy quota ROOM --room-bytes SIZE",
             ),
-            None => remedy(code),
+            None => default_remedy(code),
         };
         Self {
             exit: Exit::of(code),
@@ -159,7 +162,7 @@ impl Failure {
         }
     }
 
-    /// The failure after Ctrl-C; the summary has been printed. A request may have been under way.
+    /// Creates the silent failure for Ctrl-C. Its outcome is unknown, because a request may have been in flight.
     pub fn interrupted() -> Self {
         Self {
             exit: Exit::Interrupted,
@@ -169,18 +172,18 @@ impl Failure {
         }
     }
 
-    /// Puts the current step before the message.
+    /// Prefixes the error message with `step`, which names the action that failed.
     pub fn during(mut self, step: impl AsRef<str>) -> Self {
         self.message = format!("{}: {}", step.as_ref(), self.message);
         self
     }
 
-    /// Like [`during`](Self::during), unless the SDK has named the step already.
+    /// Prefixes the error message with `step`, unless the message already starts with it.
     pub fn during_once(self, step: impl AsRef<str>) -> Self {
         if self.message.starts_with(step.as_ref()) { self } else { self.during(step) }
     }
 
-    /// The remedy, unless it only points to the help of the command line.
+    /// Returns the remedy, or `None` if it is only the generic advice to read the help.
     pub fn specific_remedy(&self) -> Option<&str> {
         self.remedy.as_deref().filter(|remedy| *remedy != Self::USAGE_REMEDY)
     }
@@ -191,19 +194,19 @@ impl Failure {
         self
     }
 
-    /// Marks a failure whose command may have taken effect: running it again is no remedy.
+    /// Marks the outcome as unknown, and advises the user to check for the effect before running the command again.
     pub fn in_doubt(self) -> Self {
-        Self { happened: Happened::Unknown, remedy: Some(LOOK_FIRST.into()), ..self }
+        Self { happened: Happened::Unknown, remedy: Some(UNKNOWN_OUTCOME_REMEDY.into()), ..self }
     }
 
-    /// Marks a failure after a part was done.
+    /// Marks the command as partly done, and sets the exit code for that case.
     pub fn partly(mut self) -> Self {
         self.exit = Exit::Partly;
         self.happened = Happened::Partly;
         self
     }
 
-    /// The text for people; the last line is the remedy.
+    /// Formats the failure for people: the message with its code, followed by the remedy.
     pub fn to_text(&self) -> String {
         let mut text = format!("error: {} [{}]", self.message, self.code);
         if self.happened == Happened::Unknown {
@@ -215,7 +218,7 @@ impl Failure {
         text
     }
 
-    /// The JSON object for programs.
+    /// Formats the failure as the JSON object that `--json` prints.
     pub fn to_json(&self) -> Value {
         let mut object = json!({
             "schema": "unibus.cli.v1.error",
@@ -244,11 +247,11 @@ impl From<io::Error> for Failure {
 }
 
 /// The remedy for a change whose outcome is unknown.
-const LOOK_FIRST: &str = "check whether the change took effect before you run the command again; `unibusctl status` \
-                          shows what the cluster is waiting for";
+const UNKNOWN_OUTCOME_REMEDY: &str = "check whether the change took effect before you run the command again; \
+                                      `unibusctl status` shows what the cluster is waiting for";
 
-/// The remedy that fits every error with this code. A known situation has a better one.
-fn remedy(code: ErrorCode) -> Option<&'static str> {
+/// Returns the general remedy for an error code, if there is one. Callers that know the cause replace it.
+fn default_remedy(code: ErrorCode) -> Option<&'static str> {
     Some(match code {
         ErrorCode::Unauthenticated => {
             "`unibusctl profile show` shows which identity you sign in with; an admin can check with `unibusctl user \
@@ -277,7 +280,7 @@ fn remedy(code: ErrorCode) -> Option<&'static str> {
             "wait a moment, then run the same command again"
         }
         ErrorCode::DiskFull => "free space on the disk named above or enlarge it, then run the same command again",
-        ErrorCode::OutcomeUnknown | ErrorCode::Internal => LOOK_FIRST,
+        ErrorCode::OutcomeUnknown | ErrorCode::Internal => UNKNOWN_OUTCOME_REMEDY,
         ErrorCode::OutOfRange => "unibusctl room info ROOM shows the lowest and the highest sequence",
         ErrorCode::SequenceMismatch => "another change was made at the same time; run the same command again",
         ErrorCode::Corrupt => {

@@ -1,4 +1,4 @@
-//! Small parts that every layer uses: failures, text, times and the operating system.
+//! Utilities that every layer uses: the error type, parsing, output, times and access to the operating system.
 
 pub mod again;
 pub mod exit;

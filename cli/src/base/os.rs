@@ -7,12 +7,12 @@ use std::path::PathBuf;
 
 use rustix::process::{Pid, getpid};
 
-/// The operating system and, on Linux, the version of its kernel.
+/// Returns the name of the operating system and, on Linux, its kernel version.
 pub fn description() -> String {
     fs::read_to_string("/proc/version").map_or_else(|_| std::env::consts::OS.into(), |text| text.trim().into())
 }
 
-/// The file that standard input reads; `None` if it is no file, or the system does not tell.
+/// Returns the path of the file from which standard input reads. `None` if it is not a regular file, or is unknown.
 pub fn stdin_path() -> Option<PathBuf> {
     fs::read_link("/proc/self/fd/0").ok().filter(|path| path.is_file())
 }
@@ -31,31 +31,33 @@ pub fn ignores_signal(number: i32) -> bool {
     ignored & 1 << (number - 1) != 0
 }
 
-/// Bytes that the empty `pipe` takes without blocking.
+/// Returns the number of bytes that can be written to the empty `pipe` without blocking.
 #[cfg(target_os = "linux")]
 pub fn pipe_capacity(pipe: &OwnedFd) -> Option<usize> {
-    // Every pipe takes a page.
+    // Every pipe holds at least one page.
     Some(rustix::pipe::fcntl_getpipe_size(pipe).unwrap_or(4_096))
 }
 
-/// Always `None`: on other systems, the writer of a pipe learns neither its size nor how much is unread.
+/// Returns `None`, because outside Linux the writer of a pipe can query neither its capacity nor its unread bytes.
 #[cfg(not(target_os = "linux"))]
 pub fn pipe_capacity(_: &OwnedFd) -> Option<usize> {
     None
 }
 
-/// A path that executes this program. On Linux it works even after an upgrade has replaced the file.
+/// Returns a path with which this program can be started again. On Linux, it works even after an upgrade has replaced
+/// the executable.
 pub fn own_executable() -> io::Result<PathBuf> {
     let link = PathBuf::from("/proc/self/exe");
     if link.exists() { Ok(link) } else { std::env::current_exe() }
 }
 
-/// Sets the name, of at most 15 bytes, by which `ps` and `killall` know this process. Other systems keep the old name.
+/// Sets the process name that `ps` and `killall` use, of at most 15 bytes. This has no effect outside Linux.
 pub fn set_process_name(name: &str) {
     drop(fs::write("/proc/self/comm", name));
 }
 
-/// Makes this process the parent of its orphaned descendants. Returns true if that works and [`children`] finds them.
+/// Makes this process a subreaper, which becomes the parent of its orphaned descendants. Returns true if that succeeded
+/// and [`children`] can list them.
 #[cfg(target_os = "linux")]
 pub fn adopt_orphans() -> bool {
     // A /proc of another PID namespace has other ids.
@@ -63,21 +65,22 @@ pub fn adopt_orphans() -> bool {
     has_own_proc && rustix::process::set_child_subreaper(Some(getpid())).is_ok()
 }
 
-/// Always false: on other systems, `init` adopts all orphans.
+/// Returns false, because outside Linux `init` adopts all orphaned processes.
 #[cfg(not(target_os = "linux"))]
 pub fn adopt_orphans() -> bool {
     false
 }
 
-/// The children of this process; none if the system does not tell.
+/// Returns the ids of this process's children. The list is empty on systems without `/proc`.
 pub fn children() -> Vec<Pid> {
     let own = getpid();
-    parents().filter(|(_, parent)| *parent == own).map(|(pid, _)| pid).collect()
+    processes_with_parents().filter(|(_, parent)| *parent == own).map(|(pid, _)| pid).collect()
 }
 
-/// The descendants of this process, each before its children; none if the system does not tell.
+/// Returns the ids of this process's descendants, parents before their children. The list is empty on systems without
+/// `/proc`.
 pub fn descendants() -> Vec<Pid> {
-    let mut others: Vec<_> = parents().collect();
+    let mut others: Vec<_> = processes_with_parents().collect();
     let mut family = vec![getpid()];
     let mut visited = 0;
     while let Some(&next) = family.get(visited) {
@@ -87,8 +90,8 @@ pub fn descendants() -> Vec<Pid> {
     family.split_off(1)
 }
 
-/// Each process with its parent.
-fn parents() -> impl Iterator<Item = (Pid, Pid)> {
+/// Lists all processes in `/proc` as pairs of process id and parent id.
+fn processes_with_parents() -> impl Iterator<Item = (Pid, Pid)> {
     let parent_of = |pid: Pid| {
         // The fields are `PID (NAME) STATE PARENT ...`, and the name may contain any bytes.
         let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;

@@ -1,4 +1,4 @@
-//! Output streams: data on standard output, messages on standard error; tables only on a terminal.
+//! Prints data to standard output and messages to standard error. Tables are aligned only on a terminal.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -9,51 +9,53 @@ use crate::base::exit::{Failure, Result};
 use crate::base::redact::without_own_credentials;
 use crate::base::summary::Summary;
 
-/// Widths to which columns with several words are cut before other columns are left out, and at last.
-const PROSE: [u16; 2] = [24, 12];
-/// Space around the text of a cell.
-const PADDING: u16 = 2;
+/// Widths in characters at which cells are wrapped when a table is too wide. The first is tried before any column is
+/// dropped, and the second is the last resort.
+const WRAP_WIDTHS: [u16; 2] = [24, 12];
+/// Number of spaces that surround the text of a table cell, on both sides together.
+const CELL_PADDING: u16 = 2;
 
-/// A column of a table: its name, and its rank. On a narrow terminal the columns with the highest rank are left out
-/// first, and those with rank 0 never.
+/// A table column, as its name and its rank. On a narrow terminal, the column with the highest rank is dropped first.
+/// Columns with rank 0 are never dropped.
 pub type Column<'a> = (&'a str, u8);
 
-/// The columns of a table that describes one thing.
+/// The columns of a table that shows a single object, with one field and its value in each row.
 pub const FIELDS: [Column<'_>; 2] = [("field", 0), ("value", 0)];
 
-/// The output of one command.
+/// Prints the results and messages of a command, as text or as JSON.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
-    /// JSON was requested.
+    /// True if the user passed `--json`.
     pub json: bool,
-    /// Standard output is a terminal.
+    /// True if standard output is a terminal.
     pub out_tty: bool,
-    /// Standard error is a terminal.
+    /// True if standard error is a terminal.
     pub err_tty: bool,
 }
 
 impl Output {
-    /// The output of this process.
+    /// Creates the output for this process, and detects which of its streams are terminals.
     pub fn new(json: bool) -> Self {
         Self { json, out_tty: io::stdout().is_terminal(), err_tty: io::stderr().is_terminal() }
     }
 
-    /// Prints a line of data.
+    /// Prints `text` as one line on standard output.
     pub fn line(&self, text: &str) -> Result<()> {
         Ok(write_line(&mut io::stdout().lock(), text)?)
     }
 
-    /// Prints a JSON object of `unibus.cli.v1.<thing>` as one line.
+    /// Prints `value` as one line of JSON, with the schema name `unibus.cli.v1.<thing>`.
     pub fn object(&self, thing: &str, value: Value) -> Result<()> {
         self.line(&with_schema(thing, value).to_string())
     }
 
-    /// Prints the object under `--json`, the line otherwise.
+    /// Prints the JSON object from `value` under `--json`, and otherwise the line from `text`.
     pub fn either(&self, thing: &str, value: impl FnOnce() -> Value, text: impl FnOnce() -> String) -> Result<()> {
         if self.json { self.object(thing, value()) } else { self.line(&text()) }
     }
 
-    /// Prints a result: the object under `--json`, the summary's lines otherwise, and then its remarks.
+    /// Prints a command's result: the JSON object from `value` under `--json`, and otherwise the lines of `summary`.
+    /// The summary's remarks follow on standard error.
     pub fn report(&self, thing: &str, value: impl FnOnce() -> Value, summary: &Summary) -> Result<()> {
         if self.json {
             self.object(thing, value())?;
@@ -61,7 +63,7 @@ impl Output {
         self.summary(summary)
     }
 
-    /// Prints the lines of a summary unless JSON was requested, and then its remarks.
+    /// Prints a summary's data lines, except under `--json`, and then its remarks on standard error.
     pub fn summary(&self, summary: &Summary) -> Result<()> {
         if !self.json {
             summary.lines.iter().try_for_each(|line| self.line(line))?;
@@ -72,11 +74,11 @@ impl Output {
         Ok(())
     }
 
-    /// Prints a table on a terminal, without the columns that do not fit; elsewhere one record per line, with all
-    /// fields, separated by tabs.
+    /// Prints rows. A terminal gets an aligned table without the columns that do not fit. A pipe or file gets all
+    /// fields of each row, separated by tabs.
     pub fn table(&self, head: &[Column<'_>], rows: &[Vec<String>]) -> Result<()> {
         if !self.out_tty {
-            return if rows.is_empty() { Ok(()) } else { self.line(&records(rows)) };
+            return if rows.is_empty() { Ok(()) } else { self.line(&tab_separated(rows)) };
         }
         let Rendered { text, left_out } = render(head, rows, terminal_width());
         self.line(&text)?;
@@ -84,19 +86,19 @@ impl Output {
         Ok(())
     }
 
-    /// Prints a message. Losing it (a closed standard error) is no failure.
+    /// Prints a message on standard error, also under `--json`. Write errors are ignored.
     pub fn talk(&self, text: impl AsRef<str>) {
         drop(write_line(&mut io::stderr().lock(), text.as_ref()));
     }
 
-    /// Prints a message for people only: nothing under `--json`.
+    /// Prints a message on standard error, except under `--json`.
     pub fn hint(&self, text: impl AsRef<str>) {
         if !self.json {
             self.talk(text);
         }
     }
 
-    /// Prints the news that a restore of the cluster has lost entries of a room.
+    /// Warns on standard error that a restore of the cluster has lost entries of a room.
     pub fn warn_of_cut(&self, cut: &impl std::fmt::Display) {
         if self.json {
             self.talk(
@@ -107,7 +109,7 @@ impl Output {
         }
     }
 
-    /// Prints a failure, as the last message.
+    /// Prints a failure on standard error, unless it is silent. Credentials in its text are redacted.
     pub fn failure(&self, failure: &Failure) {
         if failure.silent {
             return;
@@ -125,7 +127,7 @@ fn write_line(stream: &mut impl Write, text: &str) -> io::Result<()> {
     stream.flush()
 }
 
-/// Adds the schema's name.
+/// Adds the field `"schema": "unibus.cli.v1.<thing>"` to `value`. A value that is not an object is wrapped in one.
 pub fn with_schema(thing: &str, value: Value) -> Value {
     let mut object = match value {
         Value::Object(object) => object,
@@ -135,39 +137,39 @@ pub fn with_schema(thing: &str, value: Value) -> Value {
     Value::Object(object)
 }
 
-/// The width of the terminal in characters: `COLUMNS` if it is set, or else what the terminal says.
+/// Returns the width of the terminal in characters. The variable `COLUMNS` overrides the detected width.
 pub fn terminal_width() -> Option<u16> {
     let columns = std::env::var("COLUMNS").ok().and_then(|columns| columns.trim().parse().ok());
     columns.into_iter().chain(Table::new().width()).find(|&columns| columns > 0)
 }
 
-/// A table as text.
+/// A table that has been laid out as text.
 #[derive(Debug, PartialEq)]
 pub struct Rendered {
-    /// The lines, without the end of the last one.
+    /// The lines of the table, without a final newline.
     pub text: String,
-    /// The remark that names the columns that did not fit, if there are any.
+    /// A note that names the columns that were dropped for lack of space. `None` if all columns fit.
     pub left_out: Option<String>,
 }
 
-/// A table with a head that fits the width if it can. Cells with several words are wrapped between words, then columns
-/// are left out by their rank. What is still too wide is left to the terminal: no word is broken.
+/// Lays out a table with a header row, within `width` if possible. Cells are first wrapped between words, and then
+/// columns are dropped by rank. Words are never broken, so the result can still be too wide.
 pub fn render(head: &[Column<'_>], rows: &[Vec<String>], width: Option<u16>) -> Rendered {
     let mut shown: Vec<usize> = (0..head.len()).collect();
     let mut table = table(head, rows, &shown, u16::MAX);
     let is_too_wide = |table: &Table| width.is_some_and(|width| line_width(table) > width);
     if is_too_wide(&table) {
-        table = self::table(head, rows, &shown, PROSE[0]);
+        table = self::table(head, rows, &shown, WRAP_WIDTHS[0]);
     }
     while is_too_wide(&table) {
         let Some(least) = shown.iter().copied().filter(|&at| head[at].1 > 0).max_by_key(|&at| head[at].1) else {
-            let narrow = self::table(head, rows, &shown, PROSE[1]);
-            // Cells that are cut short without need only make it harder to read.
+            let narrow = self::table(head, rows, &shown, WRAP_WIDTHS[1]);
+            // If even narrow cells do not make the table fit, wrapping only makes it harder to read.
             table = if is_too_wide(&narrow) { self::table(head, rows, &shown, u16::MAX) } else { narrow };
             break;
         };
         shown.retain(|&at| at != least);
-        table = self::table(head, rows, &shown, PROSE[0]);
+        table = self::table(head, rows, &shown, WRAP_WIDTHS[0]);
     }
     let left_out: Vec<_> = (0..head.len()).filter(|at| !shown.contains(at)).map(|at| head[at].0).collect();
     let note = || {
@@ -176,7 +178,7 @@ pub fn render(head: &[Column<'_>], rows: &[Vec<String>], width: Option<u16>) -> 
     Rendered { text: table.trim_fmt(), left_out: (!left_out.is_empty()).then(|| fold(&note(), width)) }
 }
 
-/// Text whose lines are broken between words where they exceed the width. Not for commands, which people copy.
+/// Wraps `text` between words so that its lines fit `width`. Do not use it for commands, which people copy.
 pub fn fold(text: &str, width: Option<u16>) -> String {
     let width = width.map_or(usize::MAX, usize::from);
     let (mut folded, mut used) = (String::with_capacity(text.len() + 1), 0);
@@ -193,9 +195,9 @@ pub fn fold(text: &str, width: Option<u16>) -> String {
     folded
 }
 
-/// A table with the chosen columns. Those with several words in a cell are at most `prose` characters wide, or as wide
-/// as their longest word.
-fn table(head: &[Column<'_>], rows: &[Vec<String>], shown: &[usize], prose: u16) -> Table {
+/// Builds a table from the columns whose indexes are in `shown`. Each column wraps at `prose` characters, or at the
+/// length of its longest word if that is more.
+fn table(head: &[Column<'_>], rows: &[Vec<String>], shown: &[usize], wrap_width: u16) -> Table {
     let mut table = Table::new();
     table
         .load_style(presets::NOTHING)
@@ -206,30 +208,30 @@ fn table(head: &[Column<'_>], rows: &[Vec<String>], shown: &[usize], prose: u16)
     }
     let widths = table.column_max_content_widths();
     for (place, (&at, width)) in shown.iter().zip(widths).enumerate() {
-        if width <= prose {
+        if width <= wrap_width {
             continue;
         }
         let cells = rows.iter().filter_map(|row| row.get(at)).map(String::as_str).chain([head[at].0]);
         let longest = cells.flat_map(str::split_whitespace).map(|word| word.chars().count()).max().unwrap_or(0);
-        let width = u16::try_from(longest).unwrap_or(u16::MAX).max(prose);
+        let width = u16::try_from(longest).unwrap_or(u16::MAX).max(wrap_width);
         if let Some(column) = table.column_mut(place) {
-            column.set_constraint(ColumnConstraint::UpperBoundary(Width::Fixed(width.saturating_add(PADDING))));
+            column.set_constraint(ColumnConstraint::UpperBoundary(Width::Fixed(width.saturating_add(CELL_PADDING))));
         }
     }
     table
 }
 
-/// The length of the longest line.
+/// Returns the length of the table's longest line, in characters.
 fn line_width(table: &Table) -> u16 {
     let text = table.trim_fmt();
     u16::try_from(text.lines().map(|line| line.chars().count()).max().unwrap_or(0)).unwrap_or(u16::MAX)
 }
 
-fn records(rows: &[Vec<String>]) -> String {
+fn tab_separated(rows: &[Vec<String>]) -> String {
     rows.iter().map(|row| row.join("\t")).collect::<Vec<_>>().join("\n")
 }
 
-/// A number with its thousands separated: `1,203`.
+/// Formats a number with thousands separators, as in `1,203`.
 pub fn thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
@@ -242,12 +244,12 @@ pub fn thousands(number: u64) -> String {
     text
 }
 
-/// A number and a noun: `1 message`, `1,203 messages`.
+/// Formats a number with a noun in the singular or plural, as in `1 message` or `1,203 messages`.
 pub fn count(number: u64, thing: &str) -> String {
     format!("{} {thing}{}", thousands(number), if number == 1 { "" } else { "s" })
 }
 
-/// An ordinal number: `1st`, `2nd`, `3rd`, `11th`.
+/// Formats an ordinal number, as in `1st`, `2nd`, `3rd` or `11th`.
 pub fn ordinal(number: u32) -> String {
     let ending = match (number % 100, number % 10) {
         (11..=13, _) => "th",
@@ -259,7 +261,7 @@ pub fn ordinal(number: u32) -> String {
     format!("{number}{ending}")
 }
 
-/// A number of bytes for people: `512 B`, `1.5 KiB`, `3.2 GiB`.
+/// Formats a size with a binary unit, as in `512 B`, `1.5 KiB` or `3.2 GiB`.
 pub fn bytes(number: u64) -> String {
     let (mut value, mut units) = (number as f64, ["B", "KiB", "MiB", "GiB", "TiB", "PiB"].iter());
     let mut unit = units.next().unwrap_or(&"B");
@@ -270,13 +272,13 @@ pub fn bytes(number: u64) -> String {
     if *unit == "B" { format!("{number} B") } else { format!("{value:.1} {unit}") }
 }
 
-/// Bytes as hexadecimal digits.
+/// Encodes bytes as hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {
     hex::encode(bytes)
 }
 
-/// A body on one line: text with its control characters escaped, binary data as its length and first bytes. Cut to
-/// `width` characters, never inside one; `None` does not cut.
+/// Formats a message body as one line. Text has its control characters escaped, and is truncated to `width` characters
+/// if that is given. Binary data is shown as its length and its first 16 bytes.
 pub fn preview(body: &[u8], width: Option<usize>) -> String {
     let Ok(text) = std::str::from_utf8(body) else {
         let head: String = body.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
@@ -358,7 +360,7 @@ mod tests {
     #[test]
     fn pipes_get_one_record_per_line() {
         let rows = vec![vec!["a".to_owned(), "long text that is not cut ".repeat(20)], vec!["b".into(), "c".into()]];
-        let text = records(&rows);
+        let text = tab_separated(&rows);
         assert_eq!(text.lines().count(), 2);
         assert!(text.ends_with("b\tc"));
         let table = render(&[("name", 0), ("value", 0)], &[vec!["x".into(), "1".into()]], None).text;

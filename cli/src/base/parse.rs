@@ -12,19 +12,19 @@ use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::StateKind;
 
-/// The start of a subscription.
+/// Where in a room a subscription or a consumer starts to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartAt {
-    /// At the lowest sequence that can be read.
+    /// Starts at the oldest message that can still be read.
     Earliest,
-    /// At the first message that is stored from now on.
+    /// Starts at the first message that is stored from now on.
     Latest,
-    /// At this sequence or position.
+    /// Starts at the message with this sequence number or position.
     Message(MessageRef),
 }
 
 impl StartAt {
-    /// The start in a room, after checking a position.
+    /// Converts this to the SDK's [`Start`]. For a position, it first checks that the position is valid in `room`.
     pub async fn resolve(self, client: &Client, room: impl Into<RoomKey>) -> Result<Start, unibus_client::Error> {
         match self {
             Self::Message(message) => client.resolve(room, message).await.map(Start::Sequence),
@@ -32,7 +32,7 @@ impl StartAt {
         }
     }
 
-    /// The start, with the bare sequence of a position.
+    /// Converts this to the SDK's [`Start`]. A position is reduced to its sequence number without being checked.
     pub fn unchecked(self) -> Start {
         match self {
             Self::Latest => Start::Latest,
@@ -42,10 +42,10 @@ impl StartAt {
     }
 }
 
-/// Longest duration: a thousand years, so that every time calculated with it still has a date.
+/// Maximum duration that a user can enter. With a thousand years, every time computed from it is still a valid date.
 const DURATION_MAX: Duration = Duration::from_secs(1_000 * 365 * 24 * 3_600);
 
-/// Parses `45s`, `200ms`, `10m`, `2h`, `7d`, `1m30s`.
+/// Parses a duration such as `45s`, `200ms`, `10m`, `2h`, `7d` or `1m30s`.
 pub fn duration(found: &str) -> Result<Duration, String> {
     let text = word(found);
     let is_bare = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -80,7 +80,7 @@ pub fn duration(found: &str) -> Result<Duration, String> {
     }
 }
 
-/// A duration above zero.
+/// Parses a duration, and rejects zero.
 pub fn positive_duration(text: &str) -> Result<Duration, String> {
     match duration(text)? {
         Duration::ZERO => Err("found 0, expected a duration above zero".into()),
@@ -94,16 +94,16 @@ pub fn delivery_rate(text: &str) -> Result<unibus_proto::v1::Rate, String> {
     rate.check().map(|()| rate)
 }
 
-/// Returns whether a name stays in the directory where it is written, and on its line where it is printed.
+/// Returns whether `name` is a safe file name: a single path component, without a leading dot or control characters.
 pub fn is_plain(name: &str) -> bool {
     let is_one = Path::new(name).file_name().is_some_and(|last| last == name);
     is_one && !name.starts_with('.') && !name.chars().any(char::is_control)
 }
 
-/// A message by its room and sequence: `team.secrets/42`.
+/// The address of a message, which is its room and its sequence number or position, as in `team.secrets/42`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessagePlace {
-    /// The room.
+    /// The subject of the message's room.
     pub subject: Subject,
     /// The message's sequence or position.
     pub sequence: MessageRef,
@@ -115,7 +115,7 @@ impl fmt::Display for MessagePlace {
     }
 }
 
-/// Parses `team.secrets/42`.
+/// Parses the address of a message, such as `team.secrets/42`.
 pub fn message_place(text: &str) -> Result<MessagePlace, String> {
     let invalid = || {
         format!(
@@ -127,7 +127,7 @@ pub fn message_place(text: &str) -> Result<MessagePlace, String> {
     Ok(MessagePlace { subject, sequence: sequence.parse().map_err(|_| invalid())? })
 }
 
-/// Longest `--id`, which leaves space for a line number.
+/// Maximum length of `--id` in bytes. It leaves space for the line number that is appended with `--lines`.
 const ID_BYTES_MAX: usize = 1_000;
 
 /// Parses the id of a message or a file.
@@ -138,7 +138,7 @@ pub fn message_id(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses `meta`, `s3` or `3`; `s0` is not another name of meta.
+/// Parses the name of a Raft group: `meta`, or a shard such as `s3` or `3`. Rejects `s0`.
 pub fn group(text: &str) -> Result<GroupId, String> {
     let number = text.strip_prefix('s').unwrap_or(text);
     match (text, number.parse()) {
@@ -153,16 +153,16 @@ pub fn number(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| format!("found {text:?}, expected a whole number"))
 }
 
-/// The bounds of a check.
+/// The thresholds at which a monitoring check reports a warning or a critical result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds<T> {
-    /// The bound of a warning.
+    /// The threshold for a warning, if the user gave one.
     pub warning: Option<T>,
-    /// The bound of a critical result.
+    /// The threshold for a critical result.
     pub critical: T,
 }
 
-/// Returns a parser of `CRITICAL` and `WARNING,CRITICAL`, whose values `one` parses.
+/// Returns a parser for thresholds in the form `CRITICAL` or `WARNING,CRITICAL`. `one` parses each value.
 pub fn bounds_of<T>(one: fn(&str) -> Result<T, String>) -> impl Fn(&str) -> Result<Bounds<T>, String> + Clone {
     move |text| {
         Ok(match text.split_once(',') {
@@ -174,14 +174,14 @@ pub fn bounds_of<T>(one: fn(&str) -> Result<T, String>) -> impl Fn(&str) -> Resu
     }
 }
 
-/// Parses `1500` or `1500/s`.
+/// Parses a number of messages per second, such as `1500` or `1500/s`.
 pub fn rate(text: &str) -> Result<NonZeroU32, String> {
     text.strip_suffix("/s").unwrap_or(text).parse().map_err(|_| {
         format!("found {text:?}, expected a positive number of messages per second, such as 1500 or 1500/s")
     })
 }
 
-/// Parses `90m`, `7d`, `none`; returns milliseconds, 0 for no limit.
+/// Parses a maximum age for retention, such as `90m` or `7d`, into milliseconds. `none` gives 0, which means no limit.
 pub fn retain_age(text: &str) -> Result<u64, String> {
     match text {
         "none" => Ok(0),
@@ -189,7 +189,7 @@ pub fn retain_age(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses `64MiB`, `1GiB`, `none`; returns bytes, 0 for no limit.
+/// Parses a maximum size for retention, such as `64MiB`, into bytes. `none` gives 0, which means no limit.
 pub fn retain_bytes(text: &str) -> Result<u64, String> {
     match text {
         "none" => Ok(0),
@@ -200,7 +200,7 @@ pub fn retain_bytes(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses `work`, `all`; returns true if messages go once they are acknowledged.
+/// Parses the value of `--retain`. Returns true for `work`, which deletes acknowledged messages, and false for `all`.
 pub fn retain_work(text: &str) -> Result<bool, String> {
     match text {
         "work" => Ok(true),
@@ -209,7 +209,7 @@ pub fn retain_work(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Parses `100000`, `none`; returns entries, 0 for no limit.
+/// Parses a maximum number of entries for retention. `none` gives 0, which means no limit.
 pub fn retain_messages(text: &str) -> Result<u64, String> {
     let invalid = || format!("found {text:?}, expected a number above zero, such as 100000, or `none` for no limit");
     match text {
@@ -218,7 +218,7 @@ pub fn retain_messages(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses `1024`, `64KiB`, `1MiB`, `2GiB`.
+/// Parses a size such as `1024`, `64KiB`, `1MiB` or `2GiB` into bytes.
 pub fn size(text: &str) -> Result<usize, String> {
     let (number, unit) = split_after(text, |c| c.is_ascii_digit());
     let shift = match unit {
@@ -247,7 +247,7 @@ pub fn start_at(text: &str) -> Result<StartAt, String> {
     }
 }
 
-/// Parses `name:value`; spaces around the value are removed.
+/// Parses a message header in the form `name:value`, and trims the spaces around both parts.
 pub fn header(text: &str) -> Result<(String, String), String> {
     let (name, value) =
         text.split_once(':').ok_or_else(|| format!("found {text:?}, expected name:value, such as trace-id:7f3a"))?;
@@ -272,13 +272,13 @@ pub fn state_name(kind: StateKind) -> impl Fn(&str) -> Result<String, String> + 
     move |text| kind.check_name(text).map(|()| text.into())
 }
 
-/// Returns whether shells pass on a variable of this name.
+/// Returns whether `name` is a valid name for an environment variable in a shell.
 pub fn is_variable_name(name: &str) -> bool {
     name.starts_with(|first: char| !first.is_ascii_digit())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// Parses the profile name in a variable; an empty variable names none.
+/// Parses the value of `--profile` or `UNIBUS_PROFILE`. An empty value is accepted, and selects no profile.
 pub fn chosen_profile(text: &str) -> Result<String, String> {
     if text.is_empty() { Ok(String::new()) } else { profile_name(text) }
 }
@@ -292,7 +292,7 @@ fn split_after(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
 }
 
-/// Parses one of a few words.
+/// Parses the name of a variant of the enum `T`. The error lists the valid names.
 pub fn one_of<T: clap::ValueEnum>(text: &str) -> Result<T, String> {
     T::from_str(text, false).map_err(|_| {
         let choices = T::value_variants().iter().filter_map(T::to_possible_value);
@@ -301,7 +301,7 @@ pub fn one_of<T: clap::ValueEnum>(text: &str) -> Result<T, String> {
     })
 }
 
-/// Parses values with commas between them.
+/// Returns a parser for a comma-separated list, whose items are parsed by `one`.
 pub fn list_of<T, E>(one: impl Fn(&str) -> Result<T, E>) -> impl Fn(&str) -> Result<Vec<T>, E> {
     move |text| text.split(',').map(&one).collect()
 }

@@ -2,12 +2,12 @@
 
 use ring::rand::{SecureRandom, SystemRandom};
 
-/// Fills `bytes` with randomness for keys.
+/// Fills `bytes` from the operating system's cryptographically secure random source.
 pub fn fill(bytes: &mut [u8]) {
     SystemRandom::new().fill(bytes).expect("the operating system has randomness");
 }
 
-/// A unique word: 16 hexadecimal digits.
+/// Returns a random identifier of 16 hexadecimal digits.
 pub fn random_word() -> String {
     let mut bytes = [0; 8];
     fill(&mut bytes);

@@ -1,75 +1,79 @@
-//! Removes from text what looks like a secret, before others get to read the text.
+//! Redacts anything that looks like a secret from text that is about to be printed or shared.
 
 use std::sync::LazyLock;
 
 use regex_lite::{Captures, Regex};
 use unibus_proto::files::{InvitationToken, holds_secret};
 
-/// The mark in place of a secret.
-const REMOVED: &str = "[removed]";
+/// The text that replaces a redacted secret.
+const REDACTION_MARK: &str = "[removed]";
 
-/// A private key in PEM, also one whose end is missing.
-static PEM: LazyLock<Regex> =
+/// Matches a PEM private key, even if its end marker is missing.
+static PEM_PRIVATE_KEY: LazyLock<Regex> =
     LazyLock::new(|| pattern(r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\z)"));
-/// A value behind a name that announces a secret: `password=x`, `"user_key": "x"`, `Authorization: Bearer x`.
-static NAMED: LazyLock<Regex> = LazyLock::new(|| {
+/// Matches a value whose name suggests a secret, as in `password=x`, `"user_key": "x"` or `Authorization: Bearer x`.
+static NAMED_SECRET: LazyLock<Regex> = LazyLock::new(|| {
     pattern(concat!(
         r#"(?i)((?:[\w.-]*(?:passphrase|password|passwd|secret|token|private|api[-_]?key|(?:user|device|curve25519)_key)"#,
         r#"[\w.-]*|authorization|cookie)["']?\s*[=:]\s*)(?:(?:bearer|basic|unibus)\s+)?("[^"]*"|'[^']*'|[^\s,;&"']+)"#
     ))
 });
-/// A token that is sent with its scheme.
-static SCHEME: LazyLock<Regex> = LazyLock::new(|| pattern(r"\b(Bearer|Basic|Unibus)\s+[A-Za-z0-9+/=_.-]{8,}"));
-/// User and password of an address.
-static LOGIN: LazyLock<Regex> = LazyLock::new(|| pattern(r"://[^/\s@]+@"));
-/// Characters without a break that may be an encoded key: 32 bytes are 43 characters of base64, or 64 digits.
-static OPAQUE: LazyLock<Regex> = LazyLock::new(|| pattern(r"[A-Za-z0-9+/_-]{40,}={0,2}"));
-/// A key in groups of four, as people copy it.
-static GROUPS: LazyLock<Regex> = LazyLock::new(|| pattern(r"\b(?:[A-Za-z0-9]{4}[ -]){7,}[A-Za-z0-9]{4}\b"));
+/// Matches a token that follows an authorization scheme such as `Bearer`.
+static AUTH_TOKEN: LazyLock<Regex> = LazyLock::new(|| pattern(r"\b(Bearer|Basic|Unibus)\s+[A-Za-z0-9+/=_.-]{8,}"));
+/// Matches the user name and password in a URL.
+static URL_CREDENTIALS: LazyLock<Regex> = LazyLock::new(|| pattern(r"://[^/\s@]+@"));
+/// Matches a long run of characters that may be an encoded key. A 32-byte key has 43 base64 characters, or 64
+/// hexadecimal digits.
+static ENCODED_KEY: LazyLock<Regex> = LazyLock::new(|| pattern(r"[A-Za-z0-9+/_-]{40,}={0,2}"));
+/// Matches a key that is written in groups of four characters, the form in which people copy keys.
+static GROUPED_KEY: LazyLock<Regex> = LazyLock::new(|| pattern(r"\b(?:[A-Za-z0-9]{4}[ -]){7,}[A-Za-z0-9]{4}\b"));
 
 fn pattern(text: &str) -> Regex {
     Regex::new(text).expect("a valid pattern")
 }
 
-/// The text without private keys, tokens, passwords, and whatever else may be a key. Ids of 16 bytes stay.
+/// Returns `text` with private keys, tokens, passwords and anything else that may be a key redacted. Ids of 16 bytes
+/// are kept.
 pub fn redact(text: &str) -> String {
-    let text = PEM.replace_all(text, REMOVED);
-    let text = NAMED.replace_all(&text, |found: &Captures<'_>| format!("{}{REMOVED}", &found[1]));
-    let text = SCHEME.replace_all(&text, |found: &Captures<'_>| format!("{} {REMOVED}", &found[1]));
-    let text = LOGIN.replace_all(&text, format!("://{REMOVED}@"));
-    let text = OPAQUE.replace_all(&text, |found: &Captures<'_>| without_keys(&found[0]));
-    let text = GROUPS.replace_all(&text, |found: &Captures<'_>| without_keys(&found[0]));
+    let text = PEM_PRIVATE_KEY.replace_all(text, REDACTION_MARK);
+    let text = NAMED_SECRET.replace_all(&text, |found: &Captures<'_>| format!("{}{REDACTION_MARK}", &found[1]));
+    let text = AUTH_TOKEN.replace_all(&text, |found: &Captures<'_>| format!("{} {REDACTION_MARK}", &found[1]));
+    let text = URL_CREDENTIALS.replace_all(&text, format!("://{REDACTION_MARK}@"));
+    let text = ENCODED_KEY.replace_all(&text, |found: &Captures<'_>| redact_if_key(&found[0]));
+    let text = GROUPED_KEY.replace_all(&text, |found: &Captures<'_>| redact_if_key(&found[0]));
     text.into_owned()
 }
 
-/// Returns whether a text holds a bundle, an identity, an invitation or a private key.
+/// Returns whether `text` contains a credential bundle, an identity, an invitation token or a private key.
 pub fn is_credential(text: &str) -> bool {
     holds_secret(text) || text.contains(InvitationToken::PREFIX) || text.contains("PRIVATE KEY-----")
 }
 
-/// The text without the credentials that this process was given, perhaps in place of a name or a path.
+/// Redacts from `text` all credentials that occur in this process's arguments or environment. A user may have passed
+/// one by mistake where a name or a path was expected.
 pub fn without_own_credentials(mut text: String) -> String {
     let given = std::env::args_os().chain(std::env::vars_os().map(|(_, value)| value));
     for given in given.filter_map(|given| given.into_string().ok()).filter(|given| is_credential(given)) {
         let value = given.split_once('=').map(|(_, value)| value).filter(|value| is_credential(value));
         let secret = value.unwrap_or(&given).trim();
-        // An error may quote it, and JSON quotes the error.
+        // An error message may quote the secret, and JSON then escapes that message once more.
         let escape = |text: &String| Some(text.escape_debug().to_string());
         for form in std::iter::successors(Some(secret.to_owned()), escape).take(3) {
-            text = text.replace(&form, REMOVED);
+            text = text.replace(&form, REDACTION_MARK);
         }
     }
     text
 }
 
-/// Words and paths are of one case and have few digits; keys are neither.
-fn without_keys(found: &str) -> String {
+/// Returns the redaction mark if `found` looks like a key, and otherwise `found` itself. Unlike keys, words and paths
+/// have one letter case and few digits.
+fn redact_if_key(found: &str) -> String {
     let count = |is: fn(&char) -> bool| found.chars().filter(is).count();
     let (upper, lower, digits) =
         (count(char::is_ascii_uppercase), count(char::is_ascii_lowercase), count(char::is_ascii_digit));
     let is_hex = found.chars().filter(char::is_ascii_hexdigit).count() >= 64 && digits > 8;
     let is_mixed = [upper, lower, digits].iter().filter(|&&count| count >= 3).count() >= 2 && digits > 0;
-    if is_hex || is_mixed { REMOVED.into() } else { found.into() }
+    if is_hex || is_mixed { REDACTION_MARK.into() } else { found.into() }
 }
 
 #[cfg(test)]
@@ -96,7 +100,7 @@ mod tests {
         for (text, secret) in cases {
             let text: String = text;
             let left = redact(&text);
-            assert!(!left.contains(secret) && left.contains(REMOVED), "{text:?}: {left:?}");
+            assert!(!left.contains(secret) && left.contains(REDACTION_MARK), "{text:?}: {left:?}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Ends of long-running commands: Ctrl-C, SIGTERM and SIGHUP make a command finish its current work.
+//! Graceful shutdown of long-running commands. After Ctrl-C, SIGTERM or SIGHUP, a command finishes its current work.
 
 use std::future::{pending, poll_fn};
 use std::os::unix::process::ExitStatusExt;
@@ -11,38 +11,38 @@ use tokio::sync::watch;
 
 use crate::base::exit::Exit;
 
-/// Signals closer together than this count as one.
-const SAME_SIGNAL: Duration = Duration::from_millis(300);
+/// Signals that arrive within this time of each other count as one request to stop.
+const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 /// The signals that ask a program to end.
-const KINDS: [SignalKind; 3] = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+const STOP_SIGNALS: [SignalKind; 3] = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
 
-/// Completes at the first of these signals; a second one ends the program at once.
+/// Waits for SIGINT, SIGTERM or SIGHUP. After that, a second signal exits the process immediately.
 pub async fn interrupted() {
-    signalled().await;
+    wait_for_signal().await;
     tokio::spawn(async {
         // `timeout` and some shells signal both the process and its group, which is one request.
-        tokio::time::sleep(SAME_SIGNAL).await;
-        signalled().await;
+        tokio::time::sleep(SIGNAL_DEBOUNCE).await;
+        wait_for_signal().await;
         std::process::exit(Exit::Interrupted.number().into());
     });
 }
 
-/// Completes at the next signal.
-async fn signalled() {
+/// Waits for the next SIGINT, SIGTERM or SIGHUP.
+async fn wait_for_signal() {
     Signals::listen().next().await;
 }
 
-/// The handlers of the signals that ask a program to end.
+/// The installed handlers for SIGINT, SIGTERM and SIGHUP.
 pub struct Signals(Vec<Signal>);
 
 impl Signals {
     /// Installs the handlers. If one cannot be installed, the default action of its signal stays in place.
     pub fn listen() -> Self {
-        let wanted = KINDS.into_iter().filter(|kind| *kind != SignalKind::hangup() || !is_hangup_ignored());
+        let wanted = STOP_SIGNALS.into_iter().filter(|kind| *kind != SignalKind::hangup() || !is_hangup_ignored());
         Self(wanted.filter_map(|kind| signal(kind).ok()).collect())
     }
 
-    /// Completes at the next signal. Cancel safe.
+    /// Waits for the next signal. This is cancel safe.
     pub async fn next(&mut self) {
         poll_fn(|context| match self.0.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
             true => Poll::Ready(()),
@@ -52,40 +52,41 @@ impl Signals {
     }
 }
 
-/// Returns whether the program was started by `nohup` or similar, to continue without its terminal.
+/// Returns whether SIGHUP is ignored, as it is under `nohup`, so that the program should outlive its terminal.
 fn is_hangup_ignored() -> bool {
     crate::base::os::ignores_signal(SignalKind::hangup().as_raw_value())
 }
 
-/// The request to end, shared by all parts of a command.
+/// A handle through which all tasks of a command learn that a signal has requested a shutdown.
 #[derive(Clone)]
 pub struct Stop(watch::Receiver<bool>);
 
 impl Stop {
-    /// Listens for signals from now on.
+    /// Starts a task that waits for a shutdown signal, and returns the handle that reports it.
     pub fn listen() -> Self {
-        let (wish, stop) = watch::channel(false);
+        let (request, stop) = watch::channel(false);
         tokio::spawn(async move {
             interrupted().await;
-            wish.send_replace(true);
-            // Runs as long as the request is observed.
-            wish.closed().await;
+            request.send_replace(true);
+            // The task keeps the channel open for as long as any handle exists.
+            request.closed().await;
         });
         Self(stop)
     }
 
-    /// Returns whether the command should end.
+    /// Returns whether a shutdown has been requested.
     pub fn is_wanted(&self) -> bool {
         *self.0.borrow()
     }
 
-    /// Returns whether a child has died of a signal that also asks this command to end, as Ctrl-C does to both.
+    /// Returns whether a child process with this exit `status` was killed by a signal that also stops this command.
+    /// Ctrl-C, for example, reaches both processes.
     pub async fn has_killed(&self, status: ExitStatus) -> bool {
-        let is_stop_signal = KINDS.iter().any(|kind| status.signal() == Some(kind.as_raw_value()));
-        is_stop_signal && tokio::time::timeout(SAME_SIGNAL, self.wanted()).await.is_ok()
+        let is_stop_signal = STOP_SIGNALS.iter().any(|kind| status.signal() == Some(kind.as_raw_value()));
+        is_stop_signal && tokio::time::timeout(SIGNAL_DEBOUNCE, self.wanted()).await.is_ok()
     }
 
-    /// Completes when the command should end.
+    /// Waits until a shutdown is requested.
     pub async fn wanted(&self) {
         let mut stop = self.0.clone();
         if stop.wait_for(|wanted| *wanted).await.is_err() {

@@ -1,48 +1,49 @@
-//! The result of an operation in words, as the terminal and the console show it.
+//! The human-readable result of an operation, which both the terminal and the console show.
 
 use unibus_client::Comparison;
 
-/// The words for a result.
+/// The human-readable result of an operation: lines of data, remarks, and an exit code.
 #[derive(Clone, Default)]
 pub struct Summary {
-    /// The data, which a terminal prints on standard output unless JSON takes its place.
+    /// The lines of data. The terminal prints them on standard output, except under `--json`.
     pub lines: Vec<String>,
     /// The remarks that follow the data.
     pub remarks: Vec<Remark>,
     /// The exit code.
     pub exit: u8,
-    /// The id of the changes that a dry run has planned.
+    /// After `apply`, the id of the planned changes. `apply --plan` takes the id of a dry run.
     pub plan: Option<String>,
 }
 
-/// A message beside the data.
+/// A note or warning that accompanies a result. The terminal prints it on standard error.
 #[derive(Clone)]
 pub struct Remark {
-    /// The message.
+    /// The text of the remark.
     pub text: String,
-    /// Only people need the message, so it is left out beside JSON.
+    /// True if the remark is only for people, and is omitted under `--json`.
     pub is_hint: bool,
 }
 
 impl Summary {
-    /// A summary with one line of data.
+    /// Creates a summary with one line of data.
     pub fn line(text: impl Into<String>) -> Self {
         Self { lines: vec![text.into()], ..Self::default() }
     }
 
-    /// Adds a message for people only.
+    /// Adds a remark that is omitted under `--json`.
     pub fn hint(mut self, text: impl Into<String>) -> Self {
         self.remarks.push(Remark { text: text.into(), is_hint: true });
         self
     }
 
-    /// Adds a message that is also printed beside JSON.
+    /// Adds a remark that is printed even under `--json`.
     pub fn talk(mut self, text: impl Into<String>) -> Self {
         self.remarks.push(Remark { text: text.into(), is_hint: false });
         self
     }
 
-    /// Warns if `what` was dropped as a duplicate, and may differ from what was first published under its id.
+    /// Adds a warning that `what` was dropped as a duplicate, unless `content` shows that it equals the message that
+    /// was first published with the same id.
     pub fn warn_of_duplicate(self, what: &str, content: Comparison) -> Self {
         let (finding, remedy) = match content {
             Comparison::Same => return self,

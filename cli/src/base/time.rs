@@ -1,4 +1,4 @@
-//! Times and durations: printed as RFC 3339 in UTC with milliseconds, and parsed in the forms that users type.
+//! Formats and parses times and durations. Times are printed as RFC 3339 in UTC, with milliseconds.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,12 +14,12 @@ use crate::base::parse;
 /// The file that sets the time zone unless `TZ` does.
 const LOCALTIME: &str = "/etc/localtime";
 
-/// The clock of this machine, in milliseconds since the Unix epoch.
+/// Returns this machine's current time, in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Formats a time as `2026-11-20T10:00:00.123Z`.
+/// Formats milliseconds since the Unix epoch as in `2026-11-20T10:00:00.123Z`.
 pub fn rfc3339(ms: u64) -> String {
     format!("{:.3}", timestamp(ms))
 }
@@ -59,7 +59,7 @@ fn local_zone() -> Result<TimeZone, String> {
     ))
 }
 
-/// Converts milliseconds since the Unix epoch.
+/// Converts milliseconds since the Unix epoch to a [`Timestamp`], saturating at its maximum.
 pub fn timestamp(ms: u64) -> Timestamp {
     i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or(Timestamp::MAX)
 }
@@ -77,63 +77,65 @@ pub fn human(duration: Duration) -> String {
     }
 }
 
-/// A duration as people write it, such as `7d`.
+/// Formats `ms` milliseconds exactly, in the largest unit that divides them, such as `7d` or `90m`.
 pub fn age_words(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let unit = units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit));
     unit.map_or_else(|| format!("{ms}ms"), |(unit, name)| format!("{}{name}", ms / unit))
 }
 
-/// A moment as users name it. Its time depends on the current time and the local time zone.
+/// A point in time as a user wrote it. Resolving it may need the current time and the local time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
     /// A duration before now.
     Ago(Duration),
     /// An absolute time.
     At(Timestamp),
-    /// A local time, a number of days before today.
+    /// A local time of day on the date that is this many days before today.
     DaysAgo(u8, Time),
     /// A local date and time.
     Local(DateTime),
 }
 
-/// The choice between two moments with the same local time.
+/// How to resolve a local time that occurs twice, or not at all, because of a clock change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Twice {
-    /// The earlier one.
+    /// Takes the earlier of the two possible times.
     First,
-    /// The later one.
+    /// Takes the later of the two possible times.
     Second,
-    /// The earlier one, and the end of the gap for a time that the clocks skip.
+    /// Resolves as cron does: takes the earlier of two times, and moves a skipped time to the end of the gap.
     AsCron,
 }
 
-/// Parses `15m`, `2026-12-23T14:00:00Z`, `2026-12-23 14:00`, `14:00`, `yesterday 14:00`.
+/// Parses a point in time such as `15m` (ago), `2026-12-23T14:00:00Z`, `2026-12-23 14:00`, `14:00` or `yesterday
+/// 14:00`.
 pub fn moment(found: &str) -> Result<Moment, String> {
     let text = &*word(found);
     let days_ago = |days, rest: &str| match rest.trim() {
         "" => Some(Moment::DaysAgo(days, Time::midnight())),
-        time => clock(time).map(|time| Moment::DaysAgo(days, time)),
+        time => parse_time_of_day(time).map(|time| Moment::DaysAgo(days, time)),
     };
     let moment = match (text.strip_prefix("yesterday"), text.strip_prefix("today")) {
         (Some(rest), _) => days_ago(1, rest),
         (_, Some(rest)) => days_ago(0, rest),
         _ => (parse::duration(text).ok().map(Moment::Ago))
             .or_else(|| text.parse().ok().map(Moment::At))
-            .or_else(|| clock(text).map(|time| Moment::DaysAgo(0, time)))
-            .or_else(|| local(text).map(Moment::Local)),
+            .or_else(|| parse_time_of_day(text).map(|time| Moment::DaysAgo(0, time)))
+            .or_else(|| parse_local_datetime(text).map(Moment::Local)),
     };
     moment.ok_or_else(|| {
         format!(
             "found {found:?}{}, expected a duration, such as 200ms or 15m, a local time such as 14:00, 'yesterday 14:00' or '2026-12-23 \
              14:00', or one with its zone such as 2026-12-23T14:00:00Z",
-            day_first_or_last(text).unwrap_or_default()
+            suggest_iso_dates(text).unwrap_or_default()
         )
     })
 }
 
-/// The dates that `23.12.2026` and `01/02/2026` may mean, in the expected form.
-fn day_first_or_last(text: &str) -> Option<String> {
+/// For a date such as `23.12.2026` or `01/02/2026`, returns a phrase for an error message that suggests the ISO dates
+/// that it may mean.
+fn suggest_iso_dates(text: &str) -> Option<String> {
     let numbers: Option<Vec<i16>> = text.split(['.', '/', '-']).map(|number| number.parse().ok()).collect();
     let [first, second, year] = numbers?[..] else { return None };
     let date = |month: i16, day: i16| Date::new(year, month.try_into().ok()?, day.try_into().ok()?).ok();
@@ -143,27 +145,28 @@ fn day_first_or_last(text: &str) -> Option<String> {
     (year > 999 && !dates.is_empty()).then(|| format!(", which may be {}", dates.join(" or ")))
 }
 
-/// Parses `14:00`, `14:00:30`.
-fn clock(text: &str) -> Option<Time> {
+/// Parses a time of day such as `14:00` or `14:00:30`.
+fn parse_time_of_day(text: &str) -> Option<Time> {
     let is_clock = text.as_bytes().get(2) == Some(&b':') && text.bytes().all(|byte| b"0123456789:.".contains(&byte));
     text.parse().ok().filter(|_| is_clock)
 }
 
-/// Parses `2026-12-23`, `2026-12-23 14:00`.
-fn local(text: &str) -> Option<DateTime> {
+/// Parses a local date with an optional time, such as `2026-12-23` or `2026-12-23 14:00`.
+fn parse_local_datetime(text: &str) -> Option<DateTime> {
     let is_local = text.as_bytes().get(4) == Some(&b'-') && text.bytes().all(|byte| b"0123456789-:. T".contains(&byte));
     text.parse().ok().filter(|_| is_local)
 }
 
 impl Moment {
-    /// The moment in milliseconds since the Unix epoch if the current time is `now_ms`, and a remark about a local
-    /// time that does not exist exactly once. A local time is an error if the machine's time zone is unknown.
-    pub fn resolve(self, now_ms: u64, twice: Twice) -> Result<(u64, Option<String>), String> {
+    /// Converts the moment to milliseconds since the Unix epoch, given the current time `now_ms`. Also returns a note
+    /// for the user if a clock change skips or repeats the local time. Fails for a local time if the machine's time
+    /// zone is unknown.
+    pub fn resolve(self, now_ms: u64, disambiguation: Twice) -> Result<(u64, Option<String>), String> {
         let zone = if matches!(self, Self::Ago(_) | Self::At(_)) { TimeZone::UTC } else { local_zone()? };
-        self.resolve_in(now_ms, &zone, twice)
+        self.resolve_in(now_ms, &zone, disambiguation)
     }
 
-    fn resolve_in(self, now_ms: u64, zone: &TimeZone, twice: Twice) -> Result<(u64, Option<String>), String> {
+    fn resolve_in(self, now_ms: u64, zone: &TimeZone, disambiguation: Twice) -> Result<(u64, Option<String>), String> {
         let ms = |timestamp: Timestamp| timestamp.as_millisecond().max(0) as u64;
         let local = match self {
             Self::Ago(duration) => return Ok((now_ms.saturating_sub(duration.as_millis() as u64), None)),
@@ -179,9 +182,9 @@ impl Moment {
         };
         let found = zone.to_ambiguous_timestamp(local);
         let offset = found.offset();
-        let taken = if twice == Twice::Second { found.later() } else { found.earlier() };
+        let taken = if disambiguation == Twice::Second { found.later() } else { found.earlier() };
         let mut taken = taken.map_err(|error| format!("{local}: {error}"))?;
-        if twice == Twice::AsCron && matches!(offset, AmbiguousOffset::Gap { .. }) {
+        if disambiguation == Twice::AsCron && matches!(offset, AmbiguousOffset::Gap { .. }) {
             taken = zone.following(taken).next().map_or(taken, |change| change.timestamp());
         }
         let shown = |offset: Offset| offset.to_timestamp(local).map(|at| at.display_with_offset(offset).to_string());
@@ -192,7 +195,7 @@ impl Moment {
             }
             AmbiguousOffset::Fold { before, after } => {
                 let (first, second) = (shown(before).unwrap_or_default(), shown(after).unwrap_or_default());
-                let (taken, other) = if twice == Twice::Second { (second, first) } else { (first, second) };
+                let (taken, other) = if disambiguation == Twice::Second { (second, first) } else { (first, second) };
                 Some(format!(
                     "{local} occurs twice in this time zone because of a clock change; using {taken}; the other \
                      possible time is {other}"
@@ -230,9 +233,10 @@ mod tests {
     }
 
     /// The result of parsing a text at 09:12 on 2026-12-23.
-    fn understood(text: &str, twice: Twice) -> (String, Option<String>) {
+    fn understood(text: &str, disambiguation: Twice) -> (String, Option<String>) {
         let now: Timestamp = "2026-12-23T09:12:00+01".parse().unwrap();
-        let (ms, note) = moment(text).unwrap().resolve_in(now.as_millisecond() as u64, &zone(), twice).unwrap();
+        let (ms, note) =
+            moment(text).unwrap().resolve_in(now.as_millisecond() as u64, &zone(), disambiguation).unwrap();
         (rfc3339(ms), note)
     }
 

@@ -1,4 +1,4 @@
-//! Requests of web pages: CORS for the origins that the gate's file names.
+//! CORS, which lets web pages from the origins in the gate's configuration call the gate.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::problem::Problem;
 /// Seconds for which a browser may remember the answer to a preflight request.
 const PREFLIGHT_LIFETIME: &str = "600";
 
-/// Parses origins into the form in which browsers send them.
+/// Deserialises a list of origins, and normalises each to the form in which browsers send it.
 pub fn origins<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     let origin = |written: &String| {
         let url = Url::parse(written).ok().filter(|url| url.origin().is_tuple() && url.path() == "/");
@@ -32,7 +32,7 @@ pub fn origins<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Vec<String>, 
     Vec::<String>::deserialize(deserializer)?.iter().map(origin).collect()
 }
 
-/// Answers preflight requests, and lets pages of the named origins read all other answers.
+/// CORS middleware. It answers preflight requests, and lets pages from the configured origins read all other responses.
 pub async fn cors(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
     let Some(origin) = request.headers().get(header::ORIGIN).cloned() else { return next.run(request).await };
     let is_named = gate.config().origins.iter().any(|named| origin == *named);

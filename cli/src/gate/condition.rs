@@ -5,25 +5,26 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use super::problem::Problem;
 use crate::operations::state::IMPOSSIBLE_REVISION;
 
-/// The revision of an absent entry.
-pub const ABSENT: u64 = 0;
+/// The revision that stands for a key or schedule that does not exist.
+pub const ABSENT_REVISION: u64 = 0;
 
-/// The entity tag of a revision.
+/// Returns the `ETag` header value for a revision.
 pub fn etag(revision: u64) -> HeaderValue {
     HeaderValue::try_from(format!("\"{revision}\"")).expect("digits and quotes are visible characters")
 }
 
 /// The value of `If-Match` or `If-None-Match`.
 #[derive(Debug, PartialEq)]
-enum Tags {
-    /// The star, which matches any entry that exists.
+enum EntityTags {
+    /// The value `*`, which matches any entry that exists.
     Any,
-    /// The listed tags that can match a revision.
+    /// The revisions in the header's list of entity tags. Tags that can never match a revision are omitted.
     Revisions(Vec<u64>),
 }
 
-impl Tags {
-    /// Parses all lines of a header. Weak tags count only for `If-None-Match`.
+impl EntityTags {
+    /// Parses all occurrences of the header `name`, or returns `None` if it is absent. Weak tags count only in
+    /// `If-None-Match`.
     fn of(headers: &HeaderMap, name: HeaderName) -> Result<Option<Self>, Problem> {
         let lines: Vec<_> =
             headers.get_all(&name).iter().map(|line| String::from_utf8_lossy(line.as_bytes())).collect();
@@ -58,47 +59,48 @@ impl Tags {
 
     fn matches(&self, revision: u64) -> bool {
         match self {
-            _ if revision == ABSENT => false,
+            _ if revision == ABSENT_REVISION => false,
             Self::Any => true,
             Self::Revisions(revisions) => revisions.contains(&revision),
         }
     }
 }
 
-/// The preconditions of a request.
+/// The `If-Match` and `If-None-Match` headers of a request.
 #[derive(Debug)]
-pub struct Conditions {
-    if_match: Option<Tags>,
-    if_none_match: Option<Tags>,
+pub struct Preconditions {
+    if_match: Option<EntityTags>,
+    if_none_match: Option<EntityTags>,
 }
 
-impl Conditions {
-    /// Parses them.
+impl Preconditions {
+    /// Parses the `If-Match` and `If-None-Match` headers.
     pub fn of(headers: &HeaderMap) -> Result<Self, Problem> {
         Ok(Self {
-            if_match: Tags::of(headers, header::IF_MATCH)?,
-            if_none_match: Tags::of(headers, header::IF_NONE_MATCH)?,
+            if_match: EntityTags::of(headers, header::IF_MATCH)?,
+            if_none_match: EntityTags::of(headers, header::IF_NONE_MATCH)?,
         })
     }
 
-    /// Returns whether `If-Match` is absent or holds.
-    pub fn match_holds(&self, revision: u64) -> bool {
+    /// Returns whether `revision` satisfies `If-Match`. An absent header is satisfied.
+    pub fn satisfies_if_match(&self, revision: u64) -> bool {
         self.if_match.as_ref().is_none_or(|tags| tags.matches(revision))
     }
 
-    /// Returns whether both headers are absent or hold.
-    pub fn hold(&self, revision: u64) -> bool {
-        self.match_holds(revision) && !self.if_none_match.as_ref().is_some_and(|tags| tags.matches(revision))
+    /// Returns whether `revision` satisfies both `If-Match` and `If-None-Match`. An absent header is satisfied.
+    pub fn are_met_by(&self, revision: u64) -> bool {
+        self.satisfies_if_match(revision) && !self.if_none_match.as_ref().is_some_and(|tags| tags.matches(revision))
     }
 
-    /// The revision that the first attempt at a write requires; `None` without conditions.
-    pub fn first_guess(&self) -> Option<u64> {
+    /// Returns the revision that the first attempt at a conditional write should require, or `None` if the request has
+    /// no preconditions.
+    pub fn initial_revision(&self) -> Option<u64> {
         match &self.if_match {
-            None => self.if_none_match.as_ref().map(|_| ABSENT),
-            Some(Tags::Any) => Some(IMPOSSIBLE_REVISION),
-            Some(Tags::Revisions(revisions)) => {
-                Some(revisions.iter().copied().find(|revision| self.hold(*revision)).unwrap_or(IMPOSSIBLE_REVISION))
-            }
+            None => self.if_none_match.as_ref().map(|_| ABSENT_REVISION),
+            Some(EntityTags::Any) => Some(IMPOSSIBLE_REVISION),
+            Some(EntityTags::Revisions(revisions)) => Some(
+                revisions.iter().copied().find(|revision| self.are_met_by(*revision)).unwrap_or(IMPOSSIBLE_REVISION),
+            ),
         }
     }
 }
@@ -107,20 +109,20 @@ impl Conditions {
 mod tests {
     use super::*;
 
-    fn conditions(lines: &[(&'static str, &'static str)]) -> Result<Conditions, Problem> {
+    fn conditions(lines: &[(&'static str, &'static str)]) -> Result<Preconditions, Problem> {
         let lines = lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
-        Conditions::of(&lines.collect())
+        Preconditions::of(&lines.collect())
     }
 
     /// The revisions, of an absent entry and of two others, for which the headers hold.
     fn accepted(lines: &[(&'static str, &'static str)]) -> Vec<u64> {
         let conditions = conditions(lines).unwrap();
-        [ABSENT, 7, 8].into_iter().filter(|revision| conditions.hold(*revision)).collect()
+        [ABSENT_REVISION, 7, 8].into_iter().filter(|revision| conditions.are_met_by(*revision)).collect()
     }
 
     #[test]
     fn if_match_compares_strongly_and_needs_an_entry() {
-        assert_eq!(accepted(&[]), [ABSENT, 7, 8]);
+        assert_eq!(accepted(&[]), [ABSENT_REVISION, 7, 8]);
         assert_eq!(accepted(&[("if-match", "*")]), [7, 8]);
         assert_eq!(accepted(&[("if-match", r#""a,b" , "7","#)]), [7]);
         assert_eq!(accepted(&[("if-match", r#""7""#), ("if-match", r#""8""#)]), [7, 8]);
@@ -129,8 +131,8 @@ mod tests {
 
     #[test]
     fn if_none_match_compares_weakly() {
-        assert_eq!(accepted(&[("if-none-match", "*")]), [ABSENT]);
-        assert_eq!(accepted(&[("if-none-match", r#"W/"7", "0""#)]), [ABSENT, 8]);
+        assert_eq!(accepted(&[("if-none-match", "*")]), [ABSENT_REVISION]);
+        assert_eq!(accepted(&[("if-none-match", r#"W/"7", "0""#)]), [ABSENT_REVISION, 8]);
         assert_eq!(accepted(&[("if-match", "*"), ("if-none-match", r#""8""#)]), [7]);
     }
 

@@ -1,4 +1,4 @@
-//! The gate's file: address, tokens, webhooks.
+//! The gate's configuration file, with its listen address, tokens and webhooks.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -18,7 +18,7 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use zeroize::Zeroizing;
 
 use super::browser;
-use super::contents::Contents;
+use super::contents::FileCache;
 use super::forward::Forward;
 use super::hook::Hook;
 use super::secret::Secret;
@@ -26,19 +26,19 @@ use crate::base::exit::{Failure, Result};
 use crate::base::parse;
 use crate::operations::state::rights::Right;
 
-/// Default address.
-pub const LISTEN: &str = "127.0.0.1:7480";
+/// The address on which the gate listens by default.
+pub const LISTEN_DEFAULT: &str = "127.0.0.1:7480";
 
-/// The file.
+/// The settings in the gate's configuration file.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Address and port; port 0 takes a free one.
+    /// The address and port on which the gate listens. Port 0 selects a free port.
     #[serde(default = "listen", deserialize_with = "address")]
     pub listen: SocketAddr,
-    /// Required unless the gate listens on loopback.
+    /// The TLS certificate and key. They are required unless the gate listens on a loopback address.
     pub tls: Option<Tls>,
-    /// Time limit of a request that the cluster cannot serve.
+    /// Time for which the gate retries a request while the cluster cannot serve it.
     #[serde(default = "patience", deserialize_with = "duration")]
     pub patience: Duration,
     /// Maximum number of open connections. Further ones get 503, except at `/livez`.
@@ -47,52 +47,53 @@ pub struct Config {
     /// Origins of the web pages that may call the gate.
     #[serde(default, deserialize_with = "browser::origins")]
     pub origins: Vec<String>,
-    /// Tokens and their rights.
+    /// The access tokens, with their rights.
     #[serde(default)]
     pub token: Vec<Token>,
-    /// Senders of webhooks.
+    /// The incoming webhooks.
     #[serde(default)]
     pub hook: Vec<Hook>,
-    /// URLs that get the messages of rooms.
+    /// The outgoing webhooks, which post the messages of a room to a URL.
     #[serde(default)]
     pub forward: Vec<Forward>,
-    /// The file has become unreadable or invalid since these settings were read.
+    /// True if the configuration file has become unreadable or invalid since these settings were read.
     #[serde(skip)]
     pub is_unusable: bool,
 }
 
-/// The gate's file with the content of the files that it names.
+/// The gate's configuration after the secrets and certificates that it refers to have been read.
 #[derive(PartialEq)]
-pub struct Loaded {
-    /// The settings. If a named file cannot be used, its hook has no secret, or its forward is left out.
+pub struct LoadedConfig {
+    /// The settings. If a referenced file is unusable, the hook that needs it has no secret, or the forward stays
+    /// paused.
     pub config: Config,
-    /// The errors of such files, and of those that have kept their last content.
+    /// The errors of referenced files that are unusable, and of files whose previous content is still in use.
     pub failures: Vec<Failure>,
 }
 
-/// Certificate and key, PEM.
+/// The gate's TLS certificate and private key, both in PEM files.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
-    /// The certificate chain.
+    /// The path of the certificate chain.
     pub certificate: PathBuf,
-    /// Its key.
+    /// The path of the private key.
     pub key: PathBuf,
-    /// The content of `certificate`.
+    /// The certificates that were read from the file `certificate`.
     #[serde(skip)]
     pub chain: Vec<CertificateDer<'static>>,
-    /// The content of `key`.
+    /// The private key that was read from the file `key`.
     #[serde(skip)]
     pub key_pem: Secret,
 }
 
 impl Tls {
-    /// Returns whether both files could be read.
+    /// Returns whether the certificate file and the key file have both been read.
     pub fn is_read(&self) -> bool {
         !self.chain.is_empty()
     }
 
-    fn read_files(&mut self, contents: &mut Contents) -> Result<()> {
+    fn read_files(&mut self, contents: &mut FileCache) -> Result<()> {
         let key =
             pem(&self.key, contents).map_err(|error| Failure::local(format!("{}: {error}", self.key.display())))?;
         self.key_pem = key.as_str().into();
@@ -101,38 +102,38 @@ impl Tls {
     }
 }
 
-/// A token, by its hash, and its rights.
+/// An access token of the gate, which is stored as its hash, and the token's rights.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
-    /// Name for its purpose; messages posted with the token carry it.
+    /// A name that describes the token's purpose. Messages posted with the token carry this name in a header.
     pub name: String,
-    /// SHA-256 of the token, whose 256 random bits cannot be found from it.
+    /// The SHA-256 hash of the token. The token has 256 random bits, so it cannot be recovered from the hash.
     #[serde(deserialize_with = "digest")]
     pub sha256: [u8; 32],
-    /// Rooms to which it may publish.
+    /// The rooms to which the token may publish.
     #[serde(default, deserialize_with = "all_parsed")]
     pub publish: Vec<SubjectFilter>,
-    /// Rooms whose messages it may read.
+    /// The rooms whose messages the token may read.
     #[serde(default, deserialize_with = "all_parsed")]
     pub subscribe: Vec<SubjectFilter>,
-    /// Rooms whose keys it may read.
+    /// The rooms whose keys the token may read.
     #[serde(default, deserialize_with = "all_parsed")]
     pub read_keys: Vec<SubjectFilter>,
-    /// Rooms whose keys it may put and delete.
+    /// The rooms whose keys the token may put and delete.
     #[serde(default, deserialize_with = "all_parsed")]
     pub write_keys: Vec<SubjectFilter>,
-    /// Rooms whose locks it may use.
+    /// The rooms whose locks the token may use.
     #[serde(default, deserialize_with = "all_parsed")]
     pub locks: Vec<SubjectFilter>,
-    /// Rooms whose schedules it may use.
+    /// The rooms whose schedules the token may use.
     #[serde(default, deserialize_with = "all_parsed")]
     pub schedules: Vec<SubjectFilter>,
 }
 
-/// An action on a room.
+/// An action on a room for which a token needs a right.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum Action {
     /// Publishes messages.
     Publish,
     /// Reads messages.
@@ -141,8 +142,8 @@ pub enum Verb {
     State(Right),
 }
 
-impl Verb {
-    /// The key in the file.
+impl Action {
+    /// Returns the name of the token setting in the configuration file that allows this action.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Publish => "publish",
@@ -154,28 +155,30 @@ impl Verb {
 
 impl Token {
     /// Returns whether the token allows an action on a room.
-    pub fn allows(&self, verb: Verb, room: &Subject) -> bool {
+    pub fn allows(&self, verb: Action, room: &Subject) -> bool {
         let filters = match verb {
-            Verb::Publish => &self.publish,
-            Verb::Subscribe => &self.subscribe,
-            Verb::State(Right::ReadKeys) => &self.read_keys,
-            Verb::State(Right::WriteKeys) => &self.write_keys,
-            Verb::State(Right::Locks) => &self.locks,
-            Verb::State(Right::Schedules) => &self.schedules,
+            Action::Publish => &self.publish,
+            Action::Subscribe => &self.subscribe,
+            Action::State(Right::ReadKeys) => &self.read_keys,
+            Action::State(Right::WriteKeys) => &self.write_keys,
+            Action::State(Right::Locks) => &self.locks,
+            Action::State(Right::Schedules) => &self.schedules,
         };
         filters.iter().any(|filter| filter.matches(room))
     }
 }
 
 impl Config {
-    /// Reads the file and all files that it names, whose paths are relative to its directory.
-    pub fn load(path: &Path, contents: &mut Contents) -> Result<Self> {
-        let Loaded { config, failures } = Self::read(path, contents)?;
+    /// Reads the configuration file and all files that it refers to, and fails if any is unusable. Their paths are
+    /// relative to the configuration file's directory.
+    pub fn load(path: &Path, contents: &mut FileCache) -> Result<Self> {
+        let LoadedConfig { config, failures } = Self::read(path, contents)?;
         failures.into_iter().next().map_or(Ok(config), Err)
     }
 
-    /// Like [`load`](Self::load), but a named file that cannot be used affects only the table that names it.
-    pub fn read(path: &Path, contents: &mut Contents) -> Result<Loaded> {
+    /// Reads the configuration file and all files that it refers to. Unlike [`load`](Self::load), it tolerates unusable
+    /// referenced files, and returns their errors with the settings.
+    pub fn read(path: &Path, contents: &mut FileCache) -> Result<LoadedConfig> {
         contents.begin_round();
         let written = contents.read(path).and_then(|bytes| Ok(text::decode(bytes)?)).map_err(|error| {
             let remedy = match error.kind() {
@@ -203,10 +206,11 @@ impl Config {
             }
         }
         failures.extend(contents.failures());
-        Ok(Loaded { config, failures })
+        Ok(LoadedConfig { config, failures })
     }
 
-    /// The warnings about the secrets that the file at `path` names.
+    /// Returns a warning for each secret or key file that is in use although other users can access it. `path` is the
+    /// path of the configuration file.
     pub fn warnings(&self, path: &Path) -> BTreeSet<String> {
         let dir = path.parent().unwrap_or(Path::new(""));
         let of_hooks = self.hook.iter().map(|hook| &hook.secret_file);
@@ -217,7 +221,8 @@ impl Config {
         accepted.chain(key).map(|exposure| format!("warning: {exposure}")).collect()
     }
 
-    /// Parses the text of the file, written already or not.
+    /// Parses and validates the configuration text `written`. `path` is used for error messages and relative paths, and
+    /// need not exist yet.
     pub fn parse(path: &Path, written: &str) -> Result<Self> {
         let wrong = |problem: String| Failure::local(format!("{}: {problem}", path.display()));
         let mut config: Self =
@@ -231,7 +236,7 @@ impl Config {
         } else if !config.listen.ip().is_loopback() {
             let found =
                 format!("listen: found {} without TLS, so others on the network could read the traffic", config.listen);
-            let remedy = format!("add [tls] with certificate and key, or listen on {LISTEN}");
+            let remedy = format!("add [tls] with certificate and key, or listen on {LISTEN_DEFAULT}");
             return Err(wrong(found).remedy(remedy));
         }
         let named = [
@@ -250,8 +255,8 @@ impl Config {
     }
 }
 
-/// Reads the certificates of a PEM file, at least one.
-pub fn certificates(path: &Path, contents: &mut Contents) -> Result<Vec<CertificateDer<'static>>> {
+/// Reads the certificates in a PEM file. Fails if there are none.
+pub fn certificates(path: &Path, contents: &mut FileCache) -> Result<Vec<CertificateDer<'static>>> {
     let failed = |error: &dyn Display| Failure::local(format!("{}: {error}, expected PEM", path.display()));
     let pem = pem(path, contents).map_err(|error| failed(&error))?;
     let found = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<std::result::Result<Vec<_>, _>>();
@@ -259,8 +264,8 @@ pub fn certificates(path: &Path, contents: &mut Contents) -> Result<Vec<Certific
     if found.is_empty() { Err(failed(&"found no certificate")) } else { Ok(found) }
 }
 
-/// Reads certificates or a key from a file, as people save PEM.
-fn pem(path: &Path, contents: &mut Contents) -> io::Result<Zeroizing<String>> {
+/// Reads a PEM file, and normalises the text encoding and formatting that an editor may have changed.
+fn pem(path: &Path, contents: &mut FileCache) -> io::Result<Zeroizing<String>> {
     Ok(text::pem(&text::decode(contents.read(path)?)?))
 }
 
@@ -268,12 +273,14 @@ fn address<'d, D: Deserializer<'d>>(deserializer: D) -> std::result::Result<Sock
     let written = String::deserialize(deserializer)?;
     let address = text::word(&written).replace("localhost:", "127.0.0.1:");
     address.parse().map_err(|_| {
-        D::Error::custom(format!("listen: found {written:?}, expected an address with a port, such as {LISTEN}"))
+        D::Error::custom(format!(
+            "listen: found {written:?}, expected an address with a port, such as {LISTEN_DEFAULT}"
+        ))
     })
 }
 
 fn listen() -> SocketAddr {
-    LISTEN.parse().expect("an address")
+    LISTEN_DEFAULT.parse().expect("an address")
 }
 
 fn patience() -> Duration {
@@ -288,7 +295,7 @@ fn duration<'d, D: Deserializer<'d>>(deserializer: D) -> std::result::Result<Dur
     parse::positive_duration(&String::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
-/// Parses a value that is written as text.
+/// Deserialises a string, and parses it with `FromStr`.
 pub fn parsed<'d, D: Deserializer<'d>, T: FromStr<Err: Display>>(deserializer: D) -> std::result::Result<T, D::Error> {
     String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
 }
@@ -386,7 +393,7 @@ mod tests {
         let text = format!("[[token]]\nname = 'a'\nsha256 = '{}'\npublish = ['ops.>']\n", "0".repeat(64));
         let token = &parse(&text).unwrap().token[0];
         let allows = |verb, room: &str| token.allows(verb, &room.parse().unwrap());
-        assert!(allows(Verb::Publish, "ops.log") && !allows(Verb::Publish, "dev.log"));
-        assert!(!allows(Verb::Subscribe, "ops.log"));
+        assert!(allows(Action::Publish, "ops.log") && !allows(Action::Publish, "dev.log"));
+        assert!(!allows(Action::Subscribe, "ops.log"));
     }
 }

@@ -1,4 +1,4 @@
-//! The last content of the gate's files, which bridges errors that say nothing about a file.
+//! Caches the gate's configuration files, so that a transient read error does not disable the gate.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,27 +9,29 @@ use zeroize::Zeroizing;
 
 use crate::base::exit::Failure;
 
-/// Errors of the process or of the storage. Any other error may be the operator's way to withdraw a file.
-const TRANSIENT: [Errno; 7] =
+/// The OS errors that count as transient, because they come from the process or the storage and not from the file. Any
+/// other error may mean that the operator has withdrawn the file on purpose.
+const TRANSIENT_ERRORS: [Errno; 7] =
     [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::IO, Errno::STALE, Errno::TIMEDOUT, Errno::AGAIN];
 
-/// Reads files in rounds. A file with a transient error keeps its content from the round before.
+/// Reads the gate's files on each reload. If a read fails with a transient error, the file's content from the previous
+/// round of reads is used.
 #[derive(Default)]
-pub struct Contents {
+pub struct FileCache {
     earlier: BTreeMap<PathBuf, Zeroizing<Vec<u8>>>,
     current: BTreeMap<PathBuf, Zeroizing<Vec<u8>>>,
-    /// The transient errors of this round.
-    bridged: BTreeMap<PathBuf, io::Error>,
+    /// The transient errors of this round for which cached content was used instead, by path.
+    transient_errors: BTreeMap<PathBuf, io::Error>,
 }
 
-impl Contents {
-    /// Begins a round, and forgets the files that the last one has not read.
+impl FileCache {
+    /// Starts a new round of reads, and forgets the files that the previous round did not read.
     pub fn begin_round(&mut self) {
         self.earlier = mem::take(&mut self.current);
-        self.bridged.clear();
+        self.transient_errors.clear();
     }
 
-    /// Returns the content of a file.
+    /// Reads a file. After a transient error, it returns the content from the previous round if there is any.
     pub fn read(&mut self, path: &Path) -> io::Result<&[u8]> {
         self.record(path, fs::read(path))
     }
@@ -38,7 +40,7 @@ impl Contents {
         let content = match (found, self.earlier.get(path)) {
             (Ok(content), _) => Zeroizing::new(content),
             (Err(error), Some(earlier)) if is_transient(&error) => {
-                self.bridged.insert(path.to_owned(), error);
+                self.transient_errors.insert(path.to_owned(), error);
                 earlier.clone()
             }
             (Err(error), _) => return Err(error),
@@ -47,17 +49,17 @@ impl Contents {
         Ok(self.current[path].as_slice())
     }
 
-    /// The errors of the files that have kept their content in this round.
+    /// Returns a failure for each file whose cached content was used in this round because of a transient error.
     pub fn failures(&self) -> Vec<Failure> {
         let describe = |(path, error): (&PathBuf, &io::Error)| {
             Failure::local(format!("read {}: {error}; the gate keeps the file's last content", path.display()))
         };
-        self.bridged.iter().map(describe).collect()
+        self.transient_errors.iter().map(describe).collect()
     }
 }
 
 fn is_transient(error: &io::Error) -> bool {
-    Errno::from_io_error(error).is_some_and(|errno| TRANSIENT.contains(&errno))
+    Errno::from_io_error(error).is_some_and(|errno| TRANSIENT_ERRORS.contains(&errno))
 }
 
 #[cfg(test)]
@@ -65,7 +67,7 @@ mod tests {
     use super::*;
 
     /// Runs a round with one file, and returns its content and the number of failures.
-    fn round(contents: &mut Contents, found: Result<&str, Errno>) -> (Option<String>, usize) {
+    fn round(contents: &mut FileCache, found: Result<&str, Errno>) -> (Option<String>, usize) {
         contents.begin_round();
         let found = found.map(|text| text.as_bytes().to_vec()).map_err(io::Error::from);
         let content = contents.record(Path::new("file"), found).ok();
@@ -75,12 +77,12 @@ mod tests {
 
     #[test]
     fn only_a_transient_error_keeps_the_last_content() {
-        let mut contents = Contents::default();
+        let mut contents = FileCache::default();
         assert_eq!(round(&mut contents, Err(Errno::MFILE)), (None, 0));
 
         for withdrawal in [Errno::NOENT, Errno::ACCESS, Errno::ISDIR] {
             assert_eq!(round(&mut contents, Ok("token")), (Some("token".to_owned()), 0));
-            for transient in TRANSIENT {
+            for transient in TRANSIENT_ERRORS {
                 assert_eq!(round(&mut contents, Err(transient)), (Some("token".to_owned()), 1));
             }
 

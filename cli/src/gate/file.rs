@@ -1,5 +1,5 @@
-//! Files of any size: `PUT /rooms/SUBJECT/files/NAME` and `GET /rooms/SUBJECT/files/SEQUENCE`. No file is in memory
-//! as a whole.
+//! Uploads and downloads files of any size: `PUT /rooms/SUBJECT/files/NAME` and `GET /rooms/SUBJECT/files/SEQUENCE`.
+//! Files are streamed, and never held in memory as a whole.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,33 +13,34 @@ use unibus_client::{Comparison, Entry};
 use unibus_proto::code::ErrorCode;
 
 use super::Gate;
-use super::config::Verb;
+use super::config::Action;
 use super::problem::Problem;
 use super::publish;
-use super::request::{Options, subject};
-use super::routes::{Answered, object};
+use super::request::{QueryOptions, subject};
+use super::routes::{HandlerResult, json_object};
 use crate::base::parse::MessagePlace;
 use crate::http::attachment;
 use crate::operations::files;
-use crate::operations::open_rooms::once::Key;
+use crate::operations::open_rooms::once::IdempotencyKey;
 use crate::session::{During, publisher_on};
 
-/// Longest wait for the next bytes of a body.
-const BODY_PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for the next bytes of an upload to arrive.
+const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Stores a file. Readers find it only once it is complete.
+/// Handles the upload of a file. Readers see the file only once it is complete.
 pub async fn put(
     State(gate): State<Arc<Gate>>,
     Path((room, name)): Path<(String, String)>,
     request: Request,
-) -> Answered {
+) -> HandlerResult {
     let room = subject(&room)?;
-    let token = gate.authorize(request.headers(), Verb::Publish, &room)?;
-    Options::of(request.uri())?.finish("none")?;
-    let key = publish::key(request.headers())?.map(|key| Key::from(publish::key_of_token(&token.name, key)));
+    let token = gate.authorize(request.headers(), Action::Publish, &room)?;
+    QueryOptions::of(request.uri())?.finish("none")?;
+    let key = publish::idempotency_key(request.headers())?
+        .map(|key| IdempotencyKey::from(publish::key_of_token(&token.name, key)));
     let headers = publish::headers(request.headers(), &token.name)?;
     files::check_name(&name).map_err(Problem::invalid)?;
-    let found = gate.rooms.get_now(&room).await?;
+    let found = gate.rooms.get_fresh(&room).await?;
     let step = format!("put {name} into {room}");
     let publisher = publisher_on(&found.bus, &room, |publisher| publisher).await?;
     let writer = found.begin_file(&publisher, &name, key.as_ref(), &headers).await;
@@ -49,10 +50,10 @@ pub async fn put(
     let mut size = 0;
     loop {
         let late = |_| {
-            let message = format!("{step}: no more data arrived within {} s", BODY_PATIENCE.as_secs());
+            let message = format!("{step}: no more data arrived within {} s", BODY_IDLE_TIMEOUT.as_secs());
             Problem::new(StatusCode::REQUEST_TIMEOUT, ErrorCode::Invalid, message)
         };
-        let Some(frame) = tokio::time::timeout(BODY_PATIENCE, body.frame()).await.map_err(late)? else { break };
+        let Some(frame) = tokio::time::timeout(BODY_IDLE_TIMEOUT, body.frame()).await.map_err(late)? else { break };
         let frame = frame.map_err(|error| Problem::invalid(format!("{step}: the body was interrupted: {error}")))?;
         if let Ok(data) = frame.into_data() {
             size += data.len() as u64;
@@ -69,17 +70,17 @@ pub async fn put(
         "size": is_this_file.then_some(size),
         "duplicate": stored.first.duplicate,
     });
-    Ok(object("file", stored.with_content(value)))
+    Ok(json_object("file", stored.with_content(value)))
 }
 
-/// Reads a file.
+/// Handles the download of a file.
 pub async fn get(
     State(gate): State<Arc<Gate>>,
     Path((room, place)): Path<(String, String)>,
     request: Request,
-) -> Answered {
+) -> HandlerResult {
     let subject = subject(&room)?;
-    gate.authorize(request.headers(), Verb::Subscribe, &subject)?;
+    gate.authorize(request.headers(), Action::Subscribe, &subject)?;
     let sequence =
         place.parse().map_err(|_| Problem::invalid(format!("found {place:?}, expected a sequence or a position")))?;
     let room = gate.rooms.get(&subject).await?;

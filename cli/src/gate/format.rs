@@ -1,4 +1,4 @@
-//! The bodies that a forward posts: a message as it is, or as text for people in a chat.
+//! Renders the request bodies that a forward posts: either the message itself, or readable text for a chat service.
 
 use axum::http::HeaderValue;
 use bytes::Bytes;
@@ -9,17 +9,17 @@ use unibus_client::Received;
 use crate::base::output;
 use crate::operations::open_rooms::entry::describe;
 
-/// Posts into which a long text is split. More would bury the chat, so the rest is left out.
+/// Maximum number of chat posts into which one long message is split. The rest is omitted, so as not to flood the chat.
 const POSTS_MAX: usize = 5;
-/// The zero-width space, which parts an `@` from the name after it.
-const BREAK: char = '\u{200b}';
+/// The zero-width space. Inserted after an `@`, it keeps a chat from treating the following name as a mention.
+const ZERO_WIDTH_SPACE: char = '\u{200b}';
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// The part of a message that is posted.
+/// The format in which a forward posts each message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
-    /// The message as the gate shows it, in JSON.
+    /// The whole message as JSON, in the same form as the gate returns it to readers.
     #[default]
     Message,
     /// Only the body of the message.
@@ -36,46 +36,49 @@ pub enum Format {
     Ntfy,
 }
 
-/// The body of one request.
+/// The body of one HTTP request that a forward sends.
 pub struct Post {
-    /// Its content type.
-    pub kind: HeaderValue,
-    /// Its bytes.
+    /// The value of the `Content-Type` header.
+    pub content_type: HeaderValue,
+    /// The bytes of the request body.
     pub body: Bytes,
 }
 
 impl Post {
     fn json(value: &Value) -> Self {
-        Self { kind: JSON, body: value.to_string().into() }
+        Self { content_type: JSON, body: value.to_string().into() }
     }
 }
 
 impl Format {
-    /// Returns whether the gate writes the posts for a chat, within its limits.
+    /// Returns whether this format is for a chat service, whose size limits the gate respects.
     pub fn is_for_chat(self) -> bool {
         !matches!(self, Self::Message | Self::Body)
     }
 
-    /// The posts for a message, at least one. The body of a file's message holds the file's key, and is never posted.
+    /// Renders a message as one or more posts. For a file, only its name and size are posted, because the message's
+    /// body contains the file's key.
     pub fn render(self, message: &Received) -> Vec<Post> {
         let chat = |limit: usize, escape: fn(&str) -> String, wrap: fn(String) -> Value| -> Vec<Post> {
-            let parts = split(&readable(message), limit, escape, |text| text.encode_utf16().count());
+            let parts = split(&chat_text(message), limit, escape, |text| text.encode_utf16().count());
             parts.into_iter().map(|text| Post::json(&wrap(text))).collect()
         };
         // The limits are those that each service documents for one message.
         match self {
             Self::Message => vec![Post::json(&describe(message, None))],
             Self::Body => vec![body(message)],
-            Self::Chat => chat(4_000, for_any_chat, |text| json!({ "text": text })),
-            Self::Slack => chat(4_000, entities, |text| json!({ "text": text, "mrkdwn": false, "parse": "none" })),
-            Self::Mattermost => chat(16_383, for_mattermost, |text| json!({ "text": text })),
+            Self::Chat => chat(4_000, escape_for_any_chat, |text| json!({ "text": text })),
+            Self::Slack => {
+                chat(4_000, escape_entities, |text| json!({ "text": text, "mrkdwn": false, "parse": "none" }))
+            }
+            Self::Mattermost => chat(16_383, escape_for_mattermost, |text| json!({ "text": text })),
             Self::Discord => {
-                chat(2_000, for_discord, |text| json!({ "content": text, "allowed_mentions": { "parse": [] } }))
+                chat(2_000, escape_for_discord, |text| json!({ "content": text, "allowed_mentions": { "parse": [] } }))
             }
             Self::Ntfy => {
-                let kind = HeaderValue::from_static("text/plain; charset=utf-8");
-                let parts = split(&readable(message), 4_095, str::to_owned, str::len);
-                parts.into_iter().map(|text| Post { kind: kind.clone(), body: text.into() }).collect()
+                let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
+                let parts = split(&chat_text(message), 4_095, str::to_owned, str::len);
+                parts.into_iter().map(|text| Post { content_type: content_type.clone(), body: text.into() }).collect()
             }
         }
     }
@@ -86,15 +89,18 @@ fn body(message: &Received) -> Post {
         return Post::json(&json!({ "file": { "name": file.name, "size": file.size } }));
     }
     let stored = message.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-type"));
-    let kind = stored.and_then(|header| header.value.parse().ok());
-    Post { kind: kind.unwrap_or(HeaderValue::from_static("application/octet-stream")), body: message.body.clone() }
+    let content_type = stored.and_then(|header| header.value.parse().ok());
+    Post {
+        content_type: content_type.unwrap_or(HeaderValue::from_static("application/octet-stream")),
+        body: message.body.clone(),
+    }
 }
 
-/// A message as people read it. Chats refuse an empty text.
-fn readable(message: &Received) -> String {
+/// Returns the text that a chat shows for a message. It is never empty, because chats reject an empty text.
+fn chat_text(message: &Received) -> String {
     let text = match (message.blob(), std::str::from_utf8(&message.body)) {
         (Some(file), _) => format!("File {} ({})", file.name, output::bytes(file.size)),
-        (None, Ok(text)) => alerts(text).unwrap_or_else(|| text.to_owned()),
+        (None, Ok(text)) => render_alerts(text).unwrap_or_else(|| text.to_owned()),
         (None, Err(_)) => format!("(binary data, {})", output::bytes(message.body.len() as u64)),
     };
     let text = text.replace(|c: char| c.is_control() && !matches!(c, '\n' | '\t'), "");
@@ -118,8 +124,8 @@ struct Alert {
     annotations: Map<String, Value>,
 }
 
-/// One line for each alert, if the text is a notification.
-fn alerts(text: &str) -> Option<String> {
+/// Renders an Alertmanager or Grafana notification with one line for each alert. Returns `None` for any other text.
+fn render_alerts(text: &str) -> Option<String> {
     let Notification { alerts, truncated } = serde_json::from_str(text).ok()?;
     let is_known = |alert: &Alert| matches!(&*alert.status, "firing" | "resolved");
     if alerts.is_empty() || !alerts.iter().all(is_known) {
@@ -130,7 +136,7 @@ fn alerts(text: &str) -> Option<String> {
 }
 
 impl Alert {
-    /// Renders `FIRING DiskFull (host=n1): The disk is full`.
+    /// Renders the alert as one line, such as `FIRING DiskFull (host=n1): The disk is full`.
     fn line(&self) -> String {
         let name = self.labels.get("alertname").and_then(Value::as_str).unwrap_or("alert");
         let mut line = format!("{} {name}", self.status.to_uppercase());
@@ -174,26 +180,27 @@ fn split(text: &str, limit: usize, escape: fn(&str) -> String, length: fn(&str) 
     parts
 }
 
-/// Escapes the three characters with which Slack writes mentions and links. Mattermost accepts those too.
-fn entities(text: &str) -> String {
+/// Escapes `&`, `<` and `>` as HTML entities. Slack uses these characters for mentions and links, and Mattermost
+/// accepts that syntax too.
+fn escape_entities(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-/// Parts each `@` that begins a word from the name after it. Mail addresses stay whole.
-fn without_mentions(text: &str) -> String {
+/// Disables mentions by inserting a zero-width space after each `@` that starts a word. Email addresses are unchanged.
+fn escape_mentions(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for c in text.chars() {
         let is_mention = c == '@' && !plain.ends_with(|before: char| before.is_ascii_alphanumeric());
         plain.push(c);
         if is_mention {
-            plain.push(BREAK);
+            plain.push(ZERO_WIDTH_SPACE);
         }
     }
     plain
 }
 
 /// Puts a backslash before each character that Markdown would act on.
-fn without_markdown(text: &str) -> String {
+fn escape_markdown(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();
     let mut begins_line = true;
@@ -214,19 +221,21 @@ fn without_markdown(text: &str) -> String {
     plain
 }
 
-fn for_mattermost(text: &str) -> String {
-    entities(&without_mentions(&without_markdown(text)))
+fn escape_for_mattermost(text: &str) -> String {
+    escape_entities(&escape_mentions(&escape_markdown(text)))
 }
 
-/// Discord shows no entities, and `allowed_mentions` keeps names from notifying anybody.
-fn for_discord(text: &str) -> String {
-    without_markdown(text).replace('<', "\\<").replace('>', "\\>")
+/// Escapes text for Discord. It uses backslashes, because Discord does not decode HTML entities. Mentions are disabled
+/// separately, by `allowed_mentions`.
+fn escape_for_discord(text: &str) -> String {
+    escape_markdown(text).replace('<', "\\<").replace('>', "\\>")
 }
 
-/// Chats differ in their escapes, but all show a code block as it is.
-fn for_any_chat(text: &str) -> String {
-    let plain = entities(&without_mentions(text));
-    if without_markdown(text) == text { plain } else { format!("```\n{}\n```", plain.replace('`', "`\u{200b}")) }
+/// Escapes text for an unknown chat service. Text with Markdown characters is put into a code block, which all chats
+/// show verbatim although their escapes differ.
+fn escape_for_any_chat(text: &str) -> String {
+    let plain = escape_entities(&escape_mentions(text));
+    if escape_markdown(text) == text { plain } else { format!("```\n{}\n```", plain.replace('`', "`\u{200b}")) }
 }
 
 #[cfg(test)]
@@ -325,8 +334,8 @@ mod tests {
 
     #[test]
     fn a_body_keeps_its_content_type() {
-        let kind = |message: Message| Format::Body.render(&received(message)).remove(0).kind;
-        assert_eq!(kind(Message::new("{}").header("Content-Type", "application/json")), "application/json");
-        assert_eq!(kind(Message::new("{}").header("content-type", "a\r\nb: c")), "application/octet-stream");
+        let content_type = |message: Message| Format::Body.render(&received(message)).remove(0).content_type;
+        assert_eq!(content_type(Message::new("{}").header("Content-Type", "application/json")), "application/json");
+        assert_eq!(content_type(Message::new("{}").header("content-type", "a\r\nb: c")), "application/octet-stream");
     }
 }

@@ -30,7 +30,7 @@ use unibus_proto::v1::ConsumerSettings;
 use self::position::Position;
 use super::Gate;
 use super::config;
-use super::contents::Contents;
+use super::contents::FileCache;
 use super::format::{Format, Post};
 use super::hook::Hook;
 use super::receiver::{Receiver, Refusal};
@@ -39,29 +39,34 @@ use crate::base::exit::{Failure, Result};
 use crate::base::time::{human, now_ms};
 use crate::session::During;
 
-/// Messages that are fetched beyond the one that is posted next.
+/// Number of messages that a forward fetches in advance, in addition to the one that it posts next.
 const PREFETCH: usize = 31;
-/// The ack wait of a new consumer. After a crash of the gate, the whole forward waits this long.
+/// The acknowledgement timeout of a forward's new consumer. After a crash of the gate, the forward stalls for this
+/// long.
 const ACK_WAIT_MS: u64 = 10_000;
-/// Time without a failure of the cluster after which the next one is reported again.
-const RECOVERED: Duration = Duration::from_secs(5);
-/// Pause before a cluster that could not answer is asked again.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Time for which a forward must have run without a cluster error before the next such error is logged.
+const RECOVERY_TIME: Duration = Duration::from_secs(5);
+/// Pause before a forward tries again after a cluster error.
+const CLUSTER_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Pause after the first failed post. It is short because all later messages wait, and it doubles with each failure.
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Time after which a message that keeps failing is fetched again, because it may have been skipped or erased.
-const HOLD_MAX: Duration = Duration::from_secs(5);
-/// Rejected messages in a row after which a chat counts as broken. Mattermost and ntfy answer 400 for faults of their own.
+/// Time after which a message whose posts keep failing is released and fetched again, in case it was skipped or erased.
+const REFETCH_AFTER: Duration = Duration::from_secs(5);
+/// Number of consecutive rejected messages after which a chat service is treated as being down. Mattermost and ntfy
+/// also answer 400 for their own faults.
 const REJECTIONS_MAX: u32 = 2;
-/// Time after which a message that a broken chat rejects is a dead letter after all, because it may be at fault itself.
+/// Maximum time for which one message is retried while a chat service rejects everything. The message then becomes a
+/// dead letter, because it may be the cause.
 const REJECTED_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
-/// Messages that are tried without a pause after that time, so that a run of bad ones does not wait one by one.
-const TRIED_AFTER_WAIT: u32 = 10;
-/// Interval at which a changed position is saved. After a crash and the loss of the consumer, these posts are repeated.
+/// Number of further messages that may be rejected without a pause once [`REJECTED_WAIT_MAX`] has passed, so that a run
+/// of bad messages does not wait that long for each.
+const REJECTIONS_WITHOUT_PAUSE: u32 = 10;
+/// Interval at which a forward saves its position to disk. If the gate crashes and the consumer is lost too, the posts
+/// since the last save are repeated.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Headers that frame or sign a post.
-const RESERVED: [&str; 7] = [
+/// The headers that the gate sets itself to frame or sign a post. A forward's configuration may not set them.
+const RESERVED_HEADERS: [&str; 7] = [
     "connection",
     "content-length",
     "transfer-encoding",
@@ -71,48 +76,51 @@ const RESERVED: [&str; 7] = [
     "webhook-timestamp",
 ];
 
-/// A URL that gets the messages of a room.
+/// The settings of a forward, which is an outgoing webhook that posts the messages of a room to a URL.
 #[derive(Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Forward {
-    /// Its name; that of its consumer is `gate-NAME`.
+    /// The name of the forward. Its consumer is named `gate-NAME`.
     pub name: String,
-    /// The room.
+    /// The room whose messages are posted.
     #[serde(deserialize_with = "config::parsed")]
     room: Subject,
-    /// True if a forward without a consumer or a position begins with the oldest message, false for the next one.
+    /// If true, a forward that has no consumer or saved position yet starts with the room's oldest message. Otherwise
+    /// it starts with the next new one.
     #[serde(default)]
     from_earliest: bool,
-    /// The receiver.
+    /// The URL to which the messages are posted.
     #[serde(deserialize_with = "url")]
     url: Url,
-    /// The body of a post.
+    /// The format of each post's body.
     #[serde(default)]
     format: Format,
-    /// Further headers of each post.
+    /// Additional HTTP headers for each post.
     #[serde(default, deserialize_with = "headers")]
     headers: HeaderMap,
-    /// The name of the hook whose deliveries are posted with their event's name and signature.
+    /// The name of an incoming hook. If it is set, that hook's deliveries are posted with their event name and
+    /// signature.
     hook: Option<String>,
-    /// The hook whose deliveries are forwarded, with its secret.
+    /// The settings and the secret of the incoming hook that `hook` names.
     #[serde(skip)]
     origin: Option<Hook>,
     /// The file with the secret that signs posts, as defined by Standard Webhooks.
     pub secret_file: Option<PathBuf>,
-    /// The content of that file.
+    /// The signing secret that was read from `secret_file`.
     #[serde(skip)]
     secret: Option<Secret>,
-    /// The file with the authorities that verify an https URL; by default those of the system do.
+    /// A PEM file with the certificate authorities that verify an https URL. By default, the system's authorities are
+    /// used.
     ca: Option<PathBuf>,
-    /// The content of that file.
+    /// The certificates that were read from the file `ca`.
     #[serde(skip)]
     authorities: Vec<CertificateDer<'static>>,
-    /// False while one of these files cannot be used.
+    /// True once all secret and certificate files that the forward needs have been read successfully.
     #[serde(skip)]
     has_files: bool,
 }
 
-/// The URL and the headers may hold secrets.
+/// Prints only the name and the room, because the URL and the headers may contain secrets.
 impl fmt::Debug for Forward {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Forward").field("name", &self.name).field("room", &self.room).finish_non_exhaustive()
@@ -130,7 +138,7 @@ fn headers<'d, D: Deserializer<'d>>(deserializer: D) -> std::result::Result<Head
     for (written, value) in BTreeMap::<String, String>::deserialize(deserializer)? {
         let wrong = |problem: &str| D::Error::custom(format!("header {written:?}: {problem}"));
         let name: HeaderName = written.parse().map_err(|_| wrong("expected a name of letters, digits and hyphens"))?;
-        if RESERVED.contains(&name.as_str()) {
+        if RESERVED_HEADERS.contains(&name.as_str()) {
             return Err(wrong("the gate sets this header itself; remove it"));
         }
         let mut value: HeaderValue = value.parse().map_err(|_| wrong("expected a value without control characters"))?;
@@ -141,12 +149,13 @@ fn headers<'d, D: Deserializer<'d>>(deserializer: D) -> std::result::Result<Head
 }
 
 impl Forward {
-    /// The name of its consumer.
+    /// Returns the name of the forward's consumer, `gate-NAME`. Fails if that is not a valid consumer name.
     pub fn consumer(&self) -> std::result::Result<ConsumerName, String> {
         format!("gate-{}", self.name).parse().map_err(|error| format!("forward {:?}: {error}", self.name))
     }
 
-    /// Checks its name, and that it fits the hook that it names.
+    /// Checks that the forward's name is valid, and that its settings are compatible with the hook that it names, if
+    /// any.
     pub fn check(&self, hooks: &[Hook], tokens: &[config::Token]) -> std::result::Result<(), String> {
         self.consumer()?;
         let Some(name) = &self.hook else { return Ok(()) };
@@ -163,8 +172,9 @@ impl Forward {
         Err(format!("forward {:?}: found hook = {name:?}, expected {expected}", self.name))
     }
 
-    /// Reads the files that it names, relative to `dir`. Those of the `hooks` have been read.
-    pub fn read_files(&mut self, dir: &Path, hooks: &[Hook], contents: &mut Contents) -> Result<()> {
+    /// Reads the forward's secret and certificate files, whose paths are relative to `dir`. The secrets of `hooks` must
+    /// have been read already.
+    pub fn read_files(&mut self, dir: &Path, hooks: &[Hook], contents: &mut FileCache) -> Result<()> {
         self.origin = hooks.iter().find(|hook| Some(&hook.name) == self.hook.as_ref()).cloned();
         if self.origin.as_ref().is_some_and(|hook| hook.secret.is_none()) {
             return Err(Failure::local("the secret_file of its hook cannot be used"));
@@ -178,7 +188,7 @@ impl Forward {
         Ok(())
     }
 
-    /// Returns whether this consumer of a room is the forward's.
+    /// Returns whether `consumer` in `room` is the consumer that this forward uses.
     pub fn owns(&self, room: &Subject, consumer: &ConsumerName) -> bool {
         self.room == *room && self.consumer().is_ok_and(|own| own == *consumer)
     }
@@ -191,7 +201,7 @@ impl Forward {
         }
         let mut secret_headers = self.headers.clone();
         if let Some(hook) = &self.origin {
-            secret_headers.extend(forge::proof(hook, &[]));
+            secret_headers.extend(forge::signature_headers(hook, &[]));
         }
         Receiver::new(&url, &secret_headers, &self.authorities).map_err(Failure::local)
     }
@@ -203,12 +213,12 @@ impl Forward {
         if let Some(hook) = &self.origin {
             headers.extend(forge::headers(hook, message, id));
         }
-        headers.entry(header::CONTENT_TYPE).or_insert_with(|| post.kind.clone());
+        headers.entry(header::CONTENT_TYPE).or_insert_with(|| post.content_type.clone());
         headers.insert("webhook-id", text(id));
         headers.insert("webhook-timestamp", text(&seconds));
         headers.insert("idempotency-key", text(id));
         if let Some(secret) = &self.secret {
-            let signature = secret.standard().sign(&standard_content(id, &seconds, &post.body));
+            let signature = secret.standard_webhooks_key().sign(&standard_content(id, &seconds, &post.body));
             headers.insert("webhook-signature", text(&format!("v1,{}", BASE64.encode(signature))));
         }
         headers
@@ -220,15 +230,16 @@ impl Forward {
 pub struct Forwarders(Vec<(Arc<Forwarder>, JoinHandle<()>)>);
 
 impl Forwarders {
-    /// Ends the forwards that are not `wanted` any more or have changed, and begins the others. A forward that ends
-    /// finishes its current post, and its consumer keeps the successor from passing that post.
+    /// Stops the running forwards that have changed or are missing from `wanted`, and starts those that are not
+    /// running. A stopping forward finishes its current post, and the shared consumer keeps its replacement from
+    /// overtaking that post.
     pub fn update(&mut self, gate: &Arc<Gate>, wanted: &[Forward]) {
         self.0.retain(|(_, task)| !task.is_finished());
         for (forwarder, _) in self.0.iter().filter(|(forwarder, _)| !wanted.contains(&forwarder.forward)) {
-            forwarder.is_ending.send_replace(true);
+            forwarder.is_stopping.send_replace(true);
         }
         for forward in wanted {
-            if !self.0.iter().any(|(running, _)| running.forward == *forward && !*running.is_ending.borrow()) {
+            if !self.0.iter().any(|(running, _)| running.forward == *forward && !*running.is_stopping.borrow()) {
                 let is_same = |earlier: &Forward| earlier.name == forward.name && earlier.room == forward.room;
                 let earlier = self.0.iter().find(|(earlier, _)| is_same(&earlier.forward));
                 let file = position::file_of(gate, forward);
@@ -238,7 +249,7 @@ impl Forwarders {
                     file,
                     forward: forward.clone(),
                     gate: gate.clone(),
-                    is_ending: watch::Sender::new(false),
+                    is_stopping: watch::Sender::new(false),
                     progress: Mutex::default(),
                 });
                 self.0.push((forwarder.clone(), tokio::spawn(forwarder.run())));
@@ -249,7 +260,7 @@ impl Forwarders {
     /// Ends all forwards, and waits until they have acknowledged their accepted posts.
     pub async fn drain(self) {
         for (forwarder, _) in &self.0 {
-            forwarder.is_ending.send_replace(true);
+            forwarder.is_stopping.send_replace(true);
         }
         for (_, task) in self.0 {
             drop(task.await);
@@ -261,52 +272,61 @@ impl Forwarders {
 struct Forwarder {
     forward: Forward,
     gate: Arc<Gate>,
-    is_ending: watch::Sender<bool>,
+    is_stopping: watch::Sender<bool>,
     progress: Mutex<Progress>,
-    /// The place at which the consumer is created again if it disappears. A changed forward inherits it.
+    /// The position at which the consumer is recreated if it disappears. It is kept when the forward's settings change.
     position: Arc<Mutex<Option<Position>>>,
-    /// The file in which the position outlasts the gate.
+    /// The file in which the position is saved across restarts of the gate.
     file: Option<PathBuf>,
 }
 
-/// The state of the current message, which outlasts fetching that message again.
+/// A forward's progress with its current message, and its recent failures. It is kept when the message is fetched
+/// again.
 #[derive(Default)]
 struct Progress {
     id: String,
-    /// Number of its posts that the receiver has accepted.
+    /// Number of posts of the current message that the receiver has accepted.
     accepted: usize,
     /// Number of posts in a row that have failed.
     failures: u32,
     /// Number of messages that the receiver has rejected since it last accepted a post.
     rejections: u32,
-    /// Number of further rejections that cause no pause.
-    unheld: u32,
-    /// The time and sequence of the newest rejected message. One that is not newer is a retried dead letter.
+    /// Number of further messages that the receiver may reject before the forward pauses again.
+    rejections_before_pause: u32,
+    /// The time and sequence number of the newest rejected message. Any message that is not newer is a retried dead
+    /// letter.
     newest_rejected: Option<(u64, Sequence)>,
-    /// The time since which a broken chat rejects the current message.
+    /// The time at which a chat service first rejected the current message, while that message is being retried.
     rejected_since: Option<Instant>,
-    /// The receiver has answered 410.
+    /// True if the receiver has answered 410 Gone, which stops the forward.
     is_gone: bool,
-    /// The highest sequence of which the log has said that it cannot be decrypted.
+    /// The highest sequence number that has been logged as impossible to decrypt.
     undecryptable: Sequence,
-    /// The position in the file.
+    /// The position that was last saved to disk.
     saved: Option<Position>,
-    /// The log has said that the file cannot be written.
+    /// True if the last attempt to save the position failed, so that the error is not logged again.
     cannot_save: bool,
-    /// The last notice in the log. Each new worker would repeat it.
+    /// The worker notice that was logged last. It is remembered because each new worker would repeat it.
     notice: String,
 }
 
-/// The result of a post.
-type Answer = std::result::Result<(), Refusal>;
+/// The result of one post: accepted by the receiver, or refused with a reason.
+type PostResult = std::result::Result<(), Refusal>;
 
 impl Progress {
-    /// Counts rejections, and treats them as an outage while a chat rejects every message.
-    fn reconsider(&mut self, answer: Answer, format: Format, place: (u64, Sequence), now: Instant) -> Answer {
+    /// Counts rejections, and returns `answer`. While a chat service rejects every message, it turns a rejection into
+    /// [`Refusal::Unavailable`], so that the message is retried.
+    fn track_rejections(
+        &mut self,
+        answer: PostResult,
+        format: Format,
+        place: (u64, Sequence),
+        now: Instant,
+    ) -> PostResult {
         match &answer {
             Ok(()) => {
                 self.rejections = 0;
-                self.unheld = 0;
+                self.rejections_before_pause = 0;
             }
             Err(_) if Some(place) <= self.newest_rejected => return answer,
             Err(Refusal::Rejected { status, why })
@@ -314,9 +334,9 @@ impl Progress {
             {
                 let waited = now - *self.rejected_since.get_or_insert(now);
                 if waited >= REJECTED_WAIT_MAX {
-                    self.unheld = TRIED_AFTER_WAIT;
-                } else if self.unheld > 0 {
-                    self.unheld -= 1;
+                    self.rejections_before_pause = REJECTIONS_WITHOUT_PAUSE;
+                } else if self.rejections_before_pause > 0 {
+                    self.rejections_before_pause -= 1;
                 } else if self.rejections >= REJECTIONS_MAX {
                     let why = format!("the chat rejects every message, this one with {why}");
                     return Err(Refusal::Unavailable { why, pause: Duration::ZERO });
@@ -332,8 +352,8 @@ impl Progress {
 }
 
 impl Forwarder {
-    async fn ending(&self) {
-        drop(self.is_ending.subscribe().wait_for(|is_ending| *is_ending).await);
+    async fn wait_for_stop(&self) {
+        drop(self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await);
     }
 
     fn log(&self, text: impl fmt::Display) {
@@ -347,7 +367,7 @@ impl Forwarder {
     /// Posts messages and saves the position until the forward ends.
     async fn run(self: Arc<Self>) {
         let saving = async {
-            while tokio::time::timeout(SAVE_INTERVAL, self.ending()).await.is_err() {
+            while tokio::time::timeout(SAVE_INTERVAL, self.wait_for_stop()).await.is_err() {
                 self.save_position().await;
             }
         };
@@ -382,57 +402,59 @@ impl Forwarder {
     }
 
     async fn keep_delivering(self: &Arc<Self>) {
-        let mut is_told = false;
+        let mut is_logged = false;
         let mut first_room = None;
-        while !*self.is_ending.borrow() {
+        while !*self.is_stopping.borrow() {
             let begun = Instant::now();
             let delivered = self.deliver(&mut first_room).await;
             if self.progress.lock().is_gone {
-                self.ending().await;
+                self.wait_for_stop().await;
             }
             let Err(failure) = delivered else { continue };
 
             self.note_paused(true);
-            if !is_told || begun.elapsed() >= RECOVERED {
+            if !is_logged || begun.elapsed() >= RECOVERY_TIME {
                 self.log(format!("waiting: {} [{}]", failure.message, failure.code));
             }
-            is_told = true;
-            drop(tokio::time::timeout(PAUSE, self.ending()).await);
+            is_logged = true;
+            drop(tokio::time::timeout(CLUSTER_RETRY_PAUSE, self.wait_for_stop()).await);
         }
     }
 
-    /// Posts the messages of the room that has the subject now, until the forward ends or the room is removed.
+    /// Posts the messages of the room that currently has the forward's subject, until the forward stops or the room is
+    /// removed.
     async fn deliver(self: &Arc<Self>, first_room: &mut Option<RoomId>) -> Result<()> {
         let subject = &self.forward.room;
         let name = self.forward.consumer().map_err(Failure::local)?;
         // Nothing needs draining yet, so an unreachable cluster must not delay the end of the gate.
         let room = tokio::select! {
             room = self.prepare(&name, first_room) => room?,
-            () = self.ending() => return Ok(()),
+            () = self.wait_for_stop() => return Ok(()),
         };
         self.save_position().await;
         // The consumer keeps the messages, and a reload begins another forwarder once the files are repaired.
         if !self.forward.has_files {
             self.note_paused(true);
-            self.ending().await;
+            self.wait_for_stop().await;
             return Ok(());
         }
         let receiver = Arc::new(self.forward.receiver()?);
         self.note_paused(self.progress.lock().failures > 0);
 
-        while !*self.is_ending.borrow() && !self.progress.lock().is_gone {
+        while !*self.is_stopping.borrow() && !self.progress.lock().is_gone {
             let stopper = self.clone();
             let observer = self.clone();
             let worker = self.gate.bus.worker(subject.as_str(), name.as_str()).in_room(room).in_order();
             let worker = worker.prefetch(PREFETCH).job_timeout(Duration::MAX).fail_on_outage();
-            let worker = worker.shutdown_on(async move { stopper.ending().await });
-            let worker = worker.on_event(move |event| observer.observe(&event));
+            let worker = worker.shutdown_on(async move { stopper.wait_for_stop().await });
+            let worker = worker.on_event(move |event| observer.log_worker_event(&event));
             worker.run(|job| self.clone().post(receiver.clone(), job)).await.during(format!("read {subject}"))?;
         }
         Ok(())
     }
 
-    /// Creates the consumer unless it exists, and returns its room. `first_room` had the subject at the first call.
+    /// Creates the forward's consumer unless it exists, and returns the id of its room. `first_room` remembers the id
+    /// from the first call, so that a recreated room is recognised.
     async fn prepare(&self, name: &ConsumerName, first_room: &mut Option<RoomId>) -> Result<RoomId> {
         let subject = &self.forward.room;
         let step = format!("create consumer {name} of {subject}");
@@ -471,7 +493,7 @@ impl Forwarder {
             }
         }
 
-        // Without it, only a running gate knows that all messages of a room that was created again are new.
+        // Without the filter, only a running gate knows that all messages of a recreated room are new.
         let room = self.gate.rooms.get(subject).await?.id;
         let is_first = *first_room.get_or_insert(room) == room;
         let start = if is_first && !self.forward.from_earliest { Start::Latest } else { Start::Earliest };
@@ -491,7 +513,7 @@ impl Forwarder {
         Ok(room)
     }
 
-    /// Creates a consumer that was removed, or lost in a restore, at the place that the forward had reached.
+    /// Recreates a consumer that was removed or lost in a restore, at the position that the forward had reached.
     async fn recreate(&self, name: &ConsumerName, settings: ConsumerSettings) -> Result<()> {
         let Some(position) = *self.position.lock() else { return Ok(()) };
         let bus = &self.gate.bus;
@@ -510,14 +532,14 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Records that all messages before this sequence are posted.
+    /// Records that all messages before `sequence` have been posted.
     fn note_position(&self, sequence: Sequence, time_ms: u64) {
         if let Some(position) = &mut *self.position.lock() {
             *position = Position { sequence, time_ms, ..*position };
         }
     }
 
-    fn observe(&self, event: &WorkerEvent) {
+    fn log_worker_event(&self, event: &WorkerEvent) {
         let mut progress = self.progress.lock();
         match event {
             // Each such message is deferred again and again.
@@ -534,7 +556,8 @@ impl Forwarder {
         }
     }
 
-    /// Posts a message. Unless the receiver accepts or rejects it, it goes back to the consumer as the next one.
+    /// Posts a message. If the receiver neither accepts nor rejects it in time, the message is released, and the
+    /// consumer delivers it next.
     async fn post(self: Arc<Self>, receiver: Arc<Receiver>, job: Job) -> std::result::Result<(), JobError> {
         let Forward { name, room, format, .. } = &self.forward;
         let message = job.message;
@@ -555,12 +578,13 @@ impl Forwarder {
         while let Some(post) = posts.get(part) {
             let part_id = if part == 0 { id.clone() } else { format!("{id}_{part}") };
             let answer = receiver.post(self.forward.headers(&part_id, &message, post), post.body.clone()).await;
-            let answer = self.progress.lock().reconsider(answer, *format, (message.time_ms, sequence), Instant::now());
+            let answer =
+                self.progress.lock().track_rejections(answer, *format, (message.time_ms, sequence), Instant::now());
             match answer {
                 Ok(()) => {
                     part += 1;
                     self.note_answer("accepted", part);
-                    if part < posts.len() && *self.is_ending.borrow() {
+                    if part < posts.len() && *self.is_stopping.borrow() {
                         return Err(JobError::shutdown());
                     }
                 }
@@ -585,8 +609,8 @@ impl Forwarder {
                 Err(Refusal::Unavailable { why, pause }) => {
                     let pause = pause.max(backoff(self.note_failure()));
                     self.log(format!("{room}/{sequence} was not delivered: {why}; next attempt in {}", human(pause)));
-                    let is_ending = tokio::time::timeout(pause, self.ending()).await.is_ok();
-                    if is_ending || begun.elapsed() >= HOLD_MAX {
+                    let is_stopping = tokio::time::timeout(pause, self.wait_for_stop()).await.is_ok();
+                    if is_stopping || begun.elapsed() >= REFETCH_AFTER {
                         return Err(JobError::shutdown());
                     }
                 }
@@ -598,7 +622,7 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Makes a message the current one, and returns the number of its posts that were accepted before.
+    /// Makes the message `id` the current one, and returns how many of its posts the receiver has already accepted.
     fn resume(&self, id: &str) -> usize {
         let mut progress = self.progress.lock();
         if progress.id != id {
@@ -616,7 +640,8 @@ impl Forwarder {
         progress.accepted
     }
 
-    /// Records that the receiver has decided about a post.
+    /// Records that the receiver has accepted or rejected a post, which ends any pause. `accepted` is the number of the
+    /// current message's posts that were accepted.
     fn note_answer(&self, outcome: &'static str, accepted: usize) {
         self.gate.metrics.count_post(&self.forward.name, outcome);
         let mut progress = self.progress.lock();
@@ -665,7 +690,10 @@ mod tests {
         let mut is_dead = |format, sequence, minutes: u64| {
             let answer = Err(Refusal::Rejected { status: StatusCode::BAD_REQUEST, why: String::new() });
             let now = start + Duration::from_secs(60 * minutes);
-            matches!(progress.reconsider(answer, format, (0, Sequence(sequence)), now), Err(Refusal::Rejected { .. }))
+            matches!(
+                progress.track_rejections(answer, format, (0, Sequence(sequence)), now),
+                Err(Refusal::Rejected { .. })
+            )
         };
         let chat = Format::Mattermost;
         let first =

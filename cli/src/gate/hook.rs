@@ -23,154 +23,161 @@ use unibus_proto::v1::{Header, RoomRetention};
 use super::Gate;
 use super::config;
 use super::problem::Problem;
-use super::publish::{VIA, key_of_token};
-use super::request::{BODY_BYTES_PER_SECOND_MIN, Held, credential, misconfigured, unquoted};
-use super::routes::{Answered, object};
+use super::publish::{VIA_HEADER, key_of_token};
+use super::request::{BODY_BYTES_PER_SECOND_MIN, BufferedBody, credential, misconfigured, unquoted};
+use super::routes::{HandlerResult, json_object};
 use super::secret::{Secret, standard_content};
 use crate::base::exit::Failure;
 use crate::base::time::{human, now_ms, rfc3339};
-use crate::operations::open_rooms::once::Key;
+use crate::operations::open_rooms::once::IdempotencyKey;
 use crate::operations::open_rooms::writer::Published;
 use crate::session::{During, publisher_on};
 
-/// Largest delivery, in bytes. GitHub sends up to 25 MB.
+/// Maximum size of an incoming webhook's body, in bytes. GitHub sends up to 25 MB.
 const DELIVERY_BYTES_MAX: usize = 25 << 20;
-/// Time beyond the gate's patience after which a sender is answered. The cluster's own error is the better answer.
-const GRACE: Duration = Duration::from_millis(500);
-/// The header of a stored delivery with the name of its event.
-pub const EVENT: &str = "event";
+/// Time that is added to the gate's `patience` before a delivery times out, so that the cluster's more specific error
+/// can arrive first.
+const DELIVERY_TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
+/// The message header in which a stored webhook delivery has its event name.
+pub const EVENT_HEADER: &str = "event";
 const JSON: &str = "application/json";
-/// Largest difference of a signed time, in milliseconds: an older delivery is a replay.
-const SKEW_MS: u64 = 5 * 60_000;
+/// Maximum difference between a delivery's signed timestamp and the gate's clock, in milliseconds. An older delivery is
+/// rejected as a replay.
+const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
 
-/// A sender of webhooks.
+/// The settings of an incoming webhook.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Hook {
-    /// The last part of its path.
+    /// The name of the hook, as in the path `/hooks/NAME`.
     pub name: String,
-    /// Its signature scheme.
+    /// The scheme with which the sender authenticates its deliveries.
     pub kind: Kind,
-    /// The room for its deliveries.
+    /// The room in which the hook's deliveries are stored.
     #[serde(deserialize_with = "config::parsed")]
     pub room: Subject,
-    /// The file with its secret.
+    /// The file with the secret that the gate shares with the sender.
     pub secret_file: PathBuf,
-    /// The content of that file; `None` while the file cannot be used.
+    /// The secret that was read from `secret_file`. `None` while that file is unusable.
     #[serde(skip)]
     pub secret: Option<Secret>,
-    /// The rule by which it recognises a repeated delivery.
+    /// The rule by which the gate recognises a repeated delivery.
     #[serde(default)]
     pub deduplicate: Deduplicate,
 }
 
 impl Hook {
-    /// The value of the header [`VIA`] of its deliveries.
+    /// Returns `hook/NAME`, which the hook's stored deliveries carry in the header [`VIA_HEADER`].
     pub fn via(&self) -> String {
         format!("hook/{}", self.name)
     }
 }
 
-/// The parts in which two deliveries must be equal to count as one.
+/// Which parts of two webhook deliveries must be equal for the second to count as a duplicate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Deduplicate {
-    /// The id and the body. Forges send equal bodies for different events, and some send equal ids.
+    /// Compares the delivery id and the body. Forges send equal bodies for different events, and some send equal ids.
     #[default]
     #[serde(rename = "id+body")]
     IdAndBody,
-    /// The body. Forges do not sign the id, so only this rule stops a delivery that is replayed under another id.
+    /// Compares only the body. Forges do not sign the id, so only this rule stops a delivery that is replayed under
+    /// another id.
     Body,
-    /// The id.
+    /// Compares only the delivery id.
     Id,
 }
 
-/// Schemes with which a sender proves that it has the secret.
+/// The scheme with which the sender of a webhook proves that it knows the shared secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// `X-Hub-Signature-256`.
+    /// An HMAC of the body in the header `X-Hub-Signature-256`.
     Github,
-    /// `X-Forgejo-Signature`, also under the header's name in Gitea.
+    /// An HMAC of the body in the header `X-Forgejo-Signature` or `X-Gitea-Signature`.
     #[serde(alias = "gitea")]
     Forgejo,
-    /// `X-Gitlab-Token`, or a signature as defined by Standard Webhooks.
+    /// The secret itself in the header `X-Gitlab-Token`, or a signature as defined by Standard Webhooks.
     Gitlab,
-    /// `Signature` over date and digest.
+    /// An HTTP signature over the headers `Date` and `Digest`.
     Drone,
-    /// Standard Webhooks, as the gate itself sends them.
+    /// A signature as defined by Standard Webhooks, which the gate's own forwards also use.
     Standard,
-    /// The secret itself, as a bearer token or a password: Alertmanager, the plugins of CI servers, scripts.
+    /// The secret itself, sent as a bearer token or a password. Alertmanager, CI plugins and scripts use this.
     #[serde(alias = "alertmanager", alias = "woodpecker")]
     Token,
 }
 
-fn get<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a str> {
+fn first_header<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a str> {
     names.iter().find_map(|name| std::str::from_utf8(headers.get(*name)?.as_bytes()).ok())
 }
 
-/// A hook with its secret.
-struct Sender<'a> {
+/// Verifies incoming deliveries with a hook's signature scheme and secret.
+struct DeliveryVerifier<'a> {
     kind: Kind,
     secret: &'a Secret,
 }
 
-/// The content of a genuine delivery.
+/// The body and content type of a webhook delivery whose signature has been verified.
 #[derive(Debug, PartialEq)]
 struct Payload {
     body: Bytes,
     content_type: Option<String>,
 }
 
-impl Sender<'_> {
-    /// The header with the proof; `None` if it is missing.
-    fn proof<'a>(&self, headers: &'a HeaderMap) -> Option<&'a str> {
+impl DeliveryVerifier<'_> {
+    /// Returns the value of the header that carries the signature or token, or `None` if that header is missing.
+    fn signature_header<'a>(&self, headers: &'a HeaderMap) -> Option<&'a str> {
         match self.kind {
-            Kind::Github => get(headers, &["x-hub-signature-256"]),
-            Kind::Forgejo => get(headers, &["x-forgejo-signature", "x-gitea-signature"]),
-            Kind::Gitlab => get(headers, &["webhook-signature", "x-gitlab-token"]),
-            Kind::Drone => get(headers, &["signature", "authorization"]),
-            Kind::Standard => get(headers, &["webhook-signature"]),
-            Kind::Token => get(headers, &["authorization"]),
+            Kind::Github => first_header(headers, &["x-hub-signature-256"]),
+            Kind::Forgejo => first_header(headers, &["x-forgejo-signature", "x-gitea-signature"]),
+            Kind::Gitlab => first_header(headers, &["webhook-signature", "x-gitlab-token"]),
+            Kind::Drone => first_header(headers, &["signature", "authorization"]),
+            Kind::Standard => first_header(headers, &["webhook-signature"]),
+            Kind::Token => first_header(headers, &["authorization"]),
         }
     }
 
-    /// Returns whether the sender has the secret. The body is not parsed.
+    /// Returns whether the request's signature or token proves that its sender knows the secret. The body is not
+    /// parsed.
     fn is_genuine(&self, headers: &HeaderMap, body: &[u8], now_ms: u64) -> bool {
-        let Some(proof) = self.proof(headers) else { return false };
+        let Some(proof) = self.signature_header(headers) else { return false };
         let hexadecimal =
             |text: &str| hex::decode(text).is_ok_and(|signature| self.secret.has_signed(body, &signature));
         match self.kind {
             Kind::Github => proof.strip_prefix("sha256=").is_some_and(hexadecimal),
             Kind::Forgejo => hexadecimal(proof),
-            Kind::Gitlab if !headers.contains_key("webhook-signature") => self.secret.is(proof),
+            Kind::Gitlab if !headers.contains_key("webhook-signature") => self.secret.matches_text(proof),
             Kind::Gitlab | Kind::Standard => self.is_standard(headers, proof, body, now_ms),
             Kind::Drone => self.is_http_signature(headers, proof, body, now_ms),
-            Kind::Token => credential(proof).is_some_and(|token| self.secret.is(&token)),
+            Kind::Token => credential(proof).is_some_and(|token| self.secret.matches_text(&token)),
         }
     }
 
-    /// The content of a delivery, if it is genuine. A forge may wrap its JSON in a form: then GitHub signs the form, and
-    /// Gitea the JSON.
+    /// Verifies a delivery and returns its content, or `None` if it is not authentic. JSON that a forge has wrapped in
+    /// a form is unwrapped. In that case GitHub signs the form, and Gitea signs the JSON.
     fn open(&self, headers: &HeaderMap, body: &Bytes, now_ms: u64) -> Option<Payload> {
-        let content_type = get(headers, &["content-type"]);
+        let content_type = first_header(headers, &["content-type"]);
         let is_form = content_type.is_some_and(|kind| kind.starts_with("application/x-www-form-urlencoded"));
         let is_forge = matches!(self.kind, Kind::Github | Kind::Forgejo);
         let is_genuine = self.is_genuine(headers, body, now_ms);
         match body.strip_prefix(b"payload=").filter(|_| is_form && is_forge).map(form_value) {
             Some(json) => (is_genuine || self.is_genuine(headers, &json, now_ms))
                 .then(|| Payload { body: json.into(), content_type: Some(JSON.into()) }),
-            None => is_genuine.then(|| Payload { body: body.clone(), content_type: content_type.map(cut) }),
+            None => is_genuine.then(|| Payload { body: body.clone(), content_type: content_type.map(truncate_header) }),
         }
     }
 
     fn is_standard(&self, headers: &HeaderMap, proof: &str, body: &[u8], now_ms: u64) -> bool {
-        let (Some(id), Some(seconds)) = (get(headers, &["webhook-id"]), get(headers, &["webhook-timestamp"])) else {
+        let (Some(id), Some(seconds)) =
+            (first_header(headers, &["webhook-id"]), first_header(headers, &["webhook-timestamp"]))
+        else {
             return false;
         };
-        let is_fresh =
-            seconds.parse().is_ok_and(|seconds: u64| seconds.saturating_mul(1_000).abs_diff(now_ms) < SKEW_MS);
-        let (secret, content) = (self.secret.standard(), standard_content(id, seconds, body));
+        let is_fresh = seconds
+            .parse()
+            .is_ok_and(|seconds: u64| seconds.saturating_mul(1_000).abs_diff(now_ms) < CLOCK_SKEW_MS_MAX);
+        let (secret, content) = (self.secret.standard_webhooks_key(), standard_content(id, seconds, body));
         let is_signed = |signature: &str| {
             let signature = signature.strip_prefix("v1,").and_then(|text| BASE64.decode(text).ok());
             signature.is_some_and(|signature| secret.has_signed(&content, &signature))
@@ -178,18 +185,22 @@ impl Sender<'_> {
         is_fresh && proof.split(' ').any(is_signed)
     }
 
-    /// Verifies `keyId="hmac-key",algorithm="hmac-sha256",headers="date digest",signature="..."`.
+    /// Verifies an HTTP signature of the form `keyId="hmac-key",algorithm="hmac-sha256",headers="date
+    /// digest",signature="..."`.
     fn is_http_signature(&self, headers: &HeaderMap, proof: &str, body: &[u8], now_ms: u64) -> bool {
         let field = |name: &str| {
             let fields = proof.strip_prefix("Signature ").unwrap_or(proof).split(',');
             let mut named = fields.filter_map(|field| field.trim().split_once('='));
             named.find(|(field, _)| *field == name).map(|(_, value)| value.trim_matches('"'))
         };
-        let (Some(date), Some(digested)) = (get(headers, &["date"]), get(headers, &["digest"])) else { return false };
+        let (Some(date), Some(digested)) = (first_header(headers, &["date"]), first_header(headers, &["digest"]))
+        else {
+            return false;
+        };
         let sum = format!("SHA-256={}", BASE64.encode(digest::digest(&digest::SHA256, body)));
         let signature = field("signature").and_then(|text| BASE64.decode(text).ok()).unwrap_or_default();
         let is_fresh = jiff::fmt::rfc2822::parse(date)
-            .is_ok_and(|date| (date.timestamp().as_millisecond().max(0) as u64).abs_diff(now_ms) < SKEW_MS);
+            .is_ok_and(|date| (date.timestamp().as_millisecond().max(0) as u64).abs_diff(now_ms) < CLOCK_SKEW_MS_MAX);
         let content = format!("date: {date}\ndigest: {digested}");
         field("headers") == Some("date digest")
             && self.secret.has_signed(content.as_bytes(), &signature)
@@ -199,7 +210,8 @@ impl Sender<'_> {
 
     /// The id that the sender has given a delivery.
     fn id(&self, headers: &HeaderMap) -> Option<String> {
-        let named = |names: &[&str]| get(headers, names).map(unquoted).filter(|id| !id.is_empty()).map(str::to_owned);
+        let named =
+            |names: &[&str]| first_header(headers, names).map(unquoted).filter(|id| !id.is_empty()).map(str::to_owned);
         match self.kind {
             Kind::Github => named(&["x-github-delivery"]),
             Kind::Forgejo => named(&["x-forgejo-delivery", "x-gitea-delivery"]),
@@ -210,8 +222,8 @@ impl Sender<'_> {
         }
     }
 
-    /// The key under which a delivery is stored once; `None` if each one is stored. The body enters it as a signature,
-    /// because nodes could guess a body from its plain hash.
+    /// Returns the idempotency key of a delivery, or `None` if the delivery is not deduplicated. The key contains an
+    /// HMAC of the body, because nodes could guess the body from a plain hash.
     fn key(&self, rule: Deduplicate, headers: &HeaderMap, body: &[u8]) -> Option<String> {
         let signature = || hex::encode(self.secret.sign(body));
         match (rule, self.id(headers)) {
@@ -231,24 +243,28 @@ fn form_value(form: &[u8]) -> Vec<u8> {
     percent_decode(&value).collect()
 }
 
-/// A genuine delivery on its way to the room.
+/// A verified webhook delivery that is ready to be stored in its room.
 struct Delivery {
     room: Subject,
-    key: Option<Key>,
+    key: Option<IdempotencyKey>,
     headers: Vec<Header>,
     payload: Payload,
-    _memory: Held,
+    _memory: BufferedBody,
 }
 
-/// Handles a delivery, and logs and counts a refusal.
-pub async fn take(State(gate): State<Arc<Gate>>, Path(name): Path<String>, request: Request) -> Answered {
+/// Handles `POST /hooks/NAME`: verifies the delivery and stores it. A refused delivery is logged and counted.
+pub async fn handle_delivery(
+    State(gate): State<Arc<Gate>>,
+    Path(name): Path<String>,
+    request: Request,
+) -> HandlerResult {
     let delivery = match receive(&gate, &name, request).await {
         Ok(delivery) => delivery,
         Err(problem) => return Err(refuse(&gate, &name, problem)),
     };
     let subject = delivery.room.clone();
     let transfer = Duration::from_secs(delivery.payload.body.len() as u64 / BODY_BYTES_PER_SECOND_MIN);
-    let limit = gate.patience + GRACE + transfer;
+    let limit = gate.patience + DELIVERY_TIMEOUT_MARGIN + transfer;
 
     // GitHub hangs up after 10 s and never repeats a delivery, so storing must not end with the connection.
     let storing = tokio::spawn(in_same_trace(async move {
@@ -267,10 +283,10 @@ pub async fn take(State(gate): State<Arc<Gate>>, Path(name): Path<String>, reque
         "time": rfc3339(stored.first.time_ms),
         "duplicate": stored.first.duplicate,
     });
-    Ok(object("stored", stored.with_content(value)))
+    Ok(json_object("stored", stored.with_content(value)))
 }
 
-/// Logs and counts a delivery that was not stored.
+/// Logs and counts a delivery that was not stored, and returns the error to send to its sender.
 fn refuse(gate: &Gate, name: &str, problem: Problem) -> Problem {
     // Senders of webhooks take 410 as the end of the hook, but its room may be created again.
     let problem =
@@ -300,30 +316,36 @@ async fn receive(gate: &Gate, name: &str, request: Request) -> Result<Delivery, 
     let unsigned = || refused("no hook has that name, or the request has no signature of the hook's kind");
     let hook = config.hook.iter().find(|hook| hook.name == name).ok_or_else(unsigned)?;
     let secret = hook.secret.as_ref().ok_or_else(|| misconfigured("the hook's secret file"))?;
-    let sender = Sender { kind: hook.kind, secret };
-    sender.proof(headers).ok_or_else(unsigned)?;
+    let sender = DeliveryVerifier { kind: hook.kind, secret };
+    sender.signature_header(headers).ok_or_else(unsigned)?;
 
     let held = gate.memory.read(headers, body, DELIVERY_BYTES_MAX).await?;
     let payload = sender.open(headers, &held.bytes, now_ms());
     let payload = payload.ok_or_else(|| refused("the signature does not match, or is too old"))?;
     let via = hook.via();
     let key_under = |secret| {
-        let key = Sender { kind: hook.kind, secret }.key(hook.deduplicate, headers, &payload.body);
+        let key = DeliveryVerifier { kind: hook.kind, secret }.key(hook.deduplicate, headers, &payload.body);
         key.map(|key| key_of_token(&via, &key))
     };
     // Other gates share the hook's secret, and the device's secret outlasts a change of it.
     let own = device_secret(gate);
     let alias = key_under(&own).filter(|_| hook.deduplicate != Deduplicate::Id);
     let alias = alias.map(|alias| hex::encode(own.sign(alias.as_bytes()))).unwrap_or_default();
-    let key = key_under(secret).map(|name| Key { name, alias });
-    let event =
-        get(headers, &["x-github-event", "x-forgejo-event", "x-gitea-event", "x-gitlab-event", "x-drone-event"]);
-    let named = [(VIA, Some(via)), (EVENT, event.map(cut)), ("content-type", payload.content_type.clone())];
+    let key = key_under(secret).map(|name| IdempotencyKey { name, alias });
+    let event = first_header(
+        headers,
+        &["x-github-event", "x-forgejo-event", "x-gitea-event", "x-gitlab-event", "x-drone-event"],
+    );
+    let named = [
+        (VIA_HEADER, Some(via)),
+        (EVENT_HEADER, event.map(truncate_header)),
+        ("content-type", payload.content_type.clone()),
+    ];
     let named = named.into_iter().filter_map(|(name, value)| Some(Header { name: name.into(), value: value? }));
     Ok(Delivery { room: hook.room.clone(), key, headers: named.collect(), payload, _memory: held })
 }
 
-/// A secret that only gates with this gate's identity have.
+/// Derives a secret from the gate's device key, so that only gates with the same identity know it.
 fn device_secret(gate: &Gate) -> Secret {
     let key = hmac::Key::new(hmac::HMAC_SHA256, gate.bus.identity().device_key.as_bytes());
     hex::encode(hmac::sign(&key, b"unibus/hook-deliveries/v1")).as_str().into()
@@ -333,7 +355,8 @@ fn device_secret(gate: &Gate) -> Secret {
 async fn store(gate: &Gate, delivery: Delivery) -> Result<Published, Failure> {
     let Payload { body, content_type } = &delivery.payload;
     let is_file = body.len() > BODY_BYTES_MAX;
-    let room = if is_file { gate.rooms.get_now(&delivery.room).await? } else { gate.rooms.get(&delivery.room).await? };
+    let room =
+        if is_file { gate.rooms.get_fresh(&delivery.room).await? } else { gate.rooms.get(&delivery.room).await? };
     let key = delivery.key.as_ref().filter(|_| room.is_stored);
     if !is_file {
         let message = vec![Message { headers: delivery.headers.clone(), body: body.clone() }];
@@ -368,7 +391,7 @@ fn check_fits(bytes: u64, retention: RoomRetention) -> Result<(), Failure> {
     Err(Failure::of_code(ErrorCode::Invalid, message).remedy("raise the limit with `unibusctl room update`"))
 }
 
-fn cut(text: &str) -> String {
+fn truncate_header(text: &str) -> String {
     text.chars().take(200).collect()
 }
 
@@ -394,7 +417,7 @@ mod tests {
     }
 
     fn is_genuine(kind: Kind, headers: &[(&'static str, String)], body: &[u8]) -> bool {
-        Sender { kind, secret: &SECRET.into() }.is_genuine(&header_map(headers), body, NOW_MS)
+        DeliveryVerifier { kind, secret: &SECRET.into() }.is_genuine(&header_map(headers), body, NOW_MS)
     }
 
     #[test]
@@ -407,7 +430,7 @@ mod tests {
                 ("content-type", "application/x-www-form-urlencoded".into()),
                 ("x-gitea-signature", hex::encode(secret.sign(signed))),
             ]);
-            Sender { kind: Kind::Forgejo, secret: &secret }.open(&headers, &form, NOW_MS)
+            DeliveryVerifier { kind: Kind::Forgejo, secret: &secret }.open(&headers, &form, NOW_MS)
         };
         let expected = Some(Payload { body: json.into(), content_type: Some(JSON.into()) });
         assert_eq!(open(&form), expected);
@@ -418,7 +441,7 @@ mod tests {
     #[test]
     fn the_rule_decides_which_deliveries_are_one() {
         let secret = Secret::from(SECRET);
-        let sender = Sender { kind: Kind::Gitlab, secret: &secret };
+        let sender = DeliveryVerifier { kind: Kind::Gitlab, secret: &secret };
         for (rule, merges_ids, merges_bodies) in
             [(Deduplicate::IdAndBody, false, false), (Deduplicate::Body, true, false), (Deduplicate::Id, false, true)]
         {

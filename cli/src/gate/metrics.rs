@@ -1,4 +1,4 @@
-//! The gate's state for its operators: `/metrics` and `/readyz`.
+//! The gate's monitoring endpoints, `/metrics` and `/readyz`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,12 +16,14 @@ use unibus_proto::code::ErrorCode;
 
 use super::Gate;
 use super::problem::Problem;
-use super::routes::Answered;
+use super::routes::HandlerResult;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// Time for which a probe of the cluster is trusted. Anybody may ask for `/readyz`, and must not load the cluster.
+/// Time for which the result of a readiness probe is cached, so that anonymous requests to `/readyz` cannot load the
+/// cluster.
 const PROBE_LIFETIME: Duration = Duration::from_secs(1);
-/// Time limit of a probe: several round trips to distant nodes, and less than load balancers wait.
+/// Timeout of a readiness probe. It allows several round trips to distant nodes, and is shorter than load balancers
+/// wait.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Labels<const N: usize> = [(&'static str, String); N];
@@ -33,9 +35,9 @@ pub struct Metrics {
     deliveries: Family<Labels<2>, Counter>,
     posts: Family<Labels<2>, Counter>,
     paused: Family<Labels<1>, Gauge>,
-    /// Open HTTP connections.
+    /// Number of open HTTP connections.
     pub connections: Gauge,
-    /// Files of the configuration that cannot be used.
+    /// Number of configuration, secret and certificate files that are unusable.
     pub config_errors: Gauge,
 }
 
@@ -61,14 +63,14 @@ impl Metrics {
         metrics
     }
 
-    /// Counts an answer.
+    /// Counts an HTTP response by its status.
     fn count_request(&self, status: StatusCode) {
         self.requests.get_or_create(&[("status", status.as_u16())]).inc();
     }
 
-    /// Counts an incoming webhook. The name of an unknown hook is empty.
+    /// Counts an incoming webhook by its outcome. `hook` is empty if the request named an unknown hook.
     pub fn count_delivery(&self, hook: &str, outcome: &str) {
-        self.deliveries.get_or_create(&[("hook", label(hook)), ("outcome", outcome.into())]).inc();
+        self.deliveries.get_or_create(&[("hook", escape_label(hook)), ("outcome", outcome.into())]).inc();
     }
 
     /// Counts an outgoing webhook.
@@ -76,31 +78,31 @@ impl Metrics {
         self.posts.get_or_create(&[("forward", forward.into()), ("outcome", outcome.into())]).inc();
     }
 
-    /// Records whether a forward waits for its receiver or its room.
+    /// Sets the gauge that shows whether a forward is paused, waiting for its receiver or its room.
     pub fn note_paused(&self, forward: &str, is_paused: bool) {
         self.paused.get_or_create(&[("forward", forward.into())]).set(is_paused.into());
     }
 
-    /// Ends the series of a removed forward, on which an alert would otherwise keep firing.
+    /// Removes the `forward_paused` series of a deleted forward, on which an alert would otherwise keep firing.
     pub fn forget_forward(&self, forward: &str) {
         self.paused.remove(&[("forward", forward.into())]);
     }
 }
 
-/// The name of a hook may be any text, and the encoder escapes nothing.
-fn label(name: &str) -> String {
+/// Makes a hook's name safe as a label value. The name may be any text, and the metrics encoder escapes nothing.
+fn escape_label(name: &str) -> String {
     name.replace(|c: char| c.is_control() || matches!(c, '"' | '\\'), "_")
 }
 
-/// Counts the answer to a request.
-pub async fn counted(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
+/// Middleware that counts each response by its status.
+pub async fn count_response(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
     let response = next.run(request).await;
     gate.metrics.count_request(response.status());
     response
 }
 
-/// Renders the metrics. They name hooks and forwards, so a gate that other hosts reach asks for a token.
-pub async fn metrics(State(gate): State<Arc<Gate>>, headers: HeaderMap) -> Answered {
+/// Handles `/metrics`. The metrics name hooks and forwards, so a token is required unless the gate listens on loopback.
+pub async fn metrics(State(gate): State<Arc<Gate>>, headers: HeaderMap) -> HandlerResult {
     if !gate.is_local {
         gate.token(&headers)?;
     }
@@ -111,10 +113,10 @@ pub async fn metrics(State(gate): State<Arc<Gate>>, headers: HeaderMap) -> Answe
 
 /// The time and the result of the last probe of the cluster.
 #[derive(Default)]
-pub struct Probe(tokio::sync::Mutex<Option<(Instant, bool)>>);
+pub struct ReadinessCache(tokio::sync::Mutex<Option<(Instant, bool)>>);
 
-/// Succeeds if the gate can serve requests: it has a configuration, and every shard of the cluster has a quorum.
-pub async fn ready(State(gate): State<Arc<Gate>>) -> Answered {
+/// Handles `/readyz`. The gate is ready if its configuration is usable and every shard of the cluster has a quorum.
+pub async fn ready(State(gate): State<Arc<Gate>>) -> HandlerResult {
     gate.usable_config()?;
     let mut last = gate.probe.0.lock().await;
     if last.is_none_or(|(at, _)| at.elapsed() >= PROBE_LIFETIME) {

@@ -1,13 +1,15 @@
-//! The gate: HTTP for programs without an SDK. It signs in with a device of its own, outside the nodes, so it reads
-//! and writes encrypted rooms while the nodes cannot.
+//! The gate, an HTTP API for programs without an SDK. It runs outside the nodes and signs in with its own device, so it
+//! can read and write encrypted rooms although the nodes cannot.
 //!
-//! - [`config`] is its file, [`reload`] follows it, and [`contents`] bridges transient errors in reading it;
-//! - [`request`] checks requests, and [`problem`] renders errors;
-//! - [`server`] has TLS and the limit of connections, [`routes`] lists the paths, [`browser`] adds CORS;
-//! - [`crate::operations::open_rooms`] has the state of each room that all requests share;
-//! - [`hook`] receives webhooks; [`forward`] sends them, in a [`mod@format`], to a [`receiver`];
-//! - [`work`] has consumers and requests, [`mod@file`] files, and [`metrics`] the state for operators;
-//! - [`state`] has keys, locks and schedules, [`watch`] their lists and events, and [`condition`] entity tags.
+//! - [`config`] parses the configuration, [`reload`] applies changes, and [`contents`] covers transient read errors.
+//! - [`request`] checks requests, and [`problem`] renders errors.
+//! - [`server`] sets up TLS and the connection limit, [`routes`] lists the paths, and [`browser`] adds CORS.
+//! - [`crate::operations::open_rooms`] has the state of each room that all requests share.
+//! - [`hook`] receives webhooks. [`forward`] renders outgoing ones in a [`mod@format`] and posts them to a
+//!   [`receiver`].
+//! - [`work`] serves consumers and requests, [`mod@file`] serves files, and [`metrics`] serves monitoring.
+//! - [`state`] serves keys, locks and schedules, [`watch`] lists and watches them, and [`condition`] handles entity
+//!   tags.
 
 mod browser;
 mod condition;
@@ -46,43 +48,43 @@ use unibus_proto::files::data_dir;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::stop::Stop;
-use crate::operations::open_rooms::keys::Keys;
+use crate::operations::open_rooms::keys::IdempotencyKeys;
 use crate::operations::open_rooms::room::Rooms;
 use crate::session::Global;
 use crate::session::bus;
 use crate::session::waits::Waits;
-use config::{Config, Loaded};
-use contents::Contents;
+use config::{Config, LoadedConfig};
+use contents::FileCache;
 use forward::Forwarders;
-use metrics::{Metrics, Probe};
-use request::Memory;
-use watch::Snapshots;
+use metrics::{Metrics, ReadinessCache};
+use request::BodyMemory;
+use watch::SnapshotLimits;
 
-/// Time that forwarders have to finish when the gate ends. A post may take 15 s and must then be acknowledged, and the
-/// systemd unit kills the gate after 20 s.
+/// Time that forwards get to finish when the gate shuts down. A post may take 15 s and must then be acknowledged, and
+/// the systemd unit kills the gate after 20 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(18);
 
-/// State that all requests share.
+/// The state of a running gate, which all requests share.
 pub struct Gate {
     bus: Unibus,
     rooms: Rooms,
-    memory: Memory,
-    snapshots: Snapshots,
+    memory: BodyMemory,
+    snapshots: SnapshotLimits,
     config: RwLock<Arc<Config>>,
-    /// The current certificate; `None` without TLS.
+    /// The TLS acceptor with the current certificate. `None` if the gate does not use TLS.
     tls: RwLock<Option<TlsAcceptor>>,
-    /// Time limit of a request that the cluster cannot serve.
+    /// Time for which the gate retries a request while the cluster cannot serve it.
     patience: Duration,
-    /// The gate listens on loopback.
+    /// True if the gate listens on a loopback address.
     is_local: bool,
     metrics: Metrics,
-    probe: Probe,
+    probe: ReadinessCache,
     stop: Stop,
     out: Output,
 }
 
 impl Gate {
-    /// The file as it was last read.
+    /// Returns the most recently loaded configuration.
     fn config(&self) -> Arc<Config> {
         self.config.read().clone()
     }
@@ -98,9 +100,9 @@ impl Gate {
     }
 }
 
-/// Serves until the program should end.
+/// Runs the gate with the configuration file at `path`, until a shutdown signal arrives.
 pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
-    let mut contents = Contents::default();
+    let mut contents = FileCache::default();
     let config = Config::load(&path, &mut contents)?;
     let tls = config.tls.as_ref().map(server::acceptor).transpose()?;
     // A request is answered within the gate's `patience`, not the `--timeout` of other commands.
@@ -113,18 +115,18 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     let address = listener.local_addr().map_err(failed)?;
     let url = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
     let bus = bus(client)?;
-    let keys = open_keys(&bus, out);
+    let keys = open_idempotency_keys(&bus, out);
     let gate = Arc::new(Gate {
         bus: bus.clone(),
-        rooms: Rooms::new(bus, config.patience).remember(keys),
-        memory: Memory::default(),
-        snapshots: Snapshots::default(),
+        rooms: Rooms::new(bus, config.patience).with_idempotency_keys(keys),
+        memory: BodyMemory::default(),
+        snapshots: SnapshotLimits::default(),
         config: RwLock::new(Arc::new(config.clone())),
         tls: RwLock::new(tls),
         patience: config.patience,
         is_local: address.ip().is_loopback(),
         metrics: Metrics::new(),
-        probe: Probe::default(),
+        probe: ReadinessCache::default(),
         stop: Stop::listen(),
         out,
     });
@@ -136,7 +138,7 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     let forwarding = async {
         let mut forwarders = Forwarders::default();
         forwarders.update(&gate, &config.forward);
-        let first = Loaded { config, failures: Vec::new() };
+        let first = LoadedConfig { config, failures: Vec::new() };
         tokio::select! {
             () = reload::follow(&gate, path, first, contents, &mut forwarders) => {}
             () = gate.stop.wanted() => {}
@@ -148,10 +150,11 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     Ok(())
 }
 
-/// Opens the file of idempotency keys. The gate works without it, as long as nodes can remember all keys.
-fn open_keys(bus: &Unibus, out: Output) -> Option<Keys> {
+/// Opens the gate's database of idempotency keys, or warns and returns `None`. The gate works without the database, as
+/// long as the nodes can remember all keys.
+fn open_idempotency_keys(bus: &Unibus, out: Output) -> Option<IdempotencyKeys> {
     let path = data_dir()?.join(format!("gate/{}.keys", bus.identity().device_id()));
-    match Keys::open(&path) {
+    match IdempotencyKeys::open(&path) {
         Ok(keys) => Some(keys),
         Err(error) => {
             out.talk(format!(

@@ -10,15 +10,15 @@ use unibus_client::state::StateError;
 use unibus_client::{Error, Reason};
 use unibus_proto::code::{ErrorCode, Retry};
 
-use super::condition::{ABSENT, etag};
+use super::condition::{ABSENT_REVISION, etag};
 use crate::base::exit::{Exit, Failure};
 use crate::base::output::with_schema;
 use crate::operations::state::{Refused, failure};
 
-/// Suggested if the cluster names no time.
+/// The value of `Retry-After` if the cluster does not suggest a delay.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The reason why a request was not served.
+/// An error response of the gate, with its HTTP status and the details for its JSON body.
 #[derive(Debug)]
 pub struct Problem {
     status: StatusCode,
@@ -27,18 +27,18 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// A request that is refused without asking the cluster.
+    /// Creates an error that the gate raises itself, with an explicit HTTP status.
     pub fn new(status: StatusCode, code: ErrorCode, message: impl Into<String>) -> Self {
         let failure = Failure { remedy: None, ..Failure::of_code(code, message) };
         Self { status, failure: failure.into(), retry_after: (code.retry() == Retry::Safe).then_some(RETRY_AFTER) }
     }
 
-    /// A malformed request.
+    /// Creates a 400 error for a malformed request.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, ErrorCode::Invalid, message)
     }
 
-    /// A refusal whose code is no [`ErrorCode`].
+    /// Creates an error whose `code` is not an [`ErrorCode`], such as `KEY_NOT_FOUND`.
     pub fn named(status: StatusCode, code: &str, message: String) -> Self {
         Self { status, failure: Failure::named(code, message).into(), retry_after: None }
     }
@@ -55,22 +55,22 @@ impl Problem {
         self
     }
 
-    /// The status of the answer.
+    /// Returns the HTTP status of the response.
     pub fn status(&self) -> StatusCode {
         self.status
     }
 
-    /// Replaces the status of the answer.
+    /// Replaces the HTTP status of the response.
     pub fn with_status(self, status: StatusCode) -> Self {
         Self { status, ..self }
     }
 
-    /// The failed step, and the reason.
+    /// Returns the error message, which names the failed step and the reason.
     pub fn message(&self) -> &str {
         &self.failure.message
     }
 
-    /// The body of the answer.
+    /// Returns the JSON body of the response.
     pub fn to_json(&self) -> Value {
         let mut value = with_schema("error", self.failure.to_json());
         value["schema"] = "unibus.gate.v1.error".into();
@@ -169,7 +169,7 @@ impl IntoResponse for Problem {
         if self.status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
-        if let Some(revision) = self.failure.revision.filter(|revision| *revision != ABSENT) {
+        if let Some(revision) = self.failure.revision.filter(|revision| *revision != ABSENT_REVISION) {
             response.headers_mut().insert(header::ETAG, etag(revision));
         }
         if let Some(after) = self.retry_after {

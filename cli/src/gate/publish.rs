@@ -1,4 +1,4 @@
-//! `POST /rooms/SUBJECT`.
+//! Publishes messages through `POST /rooms/SUBJECT`.
 
 use std::sync::Arc;
 
@@ -14,41 +14,41 @@ use unibus_proto::limits::{
 use unibus_proto::v1::Header;
 
 use super::Gate;
-use super::config::Verb;
+use super::config::Action;
 use super::problem::Problem;
-use super::request::{Options, subject, unquoted};
-use super::routes::{Answered, object};
+use super::request::{QueryOptions, subject, unquoted};
+use super::routes::{HandlerResult, json_object};
 use crate::base::exit::{Failure, Happened};
 use crate::base::parse;
 use crate::base::time::rfc3339;
 use crate::operations::open_rooms::writer::Published;
 
-/// Largest body of a request with many lines, in bytes.
+/// Maximum body size in bytes of a request that publishes each line as a message.
 const LINES_BYTES_MAX: usize = 4 << 20;
-/// Largest number of lines.
+/// Maximum number of lines that one request can publish.
 const LINES_MAX: usize = 10_000;
-/// The header that makes a repeated request safe.
-const KEY: &str = "idempotency-key";
+/// The HTTP header with the idempotency key, which makes a request safe to repeat.
+const IDEMPOTENCY_KEY_HEADER: &str = "idempotency-key";
 const KEY_BYTES_MAX: usize = 255;
-/// Prefix of headers that are sent with the message, without this prefix.
-const MESSAGE: &str = "message-";
-/// Prefix of the bus's own headers, on which programs act.
-const RESERVED: &str = "unibus-";
-/// Headers with that prefix that any sender may set.
-const CONVERSATION: [&str; 4] = [THREAD, REPLY_TO, REACTION_TO, TO];
-/// The header of a message that names the token with which it was posted.
-pub const VIA: &str = "unibus-gate";
+/// Prefix of the HTTP headers that become message headers. The prefix is removed from their names.
+const MESSAGE_PREFIX: &str = "message-";
+/// Prefix of unibus's own message headers. Programs act on these, so HTTP callers may not set most of them.
+const RESERVED_PREFIX: &str = "unibus-";
+/// The `unibus-` headers that any caller may set: those for threads, replies, reactions and addressees.
+const CONVERSATION_HEADERS: [&str; 4] = [THREAD, REPLY_TO, REACTION_TO, TO];
+/// The message header that names the gate token or hook through which a message was posted.
+pub const VIA_HEADER: &str = "unibus-gate";
 
-/// Publishes the body, or each of its lines.
-pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> Answered {
+/// Handles `POST /rooms/SUBJECT`. It publishes the body as one message, or each line as a message with `?lines`.
+pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
     let (parts, body) = request.into_parts();
     let room = subject(&room)?;
-    let token = gate.authorize(&parts.headers, Verb::Publish, &room)?;
-    let mut options = Options::of(&parts.uri)?;
+    let token = gate.authorize(&parts.headers, Action::Publish, &room)?;
+    let mut options = QueryOptions::of(&parts.uri)?;
     let is_lines = options.flag("lines")?;
     let ttl = options.take("ttl", parse::positive_duration)?;
     options.finish("lines, ttl")?;
-    let key = key(&parts.headers)?;
+    let key = idempotency_key(&parts.headers)?;
     let headers = headers(&parts.headers, &token.name)?;
     let bytes_max = if is_lines { LINES_BYTES_MAX } else { BODY_BYTES_MAX };
     let held = gate.memory.read(&parts.headers, body, bytes_max).await?;
@@ -75,10 +75,11 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
     if let Some(nodes) = first.sent_to {
         value["sent_to"] = nodes.into();
     }
-    Ok(object("stored", published.with_content(value)))
+    Ok(json_object("stored", published.with_content(value)))
 }
 
-/// The answer to a failed publish of `count` messages. The SDK reports a partly stored batch as an unknown outcome.
+/// Converts a failure to publish `count` messages to an error response. The SDK reports a partly stored batch as an
+/// unknown outcome, which this corrects for a full disk.
 fn problem_of(failure: Failure, count: usize, has_key: bool) -> Problem {
     let is_partly_stored = count > 1 && failure.happened != Happened::No && !Reason::AnswerLost.is_in(&failure.message);
     if !is_partly_stored || failure.code != ErrorCode::DiskFull.as_str() {
@@ -96,24 +97,26 @@ fn problem_of(failure: Failure, count: usize, has_key: bool) -> Problem {
     Problem::from(failure.remedy(remedy)).with_status(StatusCode::INSUFFICIENT_STORAGE)
 }
 
-/// The idempotency key of a request.
-pub fn key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
-    let Some(key) = headers.get(KEY) else { return Ok(None) };
+/// Returns the request's `Idempotency-Key`, if it has one. Fails if the key is invalid.
+pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
+    let Some(key) = headers.get(IDEMPOTENCY_KEY_HEADER) else { return Ok(None) };
     let key = key.to_str().ok().map(unquoted).filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
     let problem = || {
-        Problem::invalid(format!("the {KEY} header is invalid: expected 1 to {KEY_BYTES_MAX} visible ASCII characters"))
+        Problem::invalid(format!(
+            "the {IDEMPOTENCY_KEY_HEADER} header is invalid: expected 1 to {KEY_BYTES_MAX} visible ASCII characters"
+        ))
     };
     key.ok_or_else(problem).map(Some)
 }
 
-/// The headers of the message: those in the request, and the name of the token.
+/// Builds the message's headers from the request's `Message-*` headers, and adds one with the name of the `token`.
 pub fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem> {
-    let mut headers = vec![Header { name: VIA.into(), value: token.into() }];
+    let mut headers = vec![Header { name: VIA_HEADER.into(), value: token.into() }];
     for (name, value) in request {
-        let Some(name) = name.as_str().strip_prefix(MESSAGE).filter(|name| !name.is_empty()) else { continue };
-        if name.starts_with(RESERVED) && !CONVERSATION.contains(&name) {
+        let Some(name) = name.as_str().strip_prefix(MESSAGE_PREFIX).filter(|name| !name.is_empty()) else { continue };
+        if name.starts_with(RESERVED_PREFIX) && !CONVERSATION_HEADERS.contains(&name) {
             return Err(Problem::invalid(format!(
-                "header {MESSAGE}{name}: names that begin with {RESERVED} are reserved"
+                "header {MESSAGE_PREFIX}{name}: names that begin with {RESERVED_PREFIX} are reserved"
             )));
         }
         headers.push(Header { name: name.into(), value: text(name, value)? });
@@ -123,9 +126,9 @@ pub fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem>
         |header: &Header| header.name.len() > HEADER_NAME_BYTES_MAX || header.value.len() > HEADER_VALUE_BYTES_MAX;
     if headers.len() > HEADERS_MAX || bytes > HEADERS_BYTES_MAX || headers.iter().any(is_long) {
         return Err(Problem::invalid(format!(
-            "the request's {MESSAGE} headers exceed a limit: found {} headers with {bytes} bytes in total; the limits \
-             are {HEADERS_MAX} headers, {HEADERS_BYTES_MAX} bytes in total and {HEADER_VALUE_BYTES_MAX} bytes per \
-             value",
+            "the request's {MESSAGE_PREFIX} headers exceed a limit: found {} headers with {bytes} bytes in total; \
+             the limits are {HEADERS_MAX} headers, {HEADERS_BYTES_MAX} bytes in total and {HEADER_VALUE_BYTES_MAX} \
+             bytes per value",
             headers.len()
         )));
     }
@@ -134,10 +137,10 @@ pub fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem>
 
 fn text(name: &str, value: &HeaderValue) -> Result<String, Problem> {
     let text = std::str::from_utf8(value.as_bytes()).map(str::to_owned);
-    text.map_err(|_| Problem::invalid(format!("header {MESSAGE}{name}: found bytes that are not UTF-8")))
+    text.map_err(|_| Problem::invalid(format!("header {MESSAGE_PREFIX}{name}: found bytes that are not UTF-8")))
 }
 
-/// The lines of a body, without their ends.
+/// Splits a request body into lines, without their line endings. Fails if there are none, too many, or one is too long.
 fn lines(body: &Bytes) -> Result<Vec<Bytes>, Problem> {
     let text = body.strip_suffix(b"\n").unwrap_or(body);
     if text.is_empty() {
@@ -156,7 +159,7 @@ fn lines(body: &Bytes) -> Result<Vec<Bytes>, Problem> {
     Ok(lines.into_iter().map(|line| body.slice_ref(line.strip_suffix(b"\r").unwrap_or(line))).collect())
 }
 
-/// The name of a token's key in the room. Keys of different tokens are independent.
+/// Prefixes an idempotency key with the token's name, so that the keys of different tokens cannot collide.
 pub fn key_of_token(token: &str, key: &str) -> String {
     format!("gate/{token}/{key}")
 }
@@ -180,7 +183,7 @@ mod tests {
         request.insert("accept", HeaderValue::from_static("*/*"));
         let found = headers(&request, "ci").unwrap();
         let found: Vec<_> = found.iter().map(|header| (&*header.name, &*header.value)).collect();
-        assert_eq!(found, [(VIA, "ci"), ("trace-id", "7f3a")]);
+        assert_eq!(found, [(VIA_HEADER, "ci"), ("trace-id", "7f3a")]);
         request.insert("message-unibus-type", HeaderValue::from_static("blob"));
         assert!(headers(&request, "ci").is_err());
     }

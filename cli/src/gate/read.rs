@@ -1,4 +1,4 @@
-//! `GET /rooms/SUBJECT`: a range, a range with a wait for new messages, or server-sent events.
+//! Reads messages through `GET /rooms/SUBJECT`: as a page, with long polling, or as server-sent events.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -17,10 +17,10 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
 use super::Gate;
-use super::config::{Token, Verb};
+use super::config::{Action, Token};
 use super::problem::Problem;
-use super::request::{Options, subject};
-use super::routes::{Answered, json};
+use super::request::{QueryOptions, subject};
+use super::routes::{HandlerResult, json};
 use crate::base::exit::Failure;
 use crate::base::parse::{self, StartAt};
 use crate::operations::open_rooms::entry::Entry;
@@ -28,31 +28,32 @@ use crate::operations::open_rooms::room::{Page, Room};
 use crate::operations::open_rooms::tail::Follower;
 use crate::session::During;
 
-/// Default and largest number of messages in an answer.
-const LIMIT: u64 = 100;
+/// Default number of messages in a response. A caller can ask for up to `LIMIT_MAX`.
+const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 1_000;
 /// The lowest sequence that a message can have.
-const FIRST: u64 = 1;
-/// The longest wait for a message.
+const FIRST_SEQUENCE: u64 = 1;
+/// Maximum time that a request may wait for a message.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// Interval of signs of life; proxies close connections that are silent for longer.
-pub const BEAT: Duration = Duration::from_secs(15);
-/// The type of an answer with events.
-pub const EVENTS: &str = "text/event-stream";
-/// Without the last header, nginx holds events back until its buffer is full.
-pub const EVENTS_HEAD: [(&str, &str); 3] =
-    [("content-type", EVENTS), ("cache-control", "no-store"), ("x-accel-buffering", "no")];
+/// Interval between heartbeats in an idle event stream. Proxies close connections that are silent for longer.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// The content type of server-sent events.
+pub const EVENT_STREAM_TYPE: &str = "text/event-stream";
+/// The response headers of an event stream. Without `x-accel-buffering`, nginx holds events back until its buffer is
+/// full.
+pub const EVENT_STREAM_HEADERS: [(&str, &str); 3] =
+    [("content-type", EVENT_STREAM_TYPE), ("cache-control", "no-store"), ("x-accel-buffering", "no")];
 /// The header that names the last event that a reader has seen.
-pub const LAST_EVENT: &str = "last-event-id";
+pub const LAST_EVENT_ID_HEADER: &str = "last-event-id";
 
-/// The form of event ids.
+/// Whether server-sent events have sequence numbers or positions as their ids.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ids {
+enum EventIdFormat {
     Sequence,
     Position,
 }
 
-impl Ids {
+impl EventIdFormat {
     fn parse(text: &str) -> Result<Self, String> {
         match text {
             "sequence" => Ok(Self::Sequence),
@@ -61,8 +62,9 @@ impl Ids {
         }
     }
 
-    /// The id with which a reader resumes at `next`.
-    fn before(self, next: Position) -> MessageRef {
+    /// Returns the event id that makes a reconnecting reader resume at `next`, which is the id of the preceding
+    /// position.
+    fn id_to_resume_at(self, next: Position) -> MessageRef {
         match self {
             Self::Sequence => MessageRef::Sequence(next.previous().sequence),
             Self::Position => next.previous().into(),
@@ -77,38 +79,42 @@ impl Ids {
     }
 }
 
-/// A start that the nodes have refused.
+/// The error for a read whose start position the nodes have refused.
 struct RefusedStart {
     problem: Problem,
-    /// The position at which the reader misses nothing, after a restore or in a new room.
+    /// The position from which the reader can continue without missing messages, after a restore or in a recreated
+    /// room.
     restart: Option<Position>,
 }
 
-/// Reads a room.
-pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> Answered {
+/// Handles `GET /rooms/SUBJECT`. It returns a page of messages, or a stream if the caller accepts server-sent events.
+pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
     let (parts, _) = request.into_parts();
     let room = subject(&room)?;
-    let token = gate.authorize(&parts.headers, Verb::Subscribe, &room)?;
-    let mut options = Options::of(&parts.uri)?;
+    let token = gate.authorize(&parts.headers, Action::Subscribe, &room)?;
+    let mut options = QueryOptions::of(&parts.uri)?;
     let from = options.take("from", parse::start_at)?;
     let last = options.number("last", 1..=LIMIT_MAX)?;
     let limit = options.number("limit", 1..=LIMIT_MAX)?;
     let wait = options.take("wait", parse::duration)?;
     let history = options.number("history", 0..=u64::MAX)?;
     let room_id = options.take("room_id", |text| text.parse::<RoomId>().map_err(|error| error.to_string()))?;
-    let ids = options.take("ids", Ids::parse)?;
+    let ids = options.take("ids", EventIdFormat::parse)?;
     options.finish("from, history, ids, last, limit, room_id, wait")?;
     if from.is_some() && last.is_some() {
         return Err(Problem::invalid("found both `from` and `last`, expected one of them"));
     }
     let accepts = parts.headers.get(header::ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
-    let wants_events = accepts.contains(EVENTS);
+    let wants_events = accepts.contains(EVENT_STREAM_TYPE);
     let resumed = if wants_events { last_event(&parts.headers)? } else { None };
-    let ids =
-        ids.unwrap_or(if matches!(resumed, Some(MessageRef::Position(_))) { Ids::Position } else { Ids::Sequence });
+    let ids = ids.unwrap_or(if matches!(resumed, Some(MessageRef::Position(_))) {
+        EventIdFormat::Position
+    } else {
+        EventIdFormat::Sequence
+    });
     let room = match ids {
-        Ids::Position => gate.rooms.get_now(&room).await?,
-        Ids::Sequence => gate.rooms.get(&room).await?,
+        EventIdFormat::Position => gate.rooms.get_fresh(&room).await?,
+        EventIdFormat::Sequence => gate.rooms.get(&room).await?,
     };
 
     let start = match (resumed, last, from) {
@@ -131,32 +137,43 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
     if wants_events {
         let from = match check_start(&gate, &room, start).await {
             Err(RefusedStart { problem, restart: Some(restart) }) if resumed.is_some() => {
-                return Ok((EVENTS_HEAD, error_event(&problem, Some(ids.before(restart)))).into_response());
+                return Ok(
+                    (EVENT_STREAM_HEADERS, error_event(&problem, Some(ids.id_to_resume_at(restart)))).into_response()
+                );
             }
             from => from.map_err(|refused| refused.problem)?,
         };
         let follower = room.follow(from, matches!(start, PageStart::FromKept(_))).await?;
-        return Ok(events(Reader { gate, token, room, follower, ids, ready: VecDeque::new(), is_over: false }));
+        return Ok(events(MessageStream {
+            gate,
+            token,
+            room,
+            follower,
+            ids,
+            ready: VecDeque::new(),
+            has_ended: false,
+        }));
     }
 
     let wait = wait.unwrap_or_default().min(WAIT_MAX);
-    let page = range(&gate, &room, start, limit.unwrap_or(LIMIT) as usize, wait).await?;
+    let page = read_page(&gate, &room, start, limit.unwrap_or(LIMIT_DEFAULT) as usize, wait).await?;
     // The token may have been withdrawn during the wait.
-    gate.authorize(&parts.headers, Verb::Subscribe, &room.subject)?;
+    gate.authorize(&parts.headers, Action::Subscribe, &room.subject)?;
     Ok(json(render(&room, &page)))
 }
 
-/// The start at a sequence or position. Sequence 0 stands for the earliest message.
+/// Converts a sequence number or position to the start of a page. Sequence 0 stands for the earliest message.
 fn start_at(first: MessageRef) -> PageStart {
     match first.sequence() {
         Sequence(0) => PageStart::FromKept(Sequence(0)),
         // A reader that has seen no message misses none in any room or history.
-        Sequence(FIRST) => PageStart::From(Start::Sequence(Sequence(FIRST))),
+        Sequence(FIRST_SEQUENCE) => PageStart::From(Start::Sequence(Sequence(FIRST_SEQUENCE))),
         _ => first.into(),
     }
 }
 
-/// The start after an event. A number that may be of an earlier timeline counts as such, so its reader may get messages twice.
+/// Returns the start for a reader that resumes after the event `id`. A bare sequence number that may date from before a
+/// restore or a recreated room is assumed to do so, and its reader may then get messages twice.
 fn start_after_event(room: &Room, id: MessageRef) -> PageStart {
     if let MessageRef::Position(position) = id {
         return start_at(position.next().into());
@@ -168,17 +185,19 @@ fn start_after_event(room: &Room, id: MessageRef) -> PageStart {
     })
 }
 
-/// The id of the last event that a reader has seen.
+/// Parses the `Last-Event-ID` header, which names the last event that the reader has received.
 fn last_event(headers: &HeaderMap) -> Result<Option<MessageRef>, Problem> {
-    let Some(id) = headers.get(LAST_EVENT) else { return Ok(None) };
+    let Some(id) = headers.get(LAST_EVENT_ID_HEADER) else { return Ok(None) };
     id.to_str().ok().and_then(|id| id.parse().ok()).map(Some).ok_or_else(|| {
         Problem::invalid(format!(
-            "the {LAST_EVENT} header is invalid: expected a number or a position, the id of the last event that you received"
+            "the {LAST_EVENT_ID_HEADER} header is invalid: expected a number or a position, the id of the last event \
+             that you received"
         ))
     })
 }
 
-/// The position at which a stream begins; `None` for new messages only.
+/// Validates `start` with the nodes, and returns the position at which the event stream begins. `None` means new
+/// messages only.
 async fn check_start(gate: &Gate, room: &Room, start: PageStart) -> Result<Option<Position>, RefusedStart> {
     if start == PageStart::From(Start::Latest) {
         return Ok(None);
@@ -189,26 +208,28 @@ async fn check_start(gate: &Gate, room: &Room, start: PageStart) -> Result<Optio
         (Err(Error { range: Some((floor, _)), .. }), Start::Sequence(Sequence(first))) if first < floor => {
             Ok(Some(room.position(first)))
         }
-        (Err(error), _) => Err(explain(gate, room, start, error).await),
+        (Err(error), _) => Err(explain_refused_start(gate, room, start, error).await),
     }
 }
 
-/// Translates the nodes' refusal of a position into the parameters with which a reader continues.
-async fn explain(gate: &Gate, room: &Room, start: PageStart, error: Error) -> RefusedStart {
+/// Converts the nodes' refusal of a start position to an error. After a restore or in a recreated room, the error tells
+/// the reader where to continue.
+async fn explain_refused_start(gate: &Gate, room: &Room, start: PageStart, error: Error) -> RefusedStart {
     let step = format!("read {}", room.subject);
     let is_other_room = error.code == ErrorCode::RoomClosed && matches!(start, PageStart::FromPosition(_));
     if !is_other_room && error.cut().is_none() {
         return RefusedStart { problem: Failure::from(error).during(step).into(), restart: None };
     }
-    let restart = match gate.rooms.get_now(&room.subject).await {
-        Ok(current) => current.position(error.cut().map_or(FIRST, |cut| cut.0)),
+    let restart = match gate.rooms.get_fresh(&room.subject).await {
+        Ok(current) => current.position(error.cut().map_or(FIRST_SEQUENCE, |cut| cut.0)),
         Err(failure) => return RefusedStart { problem: failure.into(), restart: None },
     };
 
     let Position { history, sequence, .. } = restart;
     let message = match is_other_room {
         true => format!(
-            "{step}: the subject stands for another room now, whose sequences begin again, so continue with from={FIRST}"
+            "{step}: the subject stands for another room now, whose sequences begin again, so continue with \
+             from={FIRST_SEQUENCE}"
         ),
         false => format!(
             "{step}: the cluster was restored, and has lost the entries from sequence {sequence} on; new entries get those \
@@ -218,8 +239,14 @@ async fn explain(gate: &Gate, room: &Room, start: PageStart, error: Error) -> Re
     RefusedStart { problem: Failure::of_code(ErrorCode::OutOfRange, message).into(), restart: Some(restart) }
 }
 
-/// Reads a page, and waits for a message if it is empty.
-async fn range(gate: &Gate, room: &Arc<Room>, start: PageStart, limit: usize, wait: Duration) -> Result<Page, Problem> {
+/// Reads a page of up to `limit` messages. If there are none, it waits up to `wait` for new ones.
+async fn read_page(
+    gate: &Gate,
+    room: &Arc<Room>,
+    start: PageStart,
+    limit: usize,
+    wait: Duration,
+) -> Result<Page, Problem> {
     let stored = match room.is_stored {
         true => room.page(start, limit).await,
         false => Ok(Page { entries: Vec::new(), next: room.position(0) }),
@@ -227,7 +254,7 @@ async fn range(gate: &Gate, room: &Arc<Room>, start: PageStart, limit: usize, wa
     let from = match stored {
         Ok(page) if !page.entries.is_empty() || wait.is_zero() => return Ok(page),
         Ok(page) => page.next,
-        Err(error) => return Err(explain(gate, room, start, error).await.problem),
+        Err(error) => return Err(explain_refused_start(gate, room, start, error).await.problem),
     };
 
     let mut follower = room.follow(Some(from), matches!(start, PageStart::FromKept(_))).await?;
@@ -241,7 +268,7 @@ async fn range(gate: &Gate, room: &Arc<Room>, start: PageStart, limit: usize, wa
     Ok(Page { entries, next })
 }
 
-/// The messages as one JSON object.
+/// Renders a page of messages as the JSON body of a response.
 fn render(room: &Room, page: &Page) -> Vec<u8> {
     let size: usize = page.entries.iter().map(|entry| entry.json().len() + 1).sum();
     let mut text = Vec::with_capacity(size + 256);
@@ -264,22 +291,23 @@ fn render(room: &Room, page: &Page) -> Vec<u8> {
     text
 }
 
-/// A reader of events.
-struct Reader {
+/// The state of one caller's stream of messages as server-sent events.
+struct MessageStream {
     gate: Arc<Gate>,
     token: Token,
     room: Arc<Room>,
     follower: Follower,
-    ids: Ids,
-    /// Shared with all other readers, so a slow one holds no copies.
+    ids: EventIdFormat,
+    /// The messages that are waiting to be sent. They are shared with all other readers, so a slow reader holds no
+    /// copies.
     ready: VecDeque<Arc<Entry>>,
-    is_over: bool,
+    has_ended: bool,
 }
 
-impl Reader {
-    /// The next piece of the answer; `None` ends it.
+impl MessageStream {
+    /// Returns the next event or heartbeat to send, or `None` when the stream ends.
     async fn next(&mut self) -> Option<Bytes> {
-        if self.is_over {
+        if self.has_ended {
             return None;
         }
         if let Some(entry) = self.ready.pop_front() {
@@ -287,7 +315,7 @@ impl Reader {
         }
         let found = tokio::select! {
             found = self.follower.next() => found,
-            () = tokio::time::sleep(BEAT) => Ok(Vec::new()),
+            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => Ok(Vec::new()),
             () = self.gate.stop.wanted() => return None,
         };
         let found = found.map_err(Problem::from).and_then(|entries| self.check_token().map(|()| entries));
@@ -298,17 +326,18 @@ impl Reader {
                 Some(next.unwrap_or_else(|| Bytes::from_static(b":\n\n")))
             }
             Err(problem) => {
-                self.is_over = true;
-                Some(error_event(&problem, self.follower.cut().map(|cut| self.ids.before(cut))))
+                self.has_ended = true;
+                Some(error_event(&problem, self.follower.cut().map(|cut| self.ids.id_to_resume_at(cut))))
             }
         }
     }
 
-    /// Checks that the token still allows it, as the token may have been withdrawn.
+    /// Checks that the reader's token may still read the room, because it may have been withdrawn since the stream
+    /// began.
     fn check_token(&self) -> Result<(), Problem> {
         let config = self.gate.usable_config()?;
         let mut known = config.token.iter().filter(|token| token.sha256 == self.token.sha256);
-        if known.any(|token| token.allows(Verb::Subscribe, &self.room.subject)) {
+        if known.any(|token| token.allows(Action::Subscribe, &self.room.subject)) {
             return Ok(());
         }
         let message =
@@ -317,19 +346,21 @@ impl Reader {
     }
 }
 
-/// The event that ends a stream. A browser reconnects with its id, and so continues at the cut of a restore.
+/// Renders the error event that ends a stream. A browser reconnects with the event's `id`, and so continues at the
+/// first sequence that a restore has lost.
 pub fn error_event(problem: &Problem, id: Option<MessageRef>) -> Bytes {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     format!("{id}event: error\ndata: {}\n\n", problem.to_json()).into()
 }
 
-fn events(reader: Reader) -> axum::response::Response {
+fn events(reader: MessageStream) -> axum::response::Response {
     // A reader that is disconnected before its first message resumes from this id.
-    let start = reader.room.is_stored.then(|| format!("id: {}\n\n", reader.ids.before(reader.follower.position())));
+    let start =
+        reader.room.is_stored.then(|| format!("id: {}\n\n", reader.ids.id_to_resume_at(reader.follower.position())));
     let start = stream::iter(start.map(|start| Ok(Bytes::from(start))));
     let events = stream::unfold(reader, |mut reader| async {
         let event = reader.next().await?;
         Some((Ok::<_, Infallible>(event), reader))
     });
-    (EVENTS_HEAD, Body::from_stream(start.chain(events))).into_response()
+    (EVENT_STREAM_HEADERS, Body::from_stream(start.chain(events))).into_response()
 }

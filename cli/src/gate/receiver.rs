@@ -1,5 +1,5 @@
-//! The receiver of a forward: one URL, and the meaning of its answers. Redirects are not followed, so the receiver
-//! cannot send the gate elsewhere.
+//! The HTTP client of a forward. It posts to one URL and classifies the responses. It follows no redirects, so the
+//! receiver cannot send the gate elsewhere.
 
 use std::cmp::Reverse;
 use std::error::Error;
@@ -22,25 +22,27 @@ use crate::base::output::preview;
 use crate::base::time::now_ms;
 
 /// Time limit for the receiver's answer.
-const TIMEOUT: Duration = Duration::from_secs(15);
-/// Time limit for the body of an answer, which is read for its reason and so that the connection can be used again.
+const POST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for reading a response's body. The body is read for its error text, and so that the connection can be
+/// reused.
 const BODY_TIMEOUT: Duration = Duration::from_millis(200);
-/// Bytes of an answer that are searched for secrets. It is far more than is logged, so that the cut splits none there.
+/// Maximum number of bytes of a response that are read and searched for secrets. This is far more than is logged, so
+/// truncation cannot split a secret in the logged part.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
-/// Characters of an answer that are logged.
+/// Maximum number of characters of a response's body that are logged.
 const REASON_CHARS_MAX: usize = 300;
-/// Shorter parts of a URL or a header are words such as `api` or `hooks`.
+/// Minimum length of a part of a URL or header that is treated as a secret. Shorter parts are words such as `api`.
 const SECRET_BYTES_MIN: usize = 6;
 /// Longest `Retry-After` that is honoured, so that a wrong one does not end a forward for good.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
-/// Pause after a 429 without `Retry-After`. Chats count posts by the second.
+/// Pause after a 429 response without `Retry-After`. Chat services limit the number of posts per second.
 const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
 
-/// A URL that gets posts.
+/// An HTTP client for the URL to which a forward posts.
 pub struct Receiver {
     client: Client,
     url: Url,
-    /// The texts that are removed from answers, the longest first.
+    /// The secrets to redact from responses before they are logged, sorted with the longest first.
     secrets: Vec<String>,
 }
 
@@ -49,23 +51,24 @@ pub struct Receiver {
 pub enum Refusal {
     /// The receiver is unavailable. The next attempt must wait at least `pause`.
     Unavailable { why: String, pause: Duration },
-    /// The receiver blames the body. `why` has the status and the receiver's reason, which may quote the body.
+    /// The receiver rejects this message's content. `why` has the status and the receiver's error text, which may quote
+    /// the message.
     Rejected { status: StatusCode, why: String },
-    /// The receiver wants no more posts.
+    /// The receiver has answered 410 Gone, and wants no more posts.
     Gone { why: String },
 }
 
 impl Receiver {
-    /// Prepares posts to `url`, whose certificate is verified with `authorities`, or else with those of the system.
-    /// Credentials in the URL become Basic authorization, and the environment may name a proxy. No refusal quotes the
-    /// values of `headers`.
+    /// Creates a client for `url`. The server's certificate is verified with `authorities`, or with the system's if
+    /// that list is empty. Credentials in the URL become Basic authorization, and the environment may name a proxy. The
+    /// values of `headers` are treated as secrets, which no error quotes.
     pub fn new(url: &Url, headers: &HeaderMap, authorities: &[CertificateDer<'static>]) -> Result<Self, String> {
         // reqwest takes the provider of the process. An error means that it is installed already.
         drop(rustls::crypto::ring::default_provider().install_default());
         let builder = Client::builder()
             .user_agent(concat!("unibus/", env!("CARGO_PKG_VERSION")))
             .redirect(redirect::Policy::none())
-            .timeout(TIMEOUT);
+            .timeout(POST_TIMEOUT);
         let builder = match authorities {
             // A container without any authorities must still reach a receiver without TLS.
             [] if url.scheme() == "http" => builder.tls_certs_only([]),
@@ -78,17 +81,19 @@ impl Receiver {
         Ok(Self { client, url: url.clone(), secrets: secrets(url, headers) })
     }
 
-    /// Posts a body. Cancelling the call leaves open whether the receiver has got it.
+    /// Posts `body` to the receiver. If the future is dropped, the receiver may or may not have got the post.
     pub async fn post(&self, headers: HeaderMap, body: Bytes) -> Result<(), Refusal> {
         let sent = self.client.post(self.url.clone()).headers(headers).body(body).send().await;
-        let mut answer = sent.map_err(|error| Refusal::Unavailable { why: explain(error), pause: Duration::ZERO })?;
+        let mut answer =
+            sent.map_err(|error| Refusal::Unavailable { why: describe_error(error), pause: Duration::ZERO })?;
         let mut text = Vec::new();
         drop(tokio::time::timeout(BODY_TIMEOUT, read_start(&mut answer, &mut text)).await);
         let reason = if answer.status().is_success() { String::new() } else { self.reason(&text) };
-        judge(answer.status(), answer.headers(), &reason, now_ms())
+        classify_response(answer.status(), answer.headers(), &reason, now_ms())
     }
 
-    /// The start of an answer as one line for the log. Error pages often repeat the URL.
+    /// Returns the start of a response's body as one line for the log. Secrets are redacted, because error pages often
+    /// repeat the URL.
     fn reason(&self, answer: &[u8]) -> String {
         let text = String::from_utf8_lossy(answer).into_owned();
         let text = self.secrets.iter().fold(text, |text, secret| text.replace(secret, "[hidden]"));
@@ -123,9 +128,9 @@ fn secrets(url: &Url, headers: &HeaderMap) -> Vec<String> {
     secrets
 }
 
-/// The meaning of an answer. Only a status that blames the body rejects a message: after a wrong password or path, all
-/// messages wait for the repair.
-fn judge(status: StatusCode, headers: &HeaderMap, reason: &str, now_ms: u64) -> Result<(), Refusal> {
+/// Classifies a response by its status. Only a status that blames the request's body rejects a message. After other
+/// errors, such as a wrong password or path, all messages wait until the problem is fixed.
+fn classify_response(status: StatusCode, headers: &HeaderMap, reason: &str, now_ms: u64) -> Result<(), Refusal> {
     let why = if reason.is_empty() { status.to_string() } else { format!("{status} ({reason})") };
     let pause = match status.as_u16() {
         200..=299 => return Ok(()),
@@ -139,7 +144,7 @@ fn judge(status: StatusCode, headers: &HeaderMap, reason: &str, now_ms: u64) -> 
     Err(Refusal::Unavailable { why: format!("the receiver answers {why}{advice}"), pause })
 }
 
-/// The pause that an answer asks for, in seconds or as a date.
+/// Parses a response's `Retry-After` header, which has seconds or a date. The result is capped at [`RETRY_AFTER_MAX`].
 fn retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
     let text = headers.get(header::RETRY_AFTER)?.to_str().ok()?.trim();
     let seconds = match text.parse::<f64>() {
@@ -149,9 +154,9 @@ fn retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds.clamp(0.0, RETRY_AFTER_MAX.as_secs_f64())).ok()
 }
 
-fn explain(error: reqwest::Error) -> String {
+fn describe_error(error: reqwest::Error) -> String {
     if error.is_timeout() {
-        return format!("the receiver gave no answer within {} s", TIMEOUT.as_secs());
+        return format!("the receiver gave no answer within {} s", POST_TIMEOUT.as_secs());
     }
     let causes = causes(error);
     if ["UnknownIssuer", "CaUsedAsEndEntity"].iter().any(|cause| causes.contains(cause)) {
@@ -175,21 +180,22 @@ fn tls(authorities: &[CertificateDer<'static>]) -> Result<ClientConfig, String> 
     roots.add_parsable_certificates(authorities.iter().cloned());
     let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build();
     let chains = chains.map_err(|error| format!("ca: {error}, expected a certificate"))?;
-    let verifier = Arc::new(Trusted { chains, certificates: authorities.to_vec() });
+    let verifier = Arc::new(CaFileVerifier { chains, certificates: authorities.to_vec() });
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?;
     Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
-/// Trusts the certificates of the `ca` file as authorities, and also as the receiver's own. `openssl req -x509` marks a
-/// self-signed certificate as an authority, and rustls alone refuses a server that presents one.
+/// A certificate verifier that trusts the certificates in the `ca` file both as authorities and as the server's own
+/// certificate. `openssl req -x509` marks a self-signed certificate as an authority, and rustls by itself rejects a
+/// server that presents one.
 #[derive(Debug)]
-struct Trusted {
+struct CaFileVerifier {
     chains: Arc<WebPkiServerVerifier>,
     certificates: Vec<CertificateDer<'static>>,
 }
 
-impl ServerCertVerifier for Trusted {
+impl ServerCertVerifier for CaFileVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -241,7 +247,7 @@ mod tests {
 
     fn answer(status: u16, retry_after: &str) -> Result<(), Refusal> {
         let headers = HeaderMap::from_iter([(header::RETRY_AFTER, retry_after.parse().unwrap())]);
-        judge(StatusCode::from_u16(status).unwrap(), &headers, "", NOW_MS)
+        classify_response(StatusCode::from_u16(status).unwrap(), &headers, "", NOW_MS)
     }
 
     #[test]

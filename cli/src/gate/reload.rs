@@ -1,42 +1,43 @@
-//! Applies changes of the gate's file, and of the files that it names, while the gate runs.
+//! Reloads the gate's configuration file, and the files that it refers to, while the gate runs.
 //!
-//! A file that cannot be used may have been edited to withdraw a token or a secret, so its earlier content grants no
-//! access any more. Only a transient error, which no edit causes, leaves that content in force.
+//! An unusable file may have been edited to withdraw a token or a secret, so its previous content no longer grants
+//! access. The previous content stays in force only after a transient error, which no edit can cause.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::config::{Config, Loaded};
-use super::contents::Contents;
+use super::config::{Config, LoadedConfig};
+use super::contents::FileCache;
 use super::forward::Forwarders;
 use super::{Gate, server};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::count;
 
-/// Interval at which the files are read. Their times would not show a new owner, mode or target of a link.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which a change must stay the same, so that a half-written file is not applied.
-const SETTLE: Duration = Duration::from_millis(200);
+/// Interval at which the configuration files are read again. Modification times would miss a new owner, mode or link
+/// target.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause between noticing a change and reading the files again, so that a half-written file is not applied.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(200);
 
-/// Follows the files, which had the content `first` when the gate started. Never returns.
+/// Polls the configuration files and applies their changes. `first` is the configuration at startup. Never returns.
 pub async fn follow(
     gate: &Arc<Gate>,
     path: PathBuf,
-    first: Loaded,
-    mut contents: Contents,
+    first: LoadedConfig,
+    mut contents: FileCache,
     forwarders: &mut Forwarders,
 ) {
     let started = first.config.clone();
     started.warnings(&path).into_iter().for_each(|warning| gate.log(warning));
     let mut applied = Ok(first);
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let mut found = read(&path, &mut contents).await;
         if found == applied {
             continue;
         }
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(DEBOUNCE_DELAY).await;
         // A file that keeps changing must not put off a withdrawal, so the second reading counts in any case.
         found = read(&path, &mut contents).await;
         if found == applied {
@@ -54,7 +55,7 @@ pub async fn follow(
     }
 }
 
-async fn read(path: &Path, contents: &mut Contents) -> Result<Loaded> {
+async fn read(path: &Path, contents: &mut FileCache) -> Result<LoadedConfig> {
     let path = path.to_owned();
     let mut lent = std::mem::take(contents);
     let read = tokio::task::spawn_blocking(move || (Config::read(&path, &mut lent), lent)).await;
@@ -63,7 +64,7 @@ async fn read(path: &Path, contents: &mut Contents) -> Result<Loaded> {
     found
 }
 
-fn apply(gate: &Gate, path: &Path, Loaded { config, failures }: &Loaded, started: &Config) {
+fn apply(gate: &Gate, path: &Path, LoadedConfig { config, failures }: &LoadedConfig, started: &Config) {
     let mut errors: Vec<_> = failures.iter().map(Failure::to_text).collect();
     // A certificate grants no access, and the earlier one is better than none.
     if let Some(tls) = config.tls.as_ref().filter(|tls| started.tls.is_some() && tls.is_read()) {

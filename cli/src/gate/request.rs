@@ -1,4 +1,4 @@
-//! Parts of a request: token, room, options and body.
+//! Checks the token of a gate request, and parses its room, query options and body.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,31 +19,33 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 
 use super::Gate;
-use super::config::{Config, Token, Verb};
+use super::config::{Action, Config, Token};
 use super::problem::Problem;
 
-/// Longest time for receiving a body.
-const BODY_PATIENCE: Duration = Duration::from_secs(30);
-/// A body that arrives at this rate, half of 1 Mbit/s, is never late. A slower one would hold its memory for too long.
+/// Base timeout for receiving a request body. It is extended as data arrives, at [`BODY_BYTES_PER_SECOND_MIN`].
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The upload rate, about 0.5 Mbit/s, at which a request body never times out. A slower body would hold its memory for
+/// too long.
 pub const BODY_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
-/// Longest wait of a body for memory that others use.
-const MEMORY_PATIENCE: Duration = Duration::from_secs(2);
-/// Bodies that are in memory at a time, in KiB.
-const BODIES_KIB_MAX: usize = 64 << 10;
-/// Larger bodies than this have memory of their own, so that a few slow webhooks cannot hold up all other requests.
+/// Maximum time that a request waits for memory for its body.
+const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Total memory for small request bodies, in KiB.
+const SMALL_BODIES_KIB_MAX: usize = 64 << 10;
+/// Maximum size of a body that counts as small. Larger bodies use a separate memory pool, so that a few slow webhooks
+/// cannot block all other requests.
 const SMALL_BODY_BYTES_MAX: usize = 4 << 20;
-/// The memory of large bodies, in KiB: five of the largest webhooks.
+/// Total memory for large request bodies, in KiB. It holds five webhooks of the maximum size.
 const LARGE_BODIES_KIB_MAX: usize = 128 << 10;
 
 impl Gate {
-    /// The configuration, unless its file has become unusable.
+    /// Returns the current configuration, or a 503 error if the configuration file has become unusable.
     pub fn usable_config(&self) -> Result<Arc<Config>, Problem> {
         let config = self.config();
         if config.is_unusable { Err(misconfigured("its configuration file")) } else { Ok(config) }
     }
 
-    /// The token of a request, if it allows the action.
-    pub fn authorize(&self, headers: &HeaderMap, verb: Verb, room: &Subject) -> Result<Token, Problem> {
+    /// Authenticates a request, and returns its token. Fails unless the token allows the action `verb` in `room`.
+    pub fn authorize(&self, headers: &HeaderMap, verb: Action, room: &Subject) -> Result<Token, Problem> {
         let token = self.token(headers)?;
         if token.allows(verb, room) {
             return Ok(token);
@@ -55,7 +57,7 @@ impl Gate {
         )))
     }
 
-    /// The token of a request.
+    /// Authenticates a request by its `Authorization` header, and returns the configured token that matches.
     pub fn token(&self, headers: &HeaderMap) -> Result<Token, Problem> {
         let refused = |found: &str| {
             let message = format!("found {found}, expected the header Authorization: Bearer TOKEN");
@@ -71,7 +73,7 @@ impl Gate {
     }
 }
 
-/// The refusal of a request that the gate cannot authenticate, because it cannot use `file`.
+/// Returns the 503 error for a request that the gate cannot authenticate because `file` is unusable.
 pub fn misconfigured(file: &str) -> Problem {
     let message = format!("the gate cannot use {file}, and refuses requests until that is repaired");
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message).remedy("read the gate's log")
@@ -87,8 +89,8 @@ pub fn credential(authorization: &str) -> Option<String> {
     Some(std::str::from_utf8(&pair).ok()?.split_once(':')?.1.to_owned())
 }
 
-/// Turns the option `token` into an `Authorization` header, for callers that can set only a URL. A header that the
-/// request already has takes precedence.
+/// Moves the query parameter `token` into an `Authorization` header, for callers that can set only a URL. An existing
+/// header takes precedence.
 pub async fn move_token_to_header(mut request: Request) -> Request {
     let pairs = || request.uri().query().unwrap_or_default().split('&');
     let is_token = |pair: &&str| pair.split('=').next() == Some("token");
@@ -107,16 +109,16 @@ pub async fn move_token_to_header(mut request: Request) -> Request {
     request
 }
 
-/// The value of an `Idempotency-Key` header. Its specification puts it in quotes, and most programs do not.
+/// Removes the quotes around an `Idempotency-Key` value. The specification requires them, but most programs omit them.
 pub fn unquoted(key: &str) -> &str {
     key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).unwrap_or(key)
 }
 
 /// The query options of a request.
-pub struct Options(BTreeMap<String, String>);
+pub struct QueryOptions(BTreeMap<String, String>);
 
-impl Options {
-    /// Parses them.
+impl QueryOptions {
+    /// Parses the query string of `uri`. Fails if an option occurs twice or is not UTF-8.
     pub fn of(uri: &Uri) -> Result<Self, Problem> {
         let mut options = BTreeMap::new();
         for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
@@ -139,7 +141,7 @@ impl Options {
         value.transpose().map_err(|problem| Problem::invalid(format!("option {name:?}: {problem}")))
     }
 
-    /// Removes an option with a number within bounds.
+    /// Removes the option `name`, and parses it as a number within `bounds`.
     pub fn number(&mut self, name: &str, bounds: std::ops::RangeInclusive<u64>) -> Result<Option<u64>, Problem> {
         self.take(name, |text| {
             let number = text.parse().ok().filter(|number| bounds.contains(number));
@@ -147,7 +149,8 @@ impl Options {
         })
     }
 
-    /// Removes an option that is a flag: no value, `true` or `false`.
+    /// Removes the boolean option `name`, and returns its value. It is false if absent, and true if given without a
+    /// value.
     pub fn flag(&mut self, name: &str) -> Result<bool, Problem> {
         let value = self.take(name, |text| match text {
             "" | "true" | "1" => Ok(true),
@@ -157,7 +160,8 @@ impl Options {
         Ok(value?.unwrap_or(false))
     }
 
-    /// Refuses unknown options, so that a misspelt one is not ignored.
+    /// Fails if any option has not been taken, so that a misspelt one is not ignored. `known` lists the valid names for
+    /// the error.
     pub fn finish(self, known: &str) -> Result<(), Problem> {
         match self.0.into_keys().next() {
             Some(name) => Err(Problem::invalid(format!("option {name:?} is not known here, expected {known}"))),
@@ -166,35 +170,38 @@ impl Options {
     }
 }
 
-/// The room that a path names.
+/// Parses a room's subject from a request path.
 pub fn subject(text: &str) -> Result<Subject, Problem> {
     text.parse().map_err(|error| Problem::invalid(format!("{error}")))
 }
 
-/// Memory for the bodies of requests.
-pub struct Memory {
+/// Limits the total memory that buffered request bodies use.
+pub struct BodyMemory {
     small: Arc<Semaphore>,
     large: Arc<Semaphore>,
 }
 
-impl Default for Memory {
+impl Default for BodyMemory {
     fn default() -> Self {
-        Self { small: Arc::new(Semaphore::new(BODIES_KIB_MAX)), large: Arc::new(Semaphore::new(LARGE_BODIES_KIB_MAX)) }
+        Self {
+            small: Arc::new(Semaphore::new(SMALL_BODIES_KIB_MAX)),
+            large: Arc::new(Semaphore::new(LARGE_BODIES_KIB_MAX)),
+        }
     }
 }
 
 /// The body of a request. It counts against the gate's memory until it is dropped.
-pub struct Held {
-    /// The bytes.
+pub struct BufferedBody {
+    /// The content of the body.
     pub bytes: Bytes,
     _memory: OwnedSemaphorePermit,
 }
 
-impl Memory {
+impl BodyMemory {
     async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Problem> {
         let pool = if bytes > SMALL_BODY_BYTES_MAX { &self.large } else { &self.small };
         let kib = (bytes >> 10) as u32 + 1;
-        let memory = tokio::time::timeout(MEMORY_PATIENCE, pool.clone().acquire_many_owned(kib)).await;
+        let memory = tokio::time::timeout(MEMORY_WAIT_TIMEOUT, pool.clone().acquire_many_owned(kib)).await;
         memory.ok().and_then(Result::ok).ok_or_else(|| {
             let message = "the gate is buffering too many other requests; nothing was stored";
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message)
@@ -202,22 +209,23 @@ impl Memory {
     }
 
     /// Reads a body of at most `bytes_max` bytes.
-    pub async fn read(&self, headers: &HeaderMap, mut body: Body, bytes_max: usize) -> Result<Held, Problem> {
+    pub async fn read(&self, headers: &HeaderMap, mut body: Body, bytes_max: usize) -> Result<BufferedBody, Problem> {
         let too_large = |found: String| {
             let message = format!("the body has {found}, but the limit is {bytes_max} bytes");
             Problem::new(StatusCode::PAYLOAD_TOO_LARGE, ErrorCode::Invalid, message)
         };
-        let told = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
-        if let Some(told) = told.filter(|told| *told > bytes_max) {
-            return Err(too_large(format!("{told} bytes")));
+        let stated_length =
+            headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
+        if let Some(stated_length) = stated_length.filter(|stated_length| *stated_length > bytes_max) {
+            return Err(too_large(format!("{stated_length} bytes")));
         }
         // A body without a stated length is usually small, and reserves its limit only when it turns out not to be.
-        let mut reserved = told.unwrap_or(bytes_max.min(BODY_BYTES_MAX));
+        let mut reserved = stated_length.unwrap_or(bytes_max.min(BODY_BYTES_MAX));
         let mut memory = self.reserve(reserved).await?;
         let begun = tokio::time::Instant::now();
-        let mut bytes = BytesMut::with_capacity(told.unwrap_or(0));
+        let mut bytes = BytesMut::with_capacity(stated_length.unwrap_or(0));
         loop {
-            let allowed = BODY_PATIENCE + Duration::from_secs(bytes.len() as u64 / BODY_BYTES_PER_SECOND_MIN);
+            let allowed = BODY_TIMEOUT + Duration::from_secs(bytes.len() as u64 / BODY_BYTES_PER_SECOND_MIN);
             let late = |_| {
                 let message = format!("the body did not arrive within {} s; nothing was stored", allowed.as_secs());
                 Problem::new(StatusCode::REQUEST_TIMEOUT, ErrorCode::Invalid, message)
@@ -236,7 +244,7 @@ impl Memory {
             }
             bytes.extend_from_slice(&data);
         }
-        Ok(Held { bytes: bytes.freeze(), _memory: memory })
+        Ok(BufferedBody { bytes: bytes.freeze(), _memory: memory })
     }
 }
 
@@ -244,8 +252,8 @@ impl Memory {
 mod tests {
     use super::*;
 
-    fn options(query: &str) -> Result<Options, Problem> {
-        Options::of(&format!("/rooms/a?{query}").parse().unwrap())
+    fn options(query: &str) -> Result<QueryOptions, Problem> {
+        QueryOptions::of(&format!("/rooms/a?{query}").parse().unwrap())
     }
 
     #[test]
@@ -274,13 +282,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_is_refused_by_its_length_and_by_its_bytes() {
-        let (memory, mut headers) = (Memory::default(), HeaderMap::new());
+        let (memory, mut headers) = (BodyMemory::default(), HeaderMap::new());
         let read = memory.read(&headers, Body::from("12345"), 5).await;
         assert_eq!(read.map(|held| held.bytes).unwrap(), "12345");
         let problem = memory.read(&headers, Body::from("123456"), 5).await.err().unwrap();
         assert!(problem.to_json()["message"].as_str().unwrap().contains("but the limit is 5 bytes"));
         headers.insert(header::CONTENT_LENGTH, 6.into());
         assert!(memory.read(&headers, Body::from("1"), 5).await.is_err());
-        assert_eq!(memory.small.available_permits(), BODIES_KIB_MAX);
+        assert_eq!(memory.small.available_permits(), SMALL_BODIES_KIB_MAX);
     }
 }

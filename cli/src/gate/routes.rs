@@ -1,4 +1,4 @@
-//! The paths of the gate.
+//! The gate's HTTP routes and middleware.
 
 use std::sync::Arc;
 
@@ -17,10 +17,10 @@ use super::problem::Problem;
 use super::{Gate, browser, file, hook, metrics, publish, read, request, state, watch, work};
 use crate::base::output::with_schema;
 
-/// The answer to a request.
-pub type Answered = Result<Response, Problem>;
+/// The result of a request handler: a response, or an error that is rendered as one.
+pub type HandlerResult = Result<Response, Problem>;
 
-/// The description of all paths, which a test compares with them.
+/// The OpenAPI document of the gate. A test checks that it matches the routes.
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// The paths and their handlers.
@@ -49,11 +49,11 @@ fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 18] {
             "/rooms/{subject}/schedules/{*name}",
             get(state::get_schedule).put(state::put_schedule).delete(state::delete_schedule),
         ),
-        ("/hooks/{name}", post(hook::take)),
+        ("/hooks/{name}", post(hook::handle_delivery)),
     ]
 }
 
-/// Serves the paths.
+/// Builds the gate's router, with all routes and middleware.
 pub fn router(gate: Arc<Gate>) -> Router {
     let router = routes().into_iter().fold(Router::new(), |router, (path, does)| router.route(path, does));
     router
@@ -63,16 +63,17 @@ pub fn router(gate: Arc<Gate>) -> Router {
         .layer(map_request(request::move_token_to_header))
         .layer(from_fn(traced))
         .layer(from_fn_with_state(gate.clone(), browser::cors))
-        .layer(from_fn_with_state(gate.clone(), metrics::counted))
+        .layer(from_fn_with_state(gate.clone(), metrics::count_response))
         .with_state(gate)
 }
 
-/// Serves connections above the limit. A busy gate must pass its liveness probe, or it is restarted.
+/// Builds the router for connections beyond the limit. It answers 503 except at `/livez`, because a busy gate that
+/// fails its liveness probe would be restarted.
 pub fn router_when_full(gate: Arc<Gate>) -> Router {
     Router::new()
         .route("/livez", get(alive))
         .fallback(overloaded)
-        .layer(from_fn_with_state(gate.clone(), metrics::counted))
+        .layer(from_fn_with_state(gate.clone(), metrics::count_response))
         .with_state(gate)
 }
 
@@ -85,7 +86,7 @@ async fn overloaded() -> Problem {
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message)
 }
 
-/// Answers a request as part of the trace that it names.
+/// Middleware that handles a request within the trace that its `traceparent` header names.
 async fn traced(request: Request, next: Next) -> Response {
     let traceparent = request.headers().get("traceparent").and_then(|value| value.to_str().ok());
     let traceparent = traceparent.unwrap_or_default().to_owned();
@@ -93,21 +94,21 @@ async fn traced(request: Request, next: Next) -> Response {
 }
 
 /// Refuses a PUT of a byte range, which would otherwise be stored as the whole content (RFC 9110, section 14.5).
-async fn refuse_partial_put(request: Request, next: Next) -> Answered {
+async fn refuse_partial_put(request: Request, next: Next) -> HandlerResult {
     if request.method() == Method::PUT && request.headers().contains_key(header::CONTENT_RANGE) {
         return Err(Problem::invalid("found the header Content-Range, expected the whole content in one request"));
     }
     Ok(next.run(request).await)
 }
 
-/// A JSON object of `unibus.gate.v1.<thing>`.
-pub fn object(thing: &str, value: Value) -> Response {
+/// Returns a JSON response with `value` and the schema name `unibus.gate.v1.<thing>`.
+pub fn json_object(thing: &str, value: Value) -> Response {
     let mut value = with_schema(thing, value);
     value["schema"] = format!("unibus.gate.v1.{thing}").into();
     json(format!("{value}\n"))
 }
 
-/// An answer with JSON text.
+/// Returns a response with the body `text` and the content type `application/json`.
 pub fn json(text: impl IntoResponse) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], text).into_response()
 }

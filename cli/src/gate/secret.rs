@@ -1,4 +1,4 @@
-//! Secrets that the gate shares with others, and signatures with them.
+//! The shared secrets of webhooks, and the HMAC signatures made with them.
 
 use std::fmt;
 use std::path::Path;
@@ -11,13 +11,14 @@ use unibus_proto::files::Exposure;
 use unibus_proto::input::text;
 use zeroize::Zeroizing;
 
-use super::contents::Contents;
+use super::contents::FileCache;
 use crate::base::exit::{Failure, Result};
 
 /// Prefix of a Standard Webhooks secret, followed by its bytes in base64.
-const STANDARD: &str = "whsec_";
+const STANDARD_SECRET_PREFIX: &str = "whsec_";
 
-/// A secret. `==` notices a changed file; compare the text of a request with [`is`](Self::is).
+/// A secret, which is zeroed when dropped. Use `==` only to detect a changed file. Compare untrusted input with
+/// [`matches_text`](Self::matches_text), which takes constant time.
 #[derive(Clone, Default, PartialEq)]
 pub struct Secret(Arc<Zeroizing<Vec<u8>>>);
 
@@ -35,7 +36,7 @@ impl From<&str> for Secret {
 
 impl Secret {
     /// Reads the first line of a secret file.
-    pub fn load(path: &Path, contents: &mut Contents) -> Result<Self> {
+    pub fn load(path: &Path, contents: &mut FileCache) -> Result<Self> {
         let failed = |problem: String| Failure::local(format!("secret_file {}: {problem}", path.display()));
         if let Some(exposure) = Exposure::of(path).filter(Exposure::is_refused) {
             let mode = exposure.mode();
@@ -55,30 +56,31 @@ impl Secret {
         Ok(line.into())
     }
 
-    /// The secret itself.
+    /// Returns the raw bytes of the secret.
     pub fn expose(&self) -> &[u8] {
         &self.0
     }
 
-    /// HMAC-SHA-256 over bytes.
+    /// Returns the HMAC-SHA-256 of `bytes` under this secret.
     pub fn sign(&self, bytes: &[u8]) -> Vec<u8> {
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), bytes).as_ref().to_vec()
     }
 
-    /// Returns whether the bytes were signed with the secret. Takes the same time for every wrong signature.
+    /// Returns whether `signature` is the HMAC of `bytes` under this secret. The comparison takes constant time.
     pub fn has_signed(&self, bytes: &[u8], signature: &[u8]) -> bool {
         hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), bytes, signature).is_ok()
     }
 
-    /// Returns whether a text is the secret. Takes the same time wherever they differ.
-    pub fn is(&self, text: &str) -> bool {
+    /// Returns whether `text` equals the secret. The comparison takes constant time.
+    pub fn matches_text(&self, text: &str) -> bool {
         const COMPARED: &[u8] = b"unibus/compare";
         self.has_signed(COMPARED, &Self::from(text).sign(COMPARED))
     }
 
-    /// The key of Standard Webhooks.
-    pub fn standard(&self) -> Self {
-        let text = std::str::from_utf8(&self.0).ok().and_then(|text| text.strip_prefix(STANDARD));
+    /// Returns the signing key for Standard Webhooks: the decoded bytes of a `whsec_` secret, or else the secret
+    /// itself.
+    pub fn standard_webhooks_key(&self) -> Self {
+        let text = std::str::from_utf8(&self.0).ok().and_then(|text| text.strip_prefix(STANDARD_SECRET_PREFIX));
         match text.and_then(|text| BASE64.decode(text).ok()) {
             Some(bytes) => Self(Arc::new(Zeroizing::new(bytes))),
             None => self.clone(),
@@ -86,7 +88,7 @@ impl Secret {
     }
 }
 
-/// The content that Standard Webhooks sign.
+/// Returns the bytes that a Standard Webhooks signature covers: `id.seconds.body`.
 pub fn standard_content(id: &str, seconds: &str, body: &[u8]) -> Vec<u8> {
     [id.as_bytes(), b".", seconds.as_bytes(), b".", body].concat()
 }
@@ -101,7 +103,9 @@ mod tests {
     #[test]
     fn only_the_secret_is_the_secret_and_nothing_shows_it() {
         let secret = Secret::from("correct horse");
-        assert!(secret.is("correct horse") && !secret.is("correct hors") && !secret.is(""));
+        assert!(
+            secret.matches_text("correct horse") && !secret.matches_text("correct hors") && !secret.matches_text("")
+        );
         assert_eq!(format!("{secret:?}"), "Secret");
     }
 
@@ -109,12 +113,12 @@ mod tests {
     fn a_file_that_others_read_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
-        let load = || Secret::load(&path, &mut Contents::default());
+        let load = || Secret::load(&path, &mut FileCache::default());
         fs::write(&path, "correct horse\n").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         assert!(load().unwrap_err().remedy.is_some_and(|remedy| remedy.starts_with("chmod 600")));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        assert!(load().unwrap().is("correct horse"));
+        assert!(load().unwrap().matches_text("correct horse"));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).unwrap();
         assert!(load().is_ok(), "a secret of Docker");
         assert!(Exposure::of(&path).unwrap().remedy().contains("chmod 600"));
@@ -125,7 +129,7 @@ mod tests {
     /// The example of the specification of Standard Webhooks.
     #[test]
     fn standard_webhooks_are_signed_as_specified() {
-        let secret = Secret::from("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").standard();
+        let secret = Secret::from("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").standard_webhooks_key();
         let content = standard_content("msg_p5jXN8AQM9LWM0D4loKWxJek", "1614265330", br#"{"test": 2432232314}"#);
         assert_eq!(BASE64.encode(secret.sign(&content)), "g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");
     }

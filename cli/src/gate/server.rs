@@ -1,4 +1,4 @@
-//! The gate as a site: its certificate, and the limit and the metrics of its connections.
+//! Connects the gate to the shared HTTP server, with its TLS certificate, connection limit and connection metrics.
 
 use std::sync::Arc;
 
@@ -12,9 +12,9 @@ use super::config::Tls;
 use super::{Gate, routes};
 use crate::base::exit::{Failure, Result};
 use crate::base::stop::Stop;
-use crate::http::{Event, Site};
+use crate::http::{ConnectionEvent, Site};
 
-/// TLS with the certificate of the gate's file.
+/// Builds a TLS acceptor from the certificate and key in the gate's configuration.
 pub fn acceptor(tls: &Tls) -> Result<TlsAcceptor> {
     let failed = |path: &std::path::Path, error: &dyn std::fmt::Display| {
         Failure::local(format!("tls: {}: {error}, expected a certificate and its key in PEM", path.display()))
@@ -49,10 +49,10 @@ impl Site for Gate {
         self.tls.read().clone()
     }
 
-    fn count(&self, event: Event) {
+    fn count(&self, event: ConnectionEvent) {
         match event {
-            Event::Opened => _ = self.metrics.connections.inc(),
-            Event::Closed => _ = self.metrics.connections.dec(),
+            ConnectionEvent::Opened => _ = self.metrics.connections.inc(),
+            ConnectionEvent::Closed => _ = self.metrics.connections.dec(),
         }
     }
 }

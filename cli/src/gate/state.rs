@@ -13,11 +13,11 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::STATE_VALUE_BYTES_MAX;
 use unibus_proto::subject::Subject;
 
-use super::condition::{Conditions, etag};
-use super::config::{Token, Verb};
+use super::condition::{Preconditions, etag};
+use super::config::{Action, Token};
 use super::problem::Problem;
-use super::request::{Held, Options, subject};
-use super::routes::{Answered, object};
+use super::request::{BufferedBody, QueryOptions, subject};
+use super::routes::{HandlerResult, json_object};
 use super::{Gate, publish, watch};
 use crate::base::parse;
 use crate::base::time::rfc3339;
@@ -25,75 +25,78 @@ use crate::operations::state::rights::Right;
 use crate::operations::state::times::{FieldNames, Timing, parse_timestamp};
 use crate::operations::state::{self, Refused, Source, keys, locks, parse_fence, schedules};
 
-/// The longest wait for a lock, like that for a message.
+/// Maximum time that a request may wait for a lock. It equals the maximum wait for a message.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// The option that names the holder of a lock. `token` is taken by the caller's credential.
+/// The query option with the fencing token of a held lock. The name `token` is already used for the caller's
+/// credential.
 const FENCING_TOKEN: &str = "fencing_token";
-const TIMES: FieldNames = FieldNames { at: "at", choices: "the options in, at, every and cron" };
-/// Values may be secrets, so no cache keeps them.
+const TIMING_FIELD_NAMES: FieldNames = FieldNames { at: "at", choices: "the options in, at, every and cron" };
+/// The response header that forbids caching, because values may be secrets.
 const NO_STORE: (&str, &str) = ("cache-control", "no-store");
-/// Browsers save a value, whatever its content, and do not run it.
-const VALUE_HEAD: [(&str, &str); 4] = [
+/// The response headers for a key's value. They make browsers download the value instead of rendering or running it.
+const VALUE_HEADERS: [(&str, &str); 4] = [
     ("content-type", "application/octet-stream"),
     ("content-disposition", "attachment"),
     ("x-content-type-options", "nosniff"),
     ("content-security-policy", "sandbox; default-src 'none'"),
 ];
 
-/// A request for an entry.
-pub struct Call {
+/// A request for one key, lock or schedule.
+pub struct EntryRequest {
     gate: Arc<Gate>,
     room: Subject,
     name: String,
     headers: HeaderMap,
 }
 
-/// The parts of a request that its handler consumes.
-pub struct Parts(Call, Options, Body);
+/// An axum extractor for a request to one key, lock or schedule, with its query options and its body.
+pub struct EntryRequestParts(EntryRequest, QueryOptions, Body);
 
-impl FromRequest<Arc<Gate>> for Parts {
+impl FromRequest<Arc<Gate>> for EntryRequestParts {
     type Rejection = Problem;
 
     async fn from_request(request: Request, gate: &Arc<Gate>) -> Result<Self, Problem> {
         let (mut parts, body) = request.into_parts();
         let path = Path::<(String, String)>::from_request_parts(&mut parts, gate).await;
         let Path((room, name)) = path.map_err(|rejection| Problem::invalid(rejection.body_text()))?;
-        let call = Call { gate: gate.clone(), room: subject(&room)?, name, headers: parts.headers };
-        Ok(Self(call, Options::of(&parts.uri)?, body))
+        let call = EntryRequest { gate: gate.clone(), room: subject(&room)?, name, headers: parts.headers };
+        Ok(Self(call, QueryOptions::of(&parts.uri)?, body))
     }
 }
 
-impl Call {
+impl EntryRequest {
     fn source(&self) -> Source<'_> {
         Source::Cached(&self.gate.rooms, &self.room)
     }
 
     fn authorize(&self, right: Right) -> Result<Token, Problem> {
-        self.gate.authorize(&self.headers, Verb::State(right), &self.room)
+        self.gate.authorize(&self.headers, Action::State(right), &self.room)
     }
 
-    /// Like [`authorize`](Self::authorize), for a change. It refuses an idempotency key, on which a caller would rely
-    /// in vain.
+    /// Checks that the request's token has `right` for a write. Rejects an `Idempotency-Key` header, which would have
+    /// no effect.
     fn authorize_write(&self, right: Right) -> Result<Token, Problem> {
         let token = self.authorize(right)?;
-        if publish::key(&self.headers)?.is_some() {
+        if publish::idempotency_key(&self.headers)?.is_some() {
             let problem = Problem::invalid("keys, locks and deletions take no Idempotency-Key header");
             return Err(problem.remedy("leave it out; If-Match makes the write of a key or a schedule safe to repeat"));
         }
         Ok(token)
     }
 
-    /// Like [`authorize_write`](Self::authorize_write), for a lock. It refuses conditions, which would be ignored.
+    /// Checks that the request's token may use locks. Rejects `Idempotency-Key`, `If-Match` and `If-None-Match`
+    /// headers, which would have no effect.
     fn authorize_lock(&self) -> Result<(), Problem> {
         self.authorize_write(Right::Locks)?;
-        if Conditions::of(&self.headers)?.first_guess().is_some() {
+        if Preconditions::of(&self.headers)?.initial_revision().is_some() {
             let problem = Problem::invalid("locks take no If-Match or If-None-Match header");
             return Err(problem.remedy(format!("leave it out; the option {FENCING_TOKEN} names a held lock")));
         }
         Ok(())
     }
 
-    /// Adds a warning to the answer for an encoded body, whose readers get it without the header.
+    /// Adds a warning to `answer` if the request has a `Content-Encoding`, because readers get the encoded bytes
+    /// without that header.
     fn warn_of_encoding(&self, mut answer: Value) -> Value {
         let is_plain = |coding: &HeaderValue| coding.is_empty() || coding.as_bytes().eq_ignore_ascii_case(b"identity");
         if !self.headers.get_all(header::CONTENT_ENCODING).iter().all(is_plain) {
@@ -104,12 +107,13 @@ impl Call {
         answer
     }
 
-    async fn read_body(&self, body: Body) -> Result<Held, Problem> {
+    async fn read_body(&self, body: Body) -> Result<BufferedBody, Problem> {
         self.gate.memory.read(&self.headers, body, STATE_VALUE_BYTES_MAX).await
     }
 
-    /// Makes a write if the request's conditions hold at the moment at which it is applied. The status for a put is 201
-    /// if the conditions have required the entry to be absent; otherwise the nodes do not tell whether it was.
+    /// Performs `write` if the request's preconditions hold when it is applied, and returns the HTTP status with the
+    /// result. The status is 201 only if the preconditions required the entry to be absent, because the nodes do not
+    /// otherwise report whether it existed.
     async fn write<T, F>(
         &self,
         fence: Option<Fence>,
@@ -118,13 +122,13 @@ impl Call {
     where
         F: Future<Output = Result<T, Refused>>,
     {
-        let conditions = Conditions::of(&self.headers)?;
+        let conditions = Preconditions::of(&self.headers)?;
         let begun = Instant::now();
         // The nodes check for one revision, and name the current one if it differs. That one may suit the request too.
-        let mut guess = conditions.first_guess();
+        let mut guess = conditions.initial_revision();
         loop {
             match write(state::Conditions { if_revision: guess, fence: fence.clone() }).await {
-                Err(refused) if refused.other_revision().is_some_and(|revision| conditions.hold(revision)) => {
+                Err(refused) if refused.other_revision().is_some_and(|revision| conditions.are_met_by(revision)) => {
                     guess = refused.other_revision();
                 }
                 written => return Ok((if guess == Some(0) { StatusCode::CREATED } else { StatusCode::OK }, written?)),
@@ -136,28 +140,34 @@ impl Call {
         }
     }
 
-    /// A JSON answer that names the entry.
-    fn answer(&self, thing: &str, mut value: Value) -> Response {
+    /// Returns a JSON response with `value`, to which it adds the room's subject and the entry's name.
+    fn json_response(&self, thing: &str, mut value: Value) -> Response {
         value["subject"] = self.room.as_str().into();
         value["name"] = self.name.as_str().into();
-        object(thing, value)
+        json_object(thing, value)
     }
 
-    /// The answer to a put.
-    fn written(&self, thing: &str, status: StatusCode, revision: u64, mut value: Value) -> Response {
+    /// Returns the response to a successful put, with the new revision in its body and in its `ETag`.
+    fn put_response(&self, thing: &str, status: StatusCode, revision: u64, mut value: Value) -> Response {
         value["revision"] = revision.into();
-        (status, [(header::ETAG, etag(revision))], self.answer(thing, self.warn_of_encoding(value))).into_response()
+        (status, [(header::ETAG, etag(revision))], self.json_response(thing, self.warn_of_encoding(value)))
+            .into_response()
     }
 
-    fn deleted(&self, has_existed: bool) -> Response {
-        self.answer("deleted", json!({ "deleted": has_existed }))
+    fn delete_response(&self, has_existed: bool) -> Response {
+        self.json_response("deleted", json!({ "deleted": has_existed }))
     }
 
     /// Answers a conditional read of an entry.
-    async fn get(&self, kind: StateKind, options: Options, render: impl Fn(&Entry) -> Answered) -> Answered {
+    async fn get(
+        &self,
+        kind: StateKind,
+        options: QueryOptions,
+        render: impl Fn(&Entry) -> HandlerResult,
+    ) -> HandlerResult {
         self.authorize(Right::to_list(kind))?;
         options.finish("none")?;
-        let conditions = Conditions::of(&self.headers)?;
+        let conditions = Preconditions::of(&self.headers)?;
         let what = format!("{} {:?}", kind.noun(), self.name);
         let Some(entry) = state::get(self.source(), kind, &self.name).await? else {
             let code = if kind == StateKind::Key { "KEY_NOT_FOUND" } else { "SCHEDULE_NOT_FOUND" };
@@ -167,20 +177,21 @@ impl Call {
 
         let revision = entry.revision;
         let content = render(&entry).map_err(|problem| problem.with_revision(revision))?;
-        if !conditions.match_holds(revision) {
+        if !conditions.satisfies_if_match(revision) {
             let message = format!("{what} has revision {revision}, which the If-Match header does not name");
             let problem = Problem::named(StatusCode::PRECONDITION_FAILED, "CONDITION_FAILED", message);
             return Err(problem.with_revision(revision));
         }
         let tag = [(header::ETAG, etag(revision))];
-        if !conditions.hold(revision) {
+        if !conditions.are_met_by(revision) {
             return Ok((StatusCode::NOT_MODIFIED, tag, [NO_STORE]).into_response());
         }
         Ok((tag, [NO_STORE], content).into_response())
     }
 
-    /// The lock that the option `fencing_token` names.
-    fn held_lock(&self, mut options: Options) -> Result<Fence, Problem> {
+    /// Returns this request's lock together with the fencing token from its query options. Fails if the token is
+    /// missing.
+    fn held_lock(&self, mut options: QueryOptions) -> Result<Fence, Problem> {
         let token = options.number(FENCING_TOKEN, 1..=u64::MAX)?;
         options.finish(FENCING_TOKEN)?;
         let missing =
@@ -194,13 +205,13 @@ fn fence(text: &str) -> Result<Fence, String> {
 }
 
 /// Returns the value of a key.
-pub async fn get_key(Parts(call, options, _): Parts) -> Answered {
-    let render = |key: &Entry| Ok((VALUE_HEAD, key.value().map_err(StateError::from)?.clone()).into_response());
+pub async fn get_key(EntryRequestParts(call, options, _): EntryRequestParts) -> HandlerResult {
+    let render = |key: &Entry| Ok((VALUE_HEADERS, key.value().map_err(StateError::from)?.clone()).into_response());
     call.get(StateKind::Key, options, render).await
 }
 
 /// Sets a key to the body.
-pub async fn put_key(Parts(call, mut options, body): Parts) -> Answered {
+pub async fn put_key(EntryRequestParts(call, mut options, body): EntryRequestParts) -> HandlerResult {
     call.authorize_write(Right::WriteKeys)?;
     let ttl = options.take("ttl", parse::positive_duration)?;
     let fence = options.take("fence", fence)?;
@@ -211,28 +222,31 @@ pub async fn put_key(Parts(call, mut options, body): Parts) -> Answered {
         keys::put(call.source(), keys::Put { name: call.name.clone(), value: value.bytes.clone(), ttl, conditions })
     };
     let (status, stored) = call.write(fence, put).await?;
-    Ok(call.written("key", status, stored.revision, json!({ "expires": stored.expires_ms.map(rfc3339) })))
+    Ok(call.put_response("key", status, stored.revision, json!({ "expires": stored.expires_ms.map(rfc3339) })))
 }
 
 /// Deletes a key.
-pub async fn delete_key(Parts(call, mut options, _): Parts) -> Answered {
+pub async fn delete_key(EntryRequestParts(call, mut options, _): EntryRequestParts) -> HandlerResult {
     call.authorize_write(Right::WriteKeys)?;
     let fence = options.take("fence", fence)?;
     options.finish("fence")?;
     let (_, deleted) = call.write(fence, |conditions| keys::delete(call.source(), &call.name, conditions)).await?;
-    Ok(call.deleted(deleted.revision > 0))
+    Ok(call.delete_response(deleted.revision > 0))
 }
 
-/// Returns a schedule as a list shows it.
-pub async fn get_schedule(Parts(call, options, _): Parts) -> Answered {
-    call.get(StateKind::Schedule, options, |schedule| Ok(call.answer("schedule_entry", watch::show(schedule)))).await
+/// Returns one schedule, in the same JSON form as in a listing.
+pub async fn get_schedule(EntryRequestParts(call, options, _): EntryRequestParts) -> HandlerResult {
+    call.get(StateKind::Schedule, options, |schedule| {
+        Ok(call.json_response("schedule_entry", watch::render_entry(schedule)))
+    })
+    .await
 }
 
-/// Has the cluster publish the body later, once or repeatedly.
-pub async fn put_schedule(Parts(call, mut options, body): Parts) -> Answered {
+/// Creates or replaces a schedule, which makes the cluster publish the request's body later, once or repeatedly.
+pub async fn put_schedule(EntryRequestParts(call, mut options, body): EntryRequestParts) -> HandlerResult {
     let token = call.authorize(Right::Schedules)?;
-    let key = publish::key(&call.headers)?.map(|key| publish::key_of_token(&token.name, key));
-    call.gate.authorize(&call.headers, Verb::Publish, &call.room)?;
+    let key = publish::idempotency_key(&call.headers)?.map(|key| publish::key_of_token(&token.name, key));
+    call.gate.authorize(&call.headers, Action::Publish, &call.room)?;
     let text = |text: &str| Ok(text.to_owned());
     let timing = Timing {
         delay: options.take("in", parse::duration)?,
@@ -243,7 +257,7 @@ pub async fn put_schedule(Parts(call, mut options, body): Parts) -> Answered {
     };
     let fence = options.take("fence", fence)?;
     options.finish("at, cron, every, fence, in, zone")?;
-    let rule = timing.compile(&TIMES).map_err(|failure| Problem::invalid(failure.message))?;
+    let rule = timing.compile(&TIMING_FIELD_NAMES).map_err(|failure| Problem::invalid(failure.message))?;
     let headers = publish::headers(&call.headers, &token.name)?;
     let body = call.read_body(body).await?;
 
@@ -259,20 +273,20 @@ pub async fn put_schedule(Parts(call, mut options, body): Parts) -> Answered {
         Some(content) => json!({ "duplicate": true, "content": content.as_str() }),
         None => json!({}),
     };
-    Ok(call.written("schedule", status, scheduled.written.revision, scheduled.with_times(value)))
+    Ok(call.put_response("schedule", status, scheduled.written.revision, scheduled.with_times(value)))
 }
 
 /// Removes a schedule.
-pub async fn delete_schedule(Parts(call, mut options, _): Parts) -> Answered {
+pub async fn delete_schedule(EntryRequestParts(call, mut options, _): EntryRequestParts) -> HandlerResult {
     call.authorize_write(Right::Schedules)?;
     let fence = options.take("fence", fence)?;
     options.finish("fence")?;
     let (_, removed) = call.write(fence, |conditions| schedules::remove(call.source(), &call.name, conditions)).await?;
-    Ok(call.deleted(removed.revision > 0))
+    Ok(call.delete_response(removed.revision > 0))
 }
 
-/// Acquires a lock, with the body as its value. The caller renews it, and the gate does not.
-pub async fn acquire_lock(Parts(call, mut options, body): Parts) -> Answered {
+/// Acquires a lock, with the request's body as its value. The gate does not renew the lock, so the caller must.
+pub async fn acquire_lock(EntryRequestParts(call, mut options, body): EntryRequestParts) -> HandlerResult {
     call.authorize_lock()?;
     let ttl = options.take("ttl", parse::positive_duration)?;
     let wait = options.take("wait", parse::duration)?.unwrap_or_default().min(WAIT_MAX);
@@ -280,7 +294,7 @@ pub async fn acquire_lock(Parts(call, mut options, body): Parts) -> Answered {
     // Callers that wait must not use up the memory for the bodies of other requests.
     let value = call.read_body(body).await?.bytes;
 
-    let acquire = locks::Acquire { name: call.name.clone(), value, ttl, wait };
+    let acquire = locks::AcquireLock { name: call.name.clone(), value, ttl, wait };
     let lock = tokio::select! {
         biased;
         acquired = locks::acquire(call.source(), acquire) => acquired?,
@@ -291,21 +305,21 @@ pub async fn acquire_lock(Parts(call, mut options, body): Parts) -> Answered {
     };
     // The token may have been withdrawn during the wait. The lock is then dropped, which releases it.
     call.authorize(Right::Locks)?;
-    Ok(call.answer("lock", call.warn_of_encoding(json!({ FENCING_TOKEN: lock.detach().token }))))
+    Ok(call.json_response("lock", call.warn_of_encoding(json!({ FENCING_TOKEN: lock.detach().token }))))
 }
 
-/// Makes a held lock last for its time to live again.
-pub async fn renew_lock(Parts(call, options, _): Parts) -> Answered {
+/// Renews a held lock, which restarts its time to live.
+pub async fn renew_lock(EntryRequestParts(call, options, _): EntryRequestParts) -> HandlerResult {
     call.authorize_lock()?;
     let fence = &call.held_lock(options)?;
     locks::renew(call.source(), fence).await?;
-    Ok(call.answer("lock", json!({ FENCING_TOKEN: fence.token })))
+    Ok(call.json_response("lock", json!({ FENCING_TOKEN: fence.token })))
 }
 
 /// Releases a held lock.
-pub async fn release_lock(Parts(call, options, _): Parts) -> Answered {
+pub async fn release_lock(EntryRequestParts(call, options, _): EntryRequestParts) -> HandlerResult {
     call.authorize_lock()?;
     let fence = call.held_lock(options)?;
     locks::release(call.source(), &fence).await?;
-    Ok(call.deleted(true))
+    Ok(call.delete_response(true))
 }

@@ -42,10 +42,12 @@ pub fn add_token(
     folder.lock().map_err(failed)?;
     let before = match fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
         Ok(written) => written.to_string(),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => format!("listen = \"{}\"\n", config::LISTEN),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            format!("listen = \"{}\"\n", config::LISTEN_DEFAULT)
+        }
         Err(error) => return Err(failed(error)),
     };
-    let token = mint();
+    let token = generate_token();
     let hash = hex::encode(sha256(token.as_bytes()));
     let list = |filters: &[SubjectFilter]| {
         let filters: Vec<_> = filters.iter().map(|filter| format!("\"{}\"", filter.as_str())).collect();
@@ -72,8 +74,8 @@ pub fn add_token(
     Ok(())
 }
 
-/// Creates a token: a random word that cannot be guessed.
-fn mint() -> Zeroizing<String> {
+/// Generates an access token from 256 random bits.
+fn generate_token() -> Zeroizing<String> {
     let mut bytes = Zeroizing::new([0; 32]);
     crate::base::random::fill(&mut *bytes);
     Zeroizing::new(format!("ubg_{}", URL_SAFE_NO_PAD.encode(*bytes)))
@@ -82,7 +84,7 @@ fn mint() -> Zeroizing<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gate::contents::Contents;
+    use crate::gate::contents::FileCache;
 
     #[test]
     fn commands_that_run_at_once_keep_each_others_tokens() {
@@ -96,7 +98,7 @@ mod tests {
                 });
             }
         });
-        assert_eq!(config::Config::load(path, &mut Contents::default()).unwrap().token.len(), 6);
+        assert_eq!(config::Config::load(path, &mut FileCache::default()).unwrap().token.len(), 6);
     }
 
     #[test]
@@ -107,7 +109,7 @@ mod tests {
         let all = ["ops.>".parse().unwrap()];
         add_token(&path, "ci", &all, &[], &StateRights::default(), out).unwrap();
         add_token(&path, "board", &[], &all, &StateRights::default(), out).unwrap();
-        let config = config::Config::load(&path, &mut Contents::default()).unwrap();
+        let config = config::Config::load(&path, &mut FileCache::default()).unwrap();
         let names: Vec<_> = config.token.iter().map(|token| &*token.name).collect();
         assert_eq!(names, ["ci", "board"]);
         let text = fs::read_to_string(&path).unwrap();

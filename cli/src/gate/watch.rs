@@ -24,58 +24,62 @@ use unibus_proto::limits::STATE_NAME_BYTES_MAX;
 use unibus_proto::subject::Subject;
 
 use super::Gate;
-use super::config::Verb;
+use super::config::Action;
 use super::problem::Problem;
-use super::read::{BEAT, EVENTS, EVENTS_HEAD, LAST_EVENT, error_event};
-use super::request::{Options, subject};
-use super::routes::{Answered, json};
+use super::read::{EVENT_STREAM_HEADERS, EVENT_STREAM_TYPE, HEARTBEAT_INTERVAL, LAST_EVENT_ID_HEADER, error_event};
+use super::request::{QueryOptions, subject};
+use super::routes::{HandlerResult, json};
 use crate::operations::state::rights::Right;
 use crate::operations::state::{self, Source, describe};
 
-/// Snapshots that are read from the cluster at a time. Their size is known only afterwards.
-const READS_MAX: usize = 8;
+/// Maximum number of state snapshots that are read from the cluster concurrently. Their memory cannot be reserved
+/// earlier, because their size is unknown until they are read.
+const CONCURRENT_READS_MAX: usize = 8;
 /// Memory of the snapshots that are being sent, in KiB: twice the largest state of a room.
 const SNAPSHOTS_KIB_MAX: usize = 128 << 10;
-/// Approximate memory of an entry beside its value.
-const ENTRY_BYTES: usize = 1 << 10;
-/// Longest wait for a turn to read, and for memory.
-const TURN_PATIENCE: Duration = Duration::from_secs(10);
+/// Approximate memory use of an entry in bytes, not counting its value.
+const ENTRY_OVERHEAD_BYTES: usize = 1 << 10;
+/// Timeout for each wait for a permit, either to read a snapshot or for the memory to send it.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A part of an answer, in pieces that are rendered as the caller takes them.
-type Pieces = Box<dyn Iterator<Item = Bytes> + Send>;
+/// Chunks of a response body, which are rendered lazily as the caller reads them.
+type BodyChunks = Box<dyn Iterator<Item = Bytes> + Send>;
 
-/// Limits the memory of snapshots.
-pub struct Snapshots {
+/// Limits the number of concurrent snapshot reads, and the memory of the snapshots that are being sent.
+pub struct SnapshotLimits {
     reads: Arc<Semaphore>,
     memory: Arc<Semaphore>,
 }
 
-impl Default for Snapshots {
+impl Default for SnapshotLimits {
     fn default() -> Self {
-        Self { reads: Arc::new(Semaphore::new(READS_MAX)), memory: Arc::new(Semaphore::new(SNAPSHOTS_KIB_MAX)) }
+        Self {
+            reads: Arc::new(Semaphore::new(CONCURRENT_READS_MAX)),
+            memory: Arc::new(Semaphore::new(SNAPSHOTS_KIB_MAX)),
+        }
     }
 }
 
 async fn reserve(pool: &Arc<Semaphore>, count: usize) -> Result<OwnedSemaphorePermit, Problem> {
-    let permit = timeout(TURN_PATIENCE, pool.clone().acquire_many_owned(count as u32)).await;
+    let permit = timeout(PERMIT_TIMEOUT, pool.clone().acquire_many_owned(count as u32)).await;
     permit.ok().and_then(Result::ok).ok_or_else(|| {
         let message = "the gate is sending too many other lists of keys, locks or schedules";
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message)
     })
 }
 
-/// The handler for the entries of one kind.
+/// Returns the `GET` handler that lists or watches a room's keys, locks or schedules, depending on `kind`.
 pub fn route(kind: StateKind) -> MethodRouter<Arc<Gate>> {
     get(move |State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request| {
         list(gate, room, kind, request)
     })
 }
 
-async fn list(gate: Arc<Gate>, room: String, kind: StateKind, request: Request) -> Answered {
+async fn list(gate: Arc<Gate>, room: String, kind: StateKind, request: Request) -> HandlerResult {
     let (parts, _) = request.into_parts();
-    let reader = Reader { gate, headers: parts.headers, room: subject(&room)?, kind };
+    let reader = ListRequest { gate, headers: parts.headers, room: subject(&room)?, kind };
     reader.authorize()?;
-    let mut options = Options::of(&parts.uri)?;
+    let mut options = QueryOptions::of(&parts.uri)?;
     let prefix = options.take("prefix", |prefix| match prefix.len() {
         ..=STATE_NAME_BYTES_MAX => Ok(prefix.to_owned()),
         found => Err(format!("found {found} bytes, but a name has at most {STATE_NAME_BYTES_MAX}")),
@@ -83,7 +87,7 @@ async fn list(gate: Arc<Gate>, room: String, kind: StateKind, request: Request) 
     let prefix = &prefix?.unwrap_or_default();
     options.finish("prefix")?;
     let accepts = reader.headers.get(header::ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
-    if accepts.contains(EVENTS) {
+    if accepts.contains(EVENT_STREAM_TYPE) {
         return reader.follow(prefix).await;
     }
 
@@ -93,20 +97,20 @@ async fn list(gate: Arc<Gate>, room: String, kind: StateKind, request: Request) 
     Ok(([(header::CACHE_CONTROL, "no-store")], json(Body::from_stream(stream::iter(pieces)))).into_response())
 }
 
-/// The room and the revision of the last event that a reader has seen.
+/// Parses the `Last-Event-ID` header into the room id and the revision of the last event that the reader has received.
 fn last_event(headers: &HeaderMap) -> Result<Option<(RoomId, u64)>, Problem> {
-    let Some(id) = headers.get(LAST_EVENT) else { return Ok(None) };
+    let Some(id) = headers.get(LAST_EVENT_ID_HEADER) else { return Ok(None) };
     let parts = id.to_str().ok().and_then(|id| id.split_once('@'));
     let parsed = parts.and_then(|(revision, room)| Some((room.parse().ok()?, revision.parse().ok()?)));
     parsed.map(Some).ok_or_else(|| {
         Problem::invalid(format!(
-            "the {LAST_EVENT} header is invalid: expected the id of the last event, as REVISION@ROOM_ID"
+            "the {LAST_EVENT_ID_HEADER} header is invalid: expected the id of the last event, as REVISION@ROOM_ID"
         ))
     })
 }
 
-/// The JSON form of an entry. Its value is `text`, or `base64` if it is no UTF-8.
-pub fn show(entry: &Entry) -> Value {
+/// Renders a key, lock or schedule as JSON. Its value is in the field `text`, or in `base64` if it is not UTF-8.
+pub fn render_entry(entry: &Entry) -> Value {
     let mut shown = describe(entry);
     if entry.kind() == StateKind::Schedule {
         let headers = entry.headers().iter().map(|header| json!({ "name": header.name, "value": header.value }));
@@ -121,27 +125,27 @@ pub fn show(entry: &Entry) -> Value {
     shown
 }
 
-fn piece(text: impl Into<Bytes>) -> Pieces {
+fn single_chunk(text: impl Into<Bytes>) -> BodyChunks {
     Box::new(iter::once(text.into()))
 }
 
-/// A caller that reads the entries of a room.
-struct Reader {
+/// A request that lists or watches the keys, locks or schedules of a room.
+struct ListRequest {
     gate: Arc<Gate>,
     headers: HeaderMap,
     room: Subject,
     kind: StateKind,
 }
 
-impl Reader {
+impl ListRequest {
     fn authorize(&self) -> Result<(), Problem> {
-        self.gate.authorize(&self.headers, Verb::State(Right::to_list(self.kind)), &self.room).map(drop)
+        self.gate.authorize(&self.headers, Action::State(Right::to_list(self.kind)), &self.room).map(drop)
     }
 
     /// Renders a snapshot as one line of JSON. It counts against the gate's memory until it is sent.
-    async fn render(&self, snapshot: Snapshot) -> Result<Pieces, Problem> {
+    async fn render(&self, snapshot: Snapshot) -> Result<BodyChunks, Problem> {
         let Snapshot { revision, entries, .. } = snapshot;
-        let bytes: usize = entries.iter().map(|entry| ENTRY_BYTES + entry.value().map_or(0, Bytes::len)).sum();
+        let bytes: usize = entries.iter().map(|entry| ENTRY_OVERHEAD_BYTES + entry.value().map_or(0, Bytes::len)).sum();
         let memory = reserve(&self.gate.snapshots.memory, (bytes >> 10).min(SNAPSHOTS_KIB_MAX / 2)).await?;
 
         let start = format!(
@@ -150,32 +154,33 @@ impl Reader {
         );
         let entries = entries.into_iter().enumerate().map(|(at, entry)| {
             let comma = if at > 0 { "," } else { "" };
-            Bytes::from(format!("{comma}{}", show(&entry)))
+            Bytes::from(format!("{comma}{}", render_entry(&entry)))
         });
         let end = iter::once_with(move || {
             drop(memory);
             Bytes::from_static(b"]}\n")
         });
-        Ok(Box::new(piece(start).chain(entries).chain(end)))
+        Ok(Box::new(single_chunk(start).chain(entries).chain(end)))
     }
 
     /// Renders an event. Names and values are on one line of JSON, so they can neither end an event nor begin one.
-    async fn event(&self, room: RoomId, change: Change) -> Result<Pieces, Problem> {
+    async fn event(&self, room: RoomId, change: Change) -> Result<BodyChunks, Problem> {
         // A reader that is cut off within an event has not seen its id yet.
         let id = format!("id: {}@{room}\n\n", change.revision());
         let (name, data) = match change {
             Change::Snapshot(snapshot) => ("snapshot", self.render(snapshot).await?),
-            Change::Put(entry) => ("put", piece(format!("{}\n", show(&entry)))),
+            Change::Put(entry) => ("put", single_chunk(format!("{}\n", render_entry(&entry)))),
             Change::Removed { name, revision, user } => {
-                ("removed", piece(format!("{}\n", json!({ "name": name, "revision": revision, "user": user }))))
+                ("removed", single_chunk(format!("{}\n", json!({ "name": name, "revision": revision, "user": user }))))
             }
             _ => return Ok(Box::new(iter::empty())),
         };
-        Ok(Box::new(piece(format!("event: {name}\ndata: ")).chain(data).chain(piece(id))))
+        Ok(Box::new(single_chunk(format!("event: {name}\ndata: ")).chain(data).chain(single_chunk(id))))
     }
 
-    /// Answers with events. An error before the first one gets a status.
-    async fn follow(self, prefix: &str) -> Answered {
+    /// Responds with a stream of server-sent events for the entries under `prefix`. An error before the first event
+    /// becomes an HTTP error status.
+    async fn follow(self, prefix: &str) -> HandlerResult {
         let last = last_event(&self.headers)?;
         let kind = self.kind;
         let begin = |state: RoomState| async move {
@@ -191,36 +196,41 @@ impl Reader {
         let (room, snapshot, watch) = self.gate.rooms.with_state(&self.room, begin).await??;
         let first = match snapshot {
             Some(snapshot) => self.event(room, snapshot).await?,
-            None => piece(":\n\n"),
+            None => single_chunk(":\n\n"),
         };
 
         let rest = stream::unfold(Some((self, changes(watch))), move |open| async move {
             let (reader, mut changes) = open?;
             let change = tokio::select! {
                 change = changes.next() => change,
-                () = tokio::time::sleep(BEAT) => None,
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => None,
                 () = reader.gate.stop.wanted() => return None,
             };
-            Some(match reader.event_or_beat(room, change).await {
+            Some(match reader.event_or_heartbeat(room, change).await {
                 Ok(pieces) => (pieces, Some((reader, changes))),
-                Err(problem) => (piece(error_event(&problem, None)), None),
+                Err(problem) => (single_chunk(error_event(&problem, None)), None),
             })
         });
         let pieces = stream::iter(first).chain(rest.flat_map(stream::iter)).map(Ok::<_, Infallible>);
-        Ok((EVENTS_HEAD, Body::from_stream(pieces)).into_response())
+        Ok((EVENT_STREAM_HEADERS, Body::from_stream(pieces)).into_response())
     }
 
-    /// Renders a change, or else a sign of life, unless the token has been withdrawn.
-    async fn event_or_beat(&self, room: RoomId, change: Option<Result<Change, StateError>>) -> Result<Pieces, Problem> {
+    /// Renders `change` as an event, or a heartbeat if there is no change. Fails if the token has been withdrawn.
+    async fn event_or_heartbeat(
+        &self,
+        room: RoomId,
+        change: Option<Result<Change, StateError>>,
+    ) -> Result<BodyChunks, Problem> {
         self.authorize()?;
         match change {
             Some(change) => self.event(room, change?).await,
-            None => Ok(piece(":\n\n")),
+            None => Ok(single_chunk(":\n\n")),
         }
     }
 }
 
-/// The items of a watch. The stream keeps its progress, so a sign of life does not restart a slow snapshot.
+/// Turns a watch into a stream of changes. The stream keeps its pending read, so a heartbeat does not restart a slow
+/// snapshot.
 fn changes(watch: Watch) -> BoxStream<'static, Result<Change, StateError>> {
     stream::unfold(watch, |mut watch| async move { Some((watch.next().await, watch)) }).boxed()
 }

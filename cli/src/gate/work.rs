@@ -16,31 +16,32 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
 
 use super::Gate;
-use super::config::Verb;
+use super::config::Action;
 use super::problem::Problem;
 use super::publish;
-use super::request::{Options, subject};
-use super::routes::{Answered, object};
+use super::request::{QueryOptions, subject};
+use super::routes::{HandlerResult, json_object};
 use crate::base::parse::{self, StartAt};
 use crate::operations::open_rooms::entry::{describe, describe_at, describe_deferred, describe_notice};
 use crate::operations::open_rooms::room::Room;
 use crate::session::During;
 
-/// The longest wait for a message, or for an answer.
+/// Maximum time that a request may wait for a job or for a reply.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// Default wait for an answer.
+/// Default time for which `POST /rooms/SUBJECT/ask` waits for a reply.
 const ASK_WAIT: Duration = Duration::from_secs(10);
-/// Largest list of results, in bytes.
-const SETTLED_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of the body of a settle request, in bytes.
+const SETTLE_BODY_BYTES_MAX: usize = 64 << 10;
 
-/// The jobs of a consumer.
+/// Returns the room's cached handle for fetching and settling the jobs of the consumer `name`, and creates it if
+/// needed.
 fn jobs(room: &Room, name: ConsumerName) -> crate::base::exit::Result<Jobs> {
     let mut workers = room.workers.lock();
     if let Some(jobs) = workers.get(&name) {
         return Ok(jobs.clone());
     }
     let jobs = room.bus.worker(room.subject.as_str(), name.as_str()).in_room(room.id).jobs()?;
-    // More names than a user can have consumers are typing errors or removed ones.
+    // A user cannot have more consumers than this, so some cached names are misspelt or belong to removed consumers.
     if workers.len() >= CONSUMERS_PER_USER_MAX {
         workers.pop_first();
     }
@@ -48,10 +49,16 @@ fn jobs(room: &Room, name: ConsumerName) -> crate::base::exit::Result<Jobs> {
     Ok(jobs)
 }
 
-/// The room and the consumer in a path, if the request may read the room.
-fn named(gate: &Gate, headers: &HeaderMap, room: &str, name: &str) -> Result<(Subject, ConsumerName), Problem> {
+/// Parses the room and the consumer name from a request path. Fails if the token may not read the room, or if the
+/// consumer belongs to a forward.
+fn authorize_consumer(
+    gate: &Gate,
+    headers: &HeaderMap,
+    room: &str,
+    name: &str,
+) -> Result<(Subject, ConsumerName), Problem> {
     let (room, name) = (subject(room)?, name.parse().map_err(|error| Problem::invalid(format!("{error}")))?);
-    gate.authorize(headers, Verb::Subscribe, &room)?;
+    gate.authorize(headers, Action::Subscribe, &room)?;
     if gate.config().forward.iter().any(|forward| forward.owns(&room, &name)) {
         let message = format!("the consumer {name} of {room} belongs to a forward, which would miss these messages");
         return Err(Problem::new(StatusCode::FORBIDDEN, ErrorCode::Forbidden, message).remedy("choose another name"));
@@ -64,12 +71,12 @@ pub async fn put(
     State(gate): State<Arc<Gate>>,
     Path((room, name)): Path<(String, String)>,
     request: Request,
-) -> Answered {
-    let (room, name) = named(&gate, request.headers(), &room, &name)?;
-    let mut options = Options::of(request.uri())?;
+) -> HandlerResult {
+    let (room, name) = authorize_consumer(&gate, request.headers(), &room, &name)?;
+    let mut options = QueryOptions::of(request.uri())?;
     let from = options.take("from", parse::start_at)?;
     options.finish("from")?;
-    let room = gate.rooms.get_now(&room).await?;
+    let room = gate.rooms.get_fresh(&room).await?;
     let moves = matches!(from, Some(StartAt::Message(_)));
     let start = match from {
         Some(from) => Some(from.resolve(room.bus.client(), room.id).await.during(format!("put consumer {name}"))?),
@@ -79,42 +86,45 @@ pub async fn put(
     let client = room.bus.client().keeping_skipped_jobs();
     let put = client.change_consumer(room.id, &name, ConsumerSettings::default(), start, moves);
     let (consumer, answer) = put.await.during(format!("put consumer {name} of {}", room.subject))?;
-    Ok(object("consumer", json!({ "name": consumer.name, "next": consumer.next_sequence, "created": answer.created })))
+    Ok(json_object(
+        "consumer",
+        json!({ "name": consumer.name, "next": consumer.next_sequence, "created": answer.created }),
+    ))
 }
 
-/// Delivers messages, as soon as there is one.
+/// Fetches jobs from a consumer. With the option `wait`, it waits until at least one job is available.
 pub async fn fetch(
     State(gate): State<Arc<Gate>>,
     Path((room, name)): Path<(String, String)>,
     request: Request,
-) -> Answered {
+) -> HandlerResult {
     let (request, _) = request.into_parts();
-    let (room, name) = named(&gate, &request.headers, &room, &name)?;
-    let mut options = Options::of(&request.uri)?;
+    let (room, name) = authorize_consumer(&gate, &request.headers, &room, &name)?;
+    let mut options = QueryOptions::of(&request.uri)?;
     let count = options.number("count", 1..=100)?.unwrap_or(1) as u32;
     let wait = options.take("wait", parse::duration)?.unwrap_or_default().min(WAIT_MAX);
     options.finish("count, wait")?;
-    let token = gate.authorize(&request.headers, Verb::Subscribe, &room)?;
+    let token = gate.authorize(&request.headers, Action::Subscribe, &room)?;
     // Each token has keys of its own, and a key cannot contain a line break.
-    let key = publish::key(&request.headers)?.map(|key| format!("{}\n{key}", token.name));
+    let key = publish::idempotency_key(&request.headers)?.map(|key| format!("{}\n{key}", token.name));
     let step = format!("fetch from {name} of {room}");
     let mut room = gate.rooms.get(&room).await?;
     let (jobs, timeline, fetched) = loop {
         let timeline = timeline(&room);
         let jobs = jobs(&room, name.clone())?;
         let fetched = tokio::select! {
-            fetched = take(&jobs, key.as_deref(), count, wait) => fetched,
+            fetched = fetch_without_renewal(&jobs, key.as_deref(), count, wait) => fetched,
             () = gate.stop.wanted() => Ok(Vec::new()),
         };
         let is_closed = fetched.as_ref().is_err_and(|error| error.code == ErrorCode::RoomClosed);
-        let successor = if is_closed { gate.rooms.get_now(&room.subject).await.ok() } else { None };
+        let successor = if is_closed { gate.rooms.get_fresh(&room.subject).await.ok() } else { None };
         match successor.filter(|successor| successor.id != room.id) {
             Some(successor) => room = successor,
             None => break (jobs, timeline, fetched.during(&step)?),
         }
     };
     // The token may have been withdrawn during the wait.
-    if let Err(problem) = named(&gate, &request.headers, room.subject.as_str(), name.as_str()) {
+    if let Err(problem) = authorize_consumer(&gate, &request.headers, room.subject.as_str(), name.as_str()) {
         let sequences = fetched.iter().map(|job| job.message.sequence).collect();
         // After a failure, the jobs are delivered again when their leases end.
         drop(jobs.settle_sequences(sequences, JobOutcome::Release).await);
@@ -128,18 +138,25 @@ pub async fn fetch(
     }
     notices.extend(jobs.take_deferred().iter().map(|(message, refusal)| describe_deferred(message, *refusal)));
     let messages: Vec<_> = fetched.iter().map(describe_job).collect();
-    Ok(object("fetched", json!({ "messages": messages, "timeline": timeline, "notices": notices })))
+    Ok(json_object("fetched", json!({ "messages": messages, "timeline": timeline, "notices": notices })))
 }
 
-/// Fetches jobs for a caller. The gate cannot tell whether that caller still works on a job, so it extends no lease.
-async fn take(jobs: &Jobs, key: Option<&str>, count: u32, wait: Duration) -> Result<Vec<Job>, unibus_client::Error> {
+/// Fetches jobs for an HTTP caller. Their leases are not extended, because the gate cannot tell whether the caller is
+/// still working on them.
+async fn fetch_without_renewal(
+    jobs: &Jobs,
+    key: Option<&str>,
+    count: u32,
+    wait: Duration,
+) -> Result<Vec<Job>, unibus_client::Error> {
     match key {
         Some(key) => Box::pin(jobs.fetch_detached(key, count, wait)).await,
         None => Ok(jobs.fetch(count, wait).await?.into_iter().map(LeasedJob::detach).collect()),
     }
 }
 
-/// Names the timeline to which sequences belong. It changes when a room is created again, or the cluster is restored.
+/// Returns a string that identifies the room's current sequence numbering. It changes when the room is created again or
+/// the cluster is restored.
 fn timeline(room: &Room) -> String {
     format!("{}-{}", room.id, room.known_history())
 }
@@ -151,7 +168,7 @@ fn describe_job(job: &Job) -> Value {
     value
 }
 
-/// A job in JSON: its position, or its sequence, where `12.0` is an integer too.
+/// A job as a settle request names it: by position, or by sequence number. A number such as `12.0` is accepted too.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(try_from = "Value")]
 struct JobRef(MessageRef);
@@ -168,27 +185,27 @@ impl TryFrom<Value> for JobRef {
 }
 
 impl JobRef {
-    /// The [`timeline`] of a position.
+    /// Returns the [`timeline`] to which the job's position belongs, or `None` for a bare sequence number.
     fn timeline(&self) -> Option<String> {
         let MessageRef::Position(position) = self.0 else { return None };
         Some(format!("{}-{}", position.room_id, position.history))
     }
 }
 
-/// Results of delivered messages.
+/// The body of a settle request, which lists fetched jobs by their outcome.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Settled {
     done: Vec<JobRef>,
     retry: Vec<JobRef>,
-    /// The delay of the jobs in `retry`, instead of the consumer's.
+    /// The delay before the jobs in `retry` are delivered again. It overrides the consumer's retry delay.
     retry_in_seconds: Option<f64>,
     dead: Vec<JobRef>,
     /// The deprecated name of `retry`.
     later: Vec<JobRef>,
     /// The deprecated name of `dead`.
     failed: Vec<JobRef>,
-    /// The timeline of the fetch.
+    /// The `timeline` value from the response that delivered these jobs. A stale value makes the request fail.
     timeline: Option<String>,
 }
 
@@ -200,15 +217,15 @@ fn retry_in(seconds: f64) -> Result<JobOutcome, Problem> {
     delay.map(JobOutcome::RetryIn).ok_or_else(invalid)
 }
 
-/// Records results.
+/// Settles fetched jobs: acknowledges them, asks for a retry, or makes them dead letters.
 pub async fn settle(
     State(gate): State<Arc<Gate>>,
     Path((room, name)): Path<(String, String)>,
     request: Request,
-) -> Answered {
-    let (room, name) = named(&gate, request.headers(), &room, &name)?;
+) -> HandlerResult {
+    let (room, name) = authorize_consumer(&gate, request.headers(), &room, &name)?;
     let (parts, body) = request.into_parts();
-    let held = gate.memory.read(&parts.headers, body, SETTLED_BYTES_MAX).await?;
+    let held = gate.memory.read(&parts.headers, body, SETTLE_BODY_BYTES_MAX).await?;
     let wrong = |error| {
         Problem::invalid(format!(
             "the request body is invalid: {error}; expected a JSON object with lists of sequence numbers, such as \
@@ -231,7 +248,7 @@ pub async fn settle(
     let is_stale = |room: &Room| fetched_in.iter().any(|fetched_in| *fetched_in != timeline(room));
     if is_stale(&room) {
         // Another gate may have seen the change first.
-        room = gate.rooms.get_now(&room.subject).await?;
+        room = gate.rooms.get_fresh(&room.subject).await?;
         if is_stale(&room) {
             let message = format!(
                 "{step}: the room was created again, or the cluster was restored, since these messages were fetched, so \
@@ -245,16 +262,16 @@ pub async fn settle(
     for (list, outcome) in [(done, JobOutcome::Done), (dead, JobOutcome::DeadLetter), (retry, retried)] {
         jobs.settle_sequences(list.into_iter().map(|job| job.0.sequence()).collect(), outcome).await.during(&step)?;
     }
-    Ok(object("settled", json!({ "count": count })))
+    Ok(json_object("settled", json!({ "count": count })))
 }
 
-/// Asks the repliers of a room, and returns the answer.
-pub async fn ask(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> Answered {
+/// Sends the body as a request to one of a room's repliers, and returns the reply.
+pub async fn ask(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
     let room = subject(&room)?;
-    gate.authorize(request.headers(), Verb::Publish, &room)?;
-    gate.authorize(request.headers(), Verb::Subscribe, &room)?;
+    gate.authorize(request.headers(), Action::Publish, &room)?;
+    gate.authorize(request.headers(), Action::Subscribe, &room)?;
     let (parts, body) = request.into_parts();
-    let mut options = Options::of(&parts.uri)?;
+    let mut options = QueryOptions::of(&parts.uri)?;
     let wait = options.take("wait", parse::positive_duration)?.unwrap_or(ASK_WAIT).min(WAIT_MAX);
     options.finish("wait")?;
     let held = gate.memory.read(&parts.headers, body, BODY_BYTES_MAX).await?;
@@ -263,5 +280,5 @@ pub async fn ask(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reques
     let reply = found.bus.request(room.as_str(), Message::new(held.bytes.clone()), wait).await.during(&step)?;
     let mut value: Value = describe(&reply.message, None);
     value["failed"] = reply.failed.into();
-    Ok(object("reply", value))
+    Ok(json_object("reply", value))
 }

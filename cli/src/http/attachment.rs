@@ -10,18 +10,18 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use unibus_client::{Error, ErrorCode, FileReader};
 
-/// Streams a stored file. An error before the first byte is returned. A later one aborts the response short of its
-/// stated length.
+/// Returns a response that streams a stored file as a download. An error before the first byte is returned. A later
+/// error aborts the response before it reaches its `Content-Length`.
 pub async fn of_file(file: FileReader) -> Result<Response, Error> {
     let name = file.name().to_owned();
     let size = file.size();
-    let mut parts = Box::pin(verified(file.into_stream(), size));
+    let mut parts = Box::pin(hold_back_last_part(file.into_stream(), size));
     let first = parts.try_next().await?;
     let parts = stream::iter(first.map(Ok)).chain(parts).map_err(|error| io::Error::other(error.message));
     Ok(respond(&name, size, Body::from_stream(parts)))
 }
 
-/// Sends bytes under a file name.
+/// Returns a response that offers `content` as a download with the file name `name`.
 pub fn of_bytes(name: &str, content: Bytes) -> Response {
     respond(name, content.len() as u64, content.into())
 }
@@ -39,9 +39,9 @@ fn respond(name: &str, size: u64, body: Body) -> Response {
     (head, body).into_response()
 }
 
-/// The parts of a file of `size` bytes. The one that completes the size is held back until `parts` has ended, because
-/// the file's hash is verified only then.
-fn verified(
+/// Passes on the parts of a file of `size` bytes, but holds back the last part until `parts` has ended, because the
+/// file's hash is verified only then.
+fn hold_back_last_part(
     parts: impl Stream<Item = Result<Bytes, Error>> + Unpin,
     size: u64,
 ) -> impl Stream<Item = Result<Bytes, Error>> {
@@ -73,7 +73,7 @@ mod tests {
     async fn download(parts: &[Option<&'static str>], size: u64) -> (usize, bool) {
         let altered = || Error::new(ErrorCode::Corrupt, "altered");
         let parts = parts.iter().map(|part| part.map(Bytes::from).ok_or_else(altered));
-        let sent: Vec<_> = verified(stream::iter(parts), size).collect().await;
+        let sent: Vec<_> = hold_back_last_part(stream::iter(parts), size).collect().await;
         (sent.iter().flatten().map(Bytes::len).sum(), sent.iter().all(Result::is_ok))
     }
 

@@ -1,4 +1,4 @@
-//! HTTP connections of the gate and the console: their number, time limits and ends.
+//! Accepts the HTTP connections of the gate and the console, with a connection limit, timeouts and graceful shutdown.
 
 pub mod attachment;
 
@@ -23,28 +23,28 @@ use unibus_proto::open_files;
 
 use crate::base::stop::Stop;
 
-/// Time limit for the TLS handshake and the head of a request.
-const HEAD_PATIENCE: Duration = Duration::from_secs(10);
-/// Time after which a reader that takes nothing is disconnected.
-const READER_PATIENCE: Duration = Duration::from_secs(60);
-/// Time that current requests have to finish when the server ends.
-const GOODBYE: Duration = Duration::from_secs(10);
-/// Pause after the operating system refused a connection, usually for lack of file descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Buffer for a request's head, and for unwritten output.
+/// Timeout for the TLS handshake, and for receiving the headers of a request.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which a write may block before the client is disconnected for not reading.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time that running requests get to finish when the server shuts down.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
+/// Pause after `accept` has failed, which usually means that file descriptors have run out.
+const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum size of a connection's buffer for request headers and for unsent output.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Maximum number of connections above the site's limit, each of which gets one answer.
-const SURPLUS_MAX: usize = 64;
-/// Time for which such a connection keeps its place while others wait. It covers a TLS handshake and a request, and is
-/// below the 1 s for which Kubernetes waits for a probe.
-const SURPLUS_PATIENCE: Duration = Duration::from_millis(500);
-/// Descriptors that the site's connections leave free: for the surplus, the configuration, the key store, and
-/// connections to nodes and to the receivers of webhooks.
+/// Maximum number of overflow connections. These exceed the server's connection limit, and get one response each.
+const OVERFLOW_CONNECTIONS_MAX: usize = 64;
+/// Time for which an overflow connection stays open while newer ones wait for its slot. It covers a TLS handshake and a
+/// request, and is below the 1 s timeout of a Kubernetes probe.
+const OVERFLOW_GRACE: Duration = Duration::from_millis(500);
+/// Number of file descriptors that regular connections must leave free. They are needed for overflow connections, the
+/// configuration, the key store, and connections to nodes and webhook receivers.
 const RESERVED_DESCRIPTORS: u64 = 256;
 
-/// The server behind the connections.
+/// The settings and callbacks that [`serve`] needs from an HTTP server, which is the gate or the console.
 pub trait Site: Send + Sync + 'static {
-    /// The request to end.
+    /// Returns the handle that signals the server's shutdown.
     fn stop(&self) -> &Stop;
 
     /// Maximum number of open connections, if the limit of open files allows that many.
@@ -56,36 +56,36 @@ pub trait Site: Send + Sync + 'static {
     /// Tells the operator about a problem.
     fn warn(&self, text: &str);
 
-    /// The current certificate; `None` without TLS.
+    /// Returns the TLS acceptor with the current certificate, or `None` if the server does not use TLS.
     fn tls(&self) -> Option<TlsAcceptor> {
         None
     }
 
-    /// Records an event for metrics.
-    fn count(&self, _event: Event) {}
+    /// Records in the server's metrics that a connection was opened or closed.
+    fn count(&self, _event: ConnectionEvent) {}
 }
 
-/// An event in the life of a connection within the limit.
-pub enum Event {
-    /// It was accepted.
+/// The opening or closing of a connection, for metrics. Overflow connections are not counted.
+pub enum ConnectionEvent {
+    /// A connection was accepted.
     Opened,
-    /// It has ended.
+    /// A connection has ended.
     Closed,
 }
 
 /// The number of requests that a connection may make.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Requests {
+enum RequestLimit {
     One,
     Unlimited,
 }
 
-/// Serves connections until the site should end.
+/// Accepts and serves connections until a shutdown is requested, and then gives running requests time to finish.
 pub async fn serve<S: Site>(site: Arc<S>, router: Router, listener: TcpListener) {
     let free = Arc::new(Semaphore::new(fit_connections(&*site)));
     let router_when_full = site.clone().router_when_full();
     let mut served = JoinSet::new();
-    let mut surplus = VecDeque::new();
+    let mut overflow = VecDeque::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -93,7 +93,7 @@ pub async fn serve<S: Site>(site: Arc<S>, router: Router, listener: TcpListener)
         };
         while served.try_join_next().is_some() {}
         let Ok((stream, _)) = accepted else {
-            sleep(PAUSE).await;
+            sleep(ACCEPT_RETRY_PAUSE).await;
             continue;
         };
 
@@ -101,23 +101,23 @@ pub async fn serve<S: Site>(site: Arc<S>, router: Router, listener: TcpListener)
         if let Ok(place) = free.clone().try_acquire_owned() {
             let router = router.clone();
             served.spawn(async move {
-                site.count(Event::Opened);
-                connection(&*site, router, stream, Requests::Unlimited).await;
-                site.count(Event::Closed);
+                site.count(ConnectionEvent::Opened);
+                handle_connection(&*site, router, stream, RequestLimit::Unlimited).await;
+                site.count(ConnectionEvent::Closed);
                 drop(place);
             });
         } else {
-            make_room(&mut surplus).await;
+            free_overflow_slot(&mut overflow).await;
             let router = router_when_full.clone();
-            let task = tokio::spawn(async move { connection(&*site, router, stream, Requests::One).await });
-            surplus.push_back((Instant::now(), task));
+            let task = tokio::spawn(async move { handle_connection(&*site, router, stream, RequestLimit::One).await });
+            overflow.push_back((Instant::now(), task));
         }
     }
     drop(listener);
-    drop(timeout(GOODBYE, async { while served.join_next().await.is_some() {} }).await);
+    drop(timeout(SHUTDOWN_GRACE, async { while served.join_next().await.is_some() {} }).await);
 }
 
-/// Raises the limit of open files, and returns the number of the site's connections that fit into it.
+/// Raises the process's limit of open files, and returns how many connections the server can have within that limit.
 fn fit_connections(site: &impl Site) -> usize {
     // A failure matters only if the limit is too low, which the warning below reports.
     open_files::raise_limit().ok();
@@ -134,35 +134,41 @@ fn fit_connections(site: &impl Site) -> usize {
     allowed
 }
 
-/// Waits for a place among the surplus connections. Closes the oldest if need be, so that idle ones keep no probe out.
-async fn make_room(surplus: &mut VecDeque<(Instant, JoinHandle<()>)>) {
-    surplus.retain(|(_, task)| !task.is_finished());
-    if surplus.len() == SURPLUS_MAX
-        && let Some((accepted_at, mut oldest)) = surplus.pop_front()
+/// Frees a slot for an overflow connection. If all slots are taken, it closes the oldest connection after a short wait,
+/// so that idle connections cannot block health probes.
+async fn free_overflow_slot(overflow: &mut VecDeque<(Instant, JoinHandle<()>)>) {
+    overflow.retain(|(_, task)| !task.is_finished());
+    if overflow.len() == OVERFLOW_CONNECTIONS_MAX
+        && let Some((accepted_at, mut oldest)) = overflow.pop_front()
     {
-        drop(timeout_at(accepted_at + SURPLUS_PATIENCE, &mut oldest).await);
+        drop(timeout_at(accepted_at + OVERFLOW_GRACE, &mut oldest).await);
         oldest.abort();
     }
 }
 
-async fn connection(site: &impl Site, router: Router, stream: TcpStream, requests: Requests) {
+async fn handle_connection(site: &impl Site, router: Router, stream: TcpStream, requests: RequestLimit) {
     // Events are small, and a reader waits for each.
     stream.set_nodelay(true).ok();
-    let stream = Patient { stream, stalled: None };
+    let stream = WriteTimeoutStream { stream, write_timeout: None };
     match site.tls() {
-        None => answer(site.stop(), router, stream, requests).await,
+        None => serve_requests(site.stop(), router, stream, requests).await,
         Some(tls) => {
-            if let Ok(Ok(stream)) = timeout(HEAD_PATIENCE, tls.accept(stream)).await {
-                answer(site.stop(), router, stream, requests).await;
+            if let Ok(Ok(stream)) = timeout(HEADER_TIMEOUT, tls.accept(stream)).await {
+                serve_requests(site.stop(), router, stream, requests).await;
             }
         }
     }
 }
 
-async fn answer(stop: &Stop, router: Router, stream: impl AsyncRead + AsyncWrite + Unpin, requests: Requests) {
+async fn serve_requests(
+    stop: &Stop,
+    router: Router,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    requests: RequestLimit,
+) {
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE).max_buf_size(BUFFER_BYTES);
-    builder.keep_alive(requests == Requests::Unlimited);
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES);
+    builder.keep_alive(requests == RequestLimit::Unlimited);
     let mut served = pin!(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)));
     tokio::select! {
         // A client that disconnects early does not affect the others.
@@ -172,25 +178,25 @@ async fn answer(stop: &Stop, router: Router, stream: impl AsyncRead + AsyncWrite
     drop(served.await);
 }
 
-/// A connection that ends when its reader takes nothing for too long.
-struct Patient {
+/// A TCP stream whose writes time out when the client stops reading.
+struct WriteTimeoutStream {
     stream: TcpStream,
-    stalled: Option<Pin<Box<Sleep>>>,
+    write_timeout: Option<Pin<Box<Sleep>>>,
 }
 
-impl Patient {
-    /// Limits the time for which a write may wait.
-    fn judge<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+impl WriteTimeoutStream {
+    /// Passes on the result of a write, or fails with `TimedOut` once writes have been pending for too long.
+    fn enforce_timeout<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
-            self.stalled = None;
+            self.write_timeout = None;
             return written;
         }
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(READER_PATIENCE)));
-        stalled.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        let write_timeout = self.write_timeout.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
+        write_timeout.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-impl AsyncRead for Patient {
+impl AsyncRead for WriteTimeoutStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -200,10 +206,10 @@ impl AsyncRead for Patient {
     }
 }
 
-impl AsyncWrite for Patient {
+impl AsyncWrite for WriteTimeoutStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.judge(context, written)
+        self.enforce_timeout(context, written)
     }
 
     fn poll_write_vectored(
@@ -212,7 +218,7 @@ impl AsyncWrite for Patient {
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, bytes);
-        self.judge(context, written)
+        self.enforce_timeout(context, written)
     }
 
     fn is_write_vectored(&self) -> bool {

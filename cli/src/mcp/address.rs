@@ -12,8 +12,9 @@ use crate::operations::answers;
 use crate::operations::envelope::{Envelope, Place};
 use crate::session::During;
 
-/// The room that gets the answer to a task, and the answer in the form for that room. `inbox` is the agent's own.
-pub async fn of_answer(
+/// Chooses the room to which the answer to `task` is sent, and formats the answer for that room. `inbox` is the subject
+/// of the answering agent's inbox.
+pub async fn route_answer(
     bus: &Unibus,
     inbox: &Subject,
     place: &MessagePlace,
@@ -40,7 +41,7 @@ pub async fn of_answer(
     let wanted = match reply_to {
         _ if is_shared => None,
         Some(wanted) if private.as_ref().is_ok_and(|private| *private == wanted) => None,
-        Some(wanted) => is_open_to(bus, &wanted, &task.user).await?.then_some(wanted),
+        Some(wanted) => may_direct_answer_to(bus, &wanted, &task.user).await?.then_some(wanted),
         None => inbox_of(bus, &task.user, is_encrypted(&room)).await?,
     };
     if let Some(to) = wanted {
@@ -55,9 +56,9 @@ fn is_encrypted(room: &Room) -> bool {
     room.policy.is_some_and(|policy| policy.encrypt)
 }
 
-/// False if the room is missing, or if only members write to it and a user is none. Such a user must not make the agent
-/// speak there.
-async fn is_open_to(bus: &Unibus, subject: &Subject, user: &str) -> Result<bool> {
+/// Returns whether `user` may direct an answer to the room `subject`. That is refused if the room does not exist, or if
+/// only members may write there and the user is not one. Otherwise the user could make the agent write on their behalf.
+async fn may_direct_answer_to(bus: &Unibus, subject: &Subject, user: &str) -> Result<bool> {
     let step = format!("look at the room for the answer, {subject}");
     let room = match bus.room(subject.as_str()).await {
         Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => return Ok(false),
@@ -70,8 +71,8 @@ async fn is_open_to(bus: &Unibus, subject: &Subject, user: &str) -> Result<bool>
     Ok(members.iter().any(|member| member.user == user && member.role() >= RoomRole::Member))
 }
 
-/// The inbox of a user, if there is one. Anybody can create a room with the subject of a person's inbox, so the answer
-/// to a confidential task goes only to that of an agent.
+/// Returns the subject of the inbox of `user`, if it exists. For a confidential task it must be an agent's inbox,
+/// because anybody can create a room under the subject of a person's inbox.
 async fn inbox_of(bus: &Unibus, user: &str, is_confidential: bool) -> Result<Option<Subject>> {
     let (Ok(room), Ok(handle)) = (Place::In.of(user), user.parse::<Handle>()) else { return Ok(None) };
     let step = format!("find the inbox of {user}");

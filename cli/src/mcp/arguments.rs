@@ -11,9 +11,9 @@ use serde_json::Value;
 use super::letter::shorten;
 use crate::base::exit::{Failure, Result};
 
-/// The longest wait for a message, in seconds.
-pub const WAIT_MAX: u64 = 600;
-/// Largest number of messages or rooms in an answer.
+/// Maximum time that a tool call may wait for a message or a lock, in seconds.
+pub const WAIT_SECONDS_MAX: u64 = 600;
+/// Maximum number of messages, rooms or entries in the result of a tool call.
 pub const LIMIT_MAX: u32 = 100;
 
 /// Arguments of `send`.
@@ -48,7 +48,7 @@ pub struct AskArguments {
     /// Ids of files that were sent with the `files` tool
     pub files: Option<Vec<String>>,
     /// Seconds to wait; default 45
-    #[schemars(range(max = WAIT_MAX))]
+    #[schemars(range(max = WAIT_SECONDS_MAX))]
     pub wait_seconds: Option<u64>,
 }
 
@@ -58,7 +58,7 @@ pub struct AskArguments {
 #[schemars(crate = "rmcp::schemars")]
 pub struct InboxArguments {
     /// Seconds to wait if there is no message; default 0
-    #[schemars(range(max = WAIT_MAX))]
+    #[schemars(range(max = WAIT_SECONDS_MAX))]
     pub wait_seconds: Option<u64>,
     /// Maximum number of messages; default 20
     #[schemars(range(max = LIMIT_MAX))]
@@ -135,8 +135,8 @@ pub struct RoomsArguments {
     pub filter: Option<String>,
 }
 
-/// The schema of a tool's arguments. Each argument has a single type and no format, because several hosts refuse lists
-/// of types and formats such as `uint64`.
+/// Returns the JSON schema of a tool's arguments. Each argument gets a single type and no format, because several MCP
+/// hosts reject lists of types and formats such as `uint64`.
 pub fn schema<T: JsonSchema + 'static>() -> JsonObject {
     let mut schema = JsonObject::clone(&schema_for_input::<T>().expect("arguments are an object"));
     let properties = schema.get_mut("properties").and_then(Value::as_object_mut);
@@ -149,7 +149,8 @@ pub fn schema<T: JsonSchema + 'static>() -> JsonObject {
     schema
 }
 
-/// Reads the arguments of a call. An error names the argument, so that the model can correct it.
+/// Validates and deserialises the arguments of a tool call. An error names the argument, so that the model can correct
+/// it.
 pub fn read<T: DeserializeOwned + JsonSchema + 'static>(tool: &str, mut given: JsonObject) -> Result<T> {
     let schema = Value::Object(schema::<T>());
     given.retain(|_, value| !value.is_null());
@@ -158,7 +159,7 @@ pub fn read<T: DeserializeOwned + JsonSchema + 'static>(tool: &str, mut given: J
             return Err(Failure::usage(format!("{tool}: it takes no {:?}", shorten(name)))
                 .remedy("call it again with the arguments that its description names"));
         };
-        *value = conform(value, property).map_err(|expected| {
+        *value = coerce_to_schema(value, property).map_err(|expected| {
             Failure::usage(format!("{name}: found {}, expected {expected}", shorten(&value.to_string())))
                 .remedy("call the tool again with a corrected argument")
         })?;
@@ -171,9 +172,9 @@ pub fn read<T: DeserializeOwned + JsonSchema + 'static>(tool: &str, mut given: J
     serde_json::from_value(Value::Object(given)).map_err(|error| Failure::usage(format!("{tool}: {error}")))
 }
 
-/// Converts a value to the type of its property, or says what was expected. Some hosts send numbers and lists as
-/// strings, or whole numbers with a decimal point, and a model cannot correct that.
-fn conform(value: &Value, property: &Value) -> std::result::Result<Value, String> {
+/// Coerces `value` to the type that its schema `property` declares. The error describes the expected value. Some MCP
+/// hosts send numbers and lists as strings, or integers with a decimal point, and a model cannot correct that.
+fn coerce_to_schema(value: &Value, property: &Value) -> std::result::Result<Value, String> {
     let unquoted = || value.as_str().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_else(|| value.clone());
     match (property["type"].as_str(), property["enum"].as_array()) {
         (Some("integer"), _) => {

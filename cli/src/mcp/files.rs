@@ -1,4 +1,4 @@
-//! Files that a model sends and fetches, by plain names in the only directory that the user has allowed.
+//! File transfer for the model. It can only use plain file names within the one directory that the user has allowed.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,11 +12,11 @@ use crate::base::exit::{Failure, Result};
 use crate::operations::files::{self, Put, Stored};
 use crate::session::{During, publisher_on};
 
-/// The allowed directory.
-pub struct Folder(Option<PathBuf>);
+/// The directory from which the model may send files and into which it may fetch them, if the user has allowed one.
+pub struct TransferFolder(Option<PathBuf>);
 
-impl Folder {
-    /// `None`: the model may neither send nor fetch files.
+impl TransferFolder {
+    /// Allows file transfers in the directory `path`. With `None`, the model may neither send nor fetch files.
     pub fn new(path: Option<PathBuf>) -> Self {
         Self(path)
     }
@@ -50,7 +50,7 @@ impl Folder {
         Ok(json!({ "files": files, "more": more }))
     }
 
-    /// Stores a file of the directory in a room.
+    /// Uploads the file `name` from the allowed directory to `room`.
     pub async fn send(&self, bus: &Unibus, room: &Subject, name: &str) -> Result<Stored> {
         let (path, step) = (self.path(name)?, format!("send the file {name:?} to {room}"));
         let failed = |error: std::io::Error| Failure::local(format!("{step}: {error}"));
@@ -68,7 +68,7 @@ impl Folder {
         Ok(stored)
     }
 
-    /// Writes a file of a room into the directory, where it appears once it is complete.
+    /// Downloads a file from `room` into the allowed directory. The file appears under `name` only once it is complete.
     pub async fn fetch(&self, room: &Subject, mut reader: FileReader, name: &str) -> Result<Value> {
         let (path, step) = (self.path(name)?, format!("fetch the file {name:?} from {room}"));
         let failed = |error: std::io::Error| Failure::local(format!("{step}: {error}"));
@@ -103,12 +103,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("a.txt"), "a").unwrap();
         std::os::unix::fs::symlink("/etc/hostname", dir.path().join("link")).unwrap();
-        let folder = Folder::new(Some(dir.path().into()));
+        let folder = TransferFolder::new(Some(dir.path().into()));
         assert!(folder.path("a.txt").is_ok());
         for name in ["../a", "/etc/passwd", ".ssh", "a/b", ""] {
             assert!(folder.path(name).is_err(), "{name}");
         }
         assert_eq!(folder.list().unwrap()["files"], json!([{ "name": "a.txt", "size": 1 }]));
-        assert!(Folder::new(None).list().unwrap_err().remedy.is_some_and(|remedy| remedy.contains("--files")));
+        assert!(TransferFolder::new(None).list().unwrap_err().remedy.is_some_and(|remedy| remedy.contains("--files")));
     }
 }

@@ -1,5 +1,6 @@
-//! The tasks that a model works on. A task stays with this program from the moment it is shown until the model finishes
-//! it, however long that takes; when the program ends, the next one gets it. No other task is kept here.
+//! Tracks the tasks that a model is working on. The MCP server holds a task's lease from the moment it shows the task
+//! until the model finishes it, however long that takes. If the server exits, the task is delivered to the next server.
+//! Tasks that were not shown are released at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,8 +13,8 @@ use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, LeasedJob, Position, Recei
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 
-use super::letter::{fitting, show};
-use super::sources::{Batch, LISTING_LIFETIME, Sources};
+use super::letter::{count_fitting, render_message};
+use super::sources::{Batch, ROOM_LIST_LIFETIME, TaskSources};
 use super::task_id::TaskId;
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::MessagePlace;
@@ -21,94 +22,96 @@ use crate::operations::envelope::{Envelope, answered_task};
 use crate::operations::stored;
 use crate::session::During;
 
-/// Tasks that are searched for an answer in order to finish it: the most that one fetch returns.
-const SEARCHED_MAX: u32 = 256;
-/// Answers that are remembered until the consumer delivers them.
-const ANSWERED_MAX: usize = 1_024;
-/// Time for which a message is put off while `ask` waits in its conversation.
-const AWAITED_DELAY: Duration = Duration::from_secs(1);
+/// Number of tasks that are fetched when looking for an answer to acknowledge. It is the maximum size of one fetch.
+const ANSWER_SEARCH_BATCH_SIZE: u32 = 256;
+/// Maximum number of answers that `ask` has returned and that are remembered until the consumer delivers them.
+const REMEMBERED_ANSWERS_MAX: usize = 1_024;
+/// Delay before a message is delivered again if an `ask` call is waiting for an answer in the same thread.
+const AWAITED_THREAD_DELAY: Duration = Duration::from_secs(1);
 
-/// A room and a sequence.
-type Key = (Subject, u64);
+/// A room's subject and a sequence number in that room.
+type RoomSequence = (Subject, u64);
 
-/// The inbox of an agent.
+/// Fetches an agent's tasks, and holds their leases until the model has finished them.
 pub struct Inbox {
     bus: Unibus,
-    sources: Sources,
-    state: Mutex<State>,
+    sources: TaskSources,
+    state: Mutex<InboxState>,
 }
 
 #[derive(Default)]
-struct State {
+struct InboxState {
     /// The tasks that were shown to the model, which has not finished them.
-    held: BTreeMap<TaskId, Held>,
-    /// Places at which the model was shown more than one task.
-    reused: BTreeSet<Key>,
-    /// The cluster was restored, so an earlier program may have shown another task at any place.
+    held: BTreeMap<TaskId, HeldTask>,
+    /// The subjects and sequence numbers under which the model was shown more than one task.
+    reused_sequences: BTreeSet<RoomSequence>,
+    /// True if the cluster was restored. An earlier server process may then have shown a different task under any id.
     is_restored: bool,
-    /// Conversations whose answer a call waits for.
-    awaited: BTreeSet<String>,
+    /// The threads in which an `ask` call is waiting for an answer.
+    awaited_threads: BTreeSet<String>,
     /// Answers that `ask` has returned before the consumer delivered them, with the times at which they were stored.
-    answered: BTreeMap<Key, u64>,
+    answered: BTreeMap<RoomSequence, u64>,
 }
 
-impl State {
-    /// The id under which a task is shown. It differs from the id of every other task that the model is working on.
+impl InboxState {
+    /// Returns the id under which to show a task. It differs from the id of every other task that the model is working
+    /// on.
     fn id_of(&mut self, room: &Subject, message: &Received) -> TaskId {
         let plain = TaskId { room: room.clone(), sequence: message.sequence.0, time_ms: None };
         let is_same = |held: &Received| held.room_id == message.room_id && held.time_ms == message.time_ms;
         match self.held.get(&plain).map(|held| is_same(&held.job.message)) {
             Some(true) => return plain,
-            Some(false) => drop(self.reused.insert((room.clone(), message.sequence.0))),
+            Some(false) => drop(self.reused_sequences.insert((room.clone(), message.sequence.0))),
             None => {}
         }
         TaskId { time_ms: self.is_ambiguous(&plain).then_some(message.time_ms), ..plain }
     }
 
-    /// Returns whether the model may know more than one task at the place of an id.
+    /// Returns whether the model may have seen more than one task with the subject and sequence number of `id`.
     fn is_ambiguous(&self, id: &TaskId) -> bool {
-        self.is_restored || self.reused.contains(&(id.room.clone(), id.sequence))
+        self.is_restored || self.reused_sequences.contains(&(id.room.clone(), id.sequence))
     }
 }
 
-struct Held {
+struct HeldTask {
     job: LeasedJob,
     jobs: Jobs,
-    /// The call that has shown the task.
+    /// The id of the tool call that showed the task to the model.
     call: RequestId,
 }
 
-/// The result of [`Inbox::take`].
+/// The tasks that one call of [`Inbox::take`] hands to the model.
 #[derive(Default)]
-pub struct Taken {
-    /// The new tasks, as the model sees them.
+pub struct TakenTasks {
+    /// The new tasks, in the JSON form that the model sees.
     pub shown: Vec<Value>,
     /// True if further tasks may be waiting.
     pub has_more: bool,
 }
 
-/// Reserves the answers of a conversation for a call, until it is dropped.
-pub struct Awaited<'a>(&'a Inbox, String);
+/// A guard that reserves the messages of a thread for a waiting `ask` call. Dropping it ends the reservation.
+pub struct ThreadReservation<'a>(&'a Inbox, String);
 
-impl Drop for Awaited<'_> {
+impl Drop for ThreadReservation<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().awaited.remove(&self.1);
+        self.0.state.lock().awaited_threads.remove(&self.1);
     }
 }
 
 impl Inbox {
-    /// The inbox of the user of the bus. Nothing is sent yet.
+    /// Creates the inbox of the signed-in user, without contacting the cluster.
     pub fn new(bus: Unibus, inbox_only: bool) -> Self {
-        Self { sources: Sources::new(bus.clone(), inbox_only), bus, state: Mutex::default() }
+        Self { sources: TaskSources::new(bus.clone(), inbox_only), bus, state: Mutex::default() }
     }
 
     /// The rooms from which the tasks come.
-    pub fn sources(&self) -> &Sources {
+    pub fn sources(&self) -> &TaskSources {
         &self.sources
     }
 
-    /// Returns up to `limit` tasks as soon as there is one, or none if none arrives by `until`.
-    pub async fn take(&self, limit: u32, until: Instant, call: &RequestId) -> Result<Taken> {
+    /// Waits for tasks and returns up to `limit` of them, which `call` then holds. The result is empty if no task
+    /// arrives by the deadline `until`.
+    pub async fn take(&self, limit: u32, until: Instant, call: &RequestId) -> Result<TakenTasks> {
         let mut wait = Duration::ZERO;
         loop {
             // One more than is wanted shows whether more are waiting.
@@ -116,7 +119,7 @@ impl Inbox {
             let is_full = batches.iter().any(|batch| batch.leased.len() > limit as usize);
             let mut has_passed = false;
             for batch in &mut batches {
-                has_passed |= self.pass_over(batch).await?;
+                has_passed |= self.filter_batch(batch).await?;
             }
 
             if let Some(batch) = batches.first() {
@@ -129,7 +132,7 @@ impl Inbox {
             if !taken.shown.is_empty() || (left.is_zero() && !has_passed) {
                 return Ok(taken);
             }
-            wait = left.min(LISTING_LIFETIME);
+            wait = left.min(ROOM_LIST_LIFETIME);
         }
     }
 
@@ -139,18 +142,19 @@ impl Inbox {
         Ok(())
     }
 
-    /// Takes the messages out of a batch that the model is not to see. Returns whether it has finished any.
-    async fn pass_over(&self, batch: &mut Batch) -> Result<bool> {
+    /// Removes from `batch` the messages that the model should not see. Those in a thread that `ask` is waiting on are
+    /// deferred, and the others are acknowledged. Returns whether any were acknowledged.
+    async fn filter_batch(&self, batch: &mut Batch) -> Result<bool> {
         let mut finished = Vec::new();
-        let mut awaited = Vec::new();
+        let mut awaited_threads = Vec::new();
         for job in std::mem::take(&mut batch.leased) {
             let message = &job.message;
             let mut state = self.state.lock();
             let answered = state.answered.remove(&(batch.room.clone(), message.sequence.0));
             if answered == Some(message.time_ms) || !self.is_for_agent(message) {
                 finished.push(job);
-            } else if Envelope::of(message).thread.is_some_and(|thread| state.awaited.contains(&thread)) {
-                awaited.push(job);
+            } else if Envelope::of(message).thread.is_some_and(|thread| state.awaited_threads.contains(&thread)) {
+                awaited_threads.push(job);
             } else {
                 batch.leased.push(job);
             }
@@ -159,12 +163,13 @@ impl Inbox {
         let has_finished = !finished.is_empty();
         let step = format!("read {}", batch.room);
         batch.jobs.settle(finished, JobOutcome::Done).await.during(&step)?;
-        batch.jobs.settle(awaited, JobOutcome::Defer(AWAITED_DELAY)).await.during(&step)?;
+        batch.jobs.settle(awaited_threads, JobOutcome::Defer(AWAITED_THREAD_DELAY)).await.during(&step)?;
         Ok(has_finished)
     }
 
-    /// Returns whether a message is meant for the agent. In a shared room its own messages are not, and neither are
-    /// reactions and messages to another user. Answers name their user, so two agents do not answer each other's for ever.
+    /// Returns whether a message is a task for this agent. Everything in its inbox is. In a shared room, the agent's
+    /// own messages, reactions and messages addressed to another user are not. Because answers are addressed, two
+    /// agents do not answer each other endlessly.
     fn is_for_agent(&self, message: &Received) -> bool {
         let agent = self.bus.identity().handle.as_str();
         let is_in_inbox = self.sources.inbox().is_ok_and(|inbox| inbox.as_str() == &*message.subject);
@@ -172,14 +177,14 @@ impl Inbox {
         is_in_inbox || !(&*message.user == agent || message.reaction_to().is_some() || is_for_other)
     }
 
-    /// Moves the oldest jobs of the batches to the held ones, as many as fit into an answer.
-    fn hold(&self, batches: &mut [Batch], limit: usize, call: &RequestId) -> Taken {
+    /// Takes the oldest jobs out of `batches`, as many as fit into one tool result, and records them as held by `call`.
+    fn hold(&self, batches: &mut [Batch], limit: usize, call: &RequestId) -> TakenTasks {
         let mut state = self.state.lock();
         let mut shown = Vec::new();
         while shown.len() < limit {
             let waiting = batches.iter_mut().filter(|batch| !batch.leased.is_empty());
             let Some(batch) = waiting.min_by_key(|batch| batch.leased[0].message.time_ms) else { break };
-            let mut task = show(&batch.leased[0].message, None, 0);
+            let mut task = render_message(&batch.leased[0].message, None, 0);
             let id = state.id_of(&batch.room, &batch.leased[0].message);
             task["id"] = id.to_string().into();
             task["position"] = batch.leased[0].position.to_string().into();
@@ -187,17 +192,17 @@ impl Inbox {
                 task["deliveries"] = batch.leased[0].deliveries.into();
             }
             shown.push(task);
-            if fitting(&shown) < shown.len() {
+            if count_fitting(&shown) < shown.len() {
                 shown.pop();
                 break;
             }
             let job = batch.leased.remove(0);
-            state.held.insert(id, Held { job, jobs: batch.jobs.clone(), call: call.clone() });
+            state.held.insert(id, HeldTask { job, jobs: batch.jobs.clone(), call: call.clone() });
         }
-        Taken { shown, has_more: batches.iter().any(|batch| !batch.leased.is_empty()) }
+        TakenTasks { shown, has_more: batches.iter().any(|batch| !batch.leased.is_empty()) }
     }
 
-    /// The ids of the tasks that were shown and are not finished, in the rooms that the agent still has.
+    /// Returns the ids of the tasks that were shown and not finished, except those from rooms that the agent has left.
     pub async fn unfinished(&self) -> Vec<String> {
         let rooms = self.sources.current().await.ok();
         let state = self.state.lock();
@@ -205,8 +210,9 @@ impl Inbox {
         open.map(TaskId::to_string).collect()
     }
 
-    /// The id under which this program knows the task at a position. Another program may have shown it as `id`.
-    pub async fn identify(&self, id: TaskId, position: Position) -> Result<TaskId> {
+    /// Returns the id that this process uses for the task at `position`. It can differ from `id`, which an earlier
+    /// server process may have issued.
+    pub async fn id_at_position(&self, id: TaskId, position: Position) -> Result<TaskId> {
         if position.sequence.0 != id.sequence {
             let message = format!("position: found that of sequence {}, expected that of {id}", position.sequence);
             return Err(Failure::usage(message).remedy("give the id and the position of the same message"));
@@ -217,7 +223,9 @@ impl Inbox {
 
         let step = format!("find task {id}");
         match self.bus.client().resolve(&id.room, position.into()).await {
-            Err(error) if error.code == ErrorCode::RoomClosed || error.cut().is_some() => return Err(replaced(&id)),
+            Err(error) if error.code == ErrorCode::RoomClosed || error.cut().is_some() => {
+                return Err(replaced_task_error(&id));
+            }
             resolved => resolved.during(&step)?,
         };
         // A work queue may have deleted the task, so it is read only if its time is needed.
@@ -238,12 +246,12 @@ impl Inbox {
         at_place.find(|(_, held)| is_wanted(&held.job)).map(|(id, _)| id.clone())
     }
 
-    /// A task that the model is working on.
+    /// Returns the job with this id, if the model is working on it.
     pub fn held(&self, id: &TaskId) -> Option<Job> {
         self.state.lock().held.get(id).map(|held| Job::clone(&held.job))
     }
 
-    /// The message of a task, also if it was finished before or another program has shown it.
+    /// Returns the message of a task. If this process does not hold the task, the message is read from its room.
     pub async fn message(&self, id: &TaskId) -> Result<Received> {
         if let Some(job) = self.held(id) {
             return Ok(job.message);
@@ -251,28 +259,29 @@ impl Inbox {
         let step = format!("find task {id}");
         let message = stored::message(&self.bus, &id.place(), &step).await?.into_message().during(&step)?;
         if id.time_ms.is_some_and(|time_ms| time_ms != message.time_ms) {
-            return Err(replaced(id));
+            return Err(replaced_task_error(id));
         }
         self.check_unambiguous(id).await?;
         Ok(message)
     }
 
-    /// Refuses an id without a time if another task may have taken its place.
+    /// Fails if `id` has no timestamp and its sequence number may have been reused for another task.
     async fn check_unambiguous(&self, id: &TaskId) -> Result<()> {
         if id.time_ms.is_some() {
             return Ok(());
         }
         self.note_restore(&id.room).await?;
-        if self.state.lock().is_ambiguous(id) { Err(replaced(id)) } else { Ok(()) }
+        if self.state.lock().is_ambiguous(id) { Err(replaced_task_error(id)) } else { Ok(()) }
     }
 
-    /// A task that the model is working on, if its place may have another message by now.
-    pub fn displaced(&self, id: &TaskId) -> Option<Received> {
+    /// Returns the message of a held task if its sequence number may have been reused, so that reading the room could
+    /// return another message.
+    pub fn message_if_ambiguous(&self, id: &TaskId) -> Option<Received> {
         let is_ambiguous = self.state.lock().is_ambiguous(id);
         self.held(id).filter(|_| is_ambiguous).map(|job| job.message)
     }
 
-    /// The consumer that delivers a task; an error if the agent takes no tasks from that room.
+    /// Returns the consumer that delivers the task `id`. Fails if the agent takes no tasks from that room.
     pub async fn consumer_of(&self, id: &TaskId) -> Result<Jobs> {
         self.sources.current().await?.remove(&id.room).ok_or_else(|| {
             Failure::usage(format!("id: {id} is not a message in your inbox")).remedy("inbox shows their ids")
@@ -296,14 +305,15 @@ impl Inbox {
         settled.during(format!("finish {id}"))
     }
 
-    /// Reserves the answers of a conversation for the caller until the result is dropped.
-    pub fn expect(&self, thread: &str) -> Awaited<'_> {
-        self.state.lock().awaited.insert(thread.to_owned());
-        Awaited(self, thread.to_owned())
+    /// Reserves the messages of `thread` for the caller, until the returned guard is dropped.
+    pub fn reserve_thread(&self, thread: &str) -> ThreadReservation<'_> {
+        self.state.lock().awaited_threads.insert(thread.to_owned());
+        ThreadReservation(self, thread.to_owned())
     }
 
-    /// Waits for the answer to a question in some rooms, each from a sequence on: the first message of its conversation
-    /// that answers no other. It reads the rooms beside their consumers, so that no task waits here meanwhile.
+    /// Waits for the answer to `question`, which is the first message for the agent in `thread` that does not answer
+    /// another task. `starts` has the rooms to read, each with its first sequence number. It subscribes instead of
+    /// using the consumers, so that no task is leased during the wait.
     pub async fn answer(&self, thread: &str, question: &str, starts: &BTreeMap<Subject, u64>) -> Result<Received> {
         const STEP: &str = "wait for the answer";
         let mut rooms = Vec::new();
@@ -325,55 +335,56 @@ impl Inbox {
         Err(Failure::local(format!("{STEP}: the subscription has ended")).remedy("the answer will arrive in inbox"))
     }
 
-    /// Finishes an answer that [`answer`](Self::answer) has found, so that it does not come again as a task.
+    /// Acknowledges a message that [`answer`](Self::answer) has returned, so that it is not delivered again as a task.
     pub async fn finish_answer(&self, answer: &Received) -> Result<()> {
         const STEP: &str = "finish the answer";
         let found = self.sources.current().await?.into_iter().find(|(room, _)| room.as_str() == &*answer.subject);
         let Some((room, jobs)) = found else { return Ok(()) };
         {
             let mut state = self.state.lock();
-            if state.answered.len() >= ANSWERED_MAX {
+            if state.answered.len() >= REMEMBERED_ANSWERS_MAX {
                 state.answered.pop_first();
             }
             state.answered.insert((room.clone(), answer.sequence.0), answer.time_ms);
         }
 
         // A consumer accepts the result of a message only after it has delivered that message.
-        let leased = jobs.fetch(SEARCHED_MAX, Duration::ZERO).await.during(STEP)?;
+        let leased = jobs.fetch(ANSWER_SEARCH_BATCH_SIZE, Duration::ZERO).await.during(STEP)?;
         let is_delivered = leased.iter().any(|job| job.message.sequence == answer.sequence);
         let mut batch = Batch { room, jobs: jobs.clone(), leased };
-        self.pass_over(&mut batch).await?;
+        self.filter_batch(&mut batch).await?;
         batch.release().await;
         if is_delivered {
             return Ok(());
         }
-        // Another call may have put it off.
+        // Another call may have deferred the answer, in which case the fetch did not return it.
         jobs.settle_sequences(vec![answer.sequence], JobOutcome::Done).await.during(STEP)
     }
 
-    /// Returns the tasks of a call whose answer the model has not seen. Their deliveries do not count.
-    pub async fn take_back(&self, call: &RequestId) {
-        let unseen: Vec<Held> = {
+    /// Releases the tasks of a tool call whose result the model has not seen. These deliveries do not count as
+    /// attempts.
+    pub async fn release_tasks_of(&self, call: &RequestId) {
+        let unseen: Vec<HeldTask> = {
             let mut state = self.state.lock();
             state.held.extract_if(.., |_, held| held.call == *call).map(|(_, held)| held).collect()
         };
-        give_back(unseen, JobOutcome::Release).await;
+        settle_held(unseen, JobOutcome::Release).await;
     }
 
-    /// Returns the unfinished tasks.
-    pub async fn leave(&self) {
+    /// Hands all unfinished tasks back to their consumers for a retry. Call it before the server exits.
+    pub async fn return_unfinished(&self) {
         let held = std::mem::take(&mut self.state.lock().held);
-        give_back(held.into_values().collect(), JobOutcome::Retry).await;
+        settle_held(held.into_values().collect(), JobOutcome::Retry).await;
     }
 }
 
-fn replaced(id: &TaskId) -> Failure {
+fn replaced_task_error(id: &TaskId) -> Failure {
     let why = format!("task {id}: a restore or a new room may have put another message in its place; nothing was done");
     Failure::local(why).remedy("drop the task; if it still exists, inbox shows it again with another id")
 }
 
-/// After a failure, the tasks are delivered again when their leases end.
-async fn give_back(held: Vec<Held>, outcome: JobOutcome) {
+/// Settles held tasks with `outcome`. Errors are ignored, because the tasks are delivered again when their leases end.
+async fn settle_held(held: Vec<HeldTask>, outcome: JobOutcome) {
     let Some(jobs) = held.first().map(|held| held.jobs.clone()) else { return };
     drop(jobs.settle(held.into_iter().map(|held| held.job).collect(), outcome).await);
 }

@@ -17,44 +17,45 @@ use crate::operations::agents::join_queues;
 use crate::operations::envelope::{INBOX, Place, is_shared_with};
 use crate::session::During;
 
-/// Time for which a listing of the agent's rooms is used, and so the longest delay of the first task from a new room.
-pub const LISTING_LIFETIME: Duration = Duration::from_secs(5);
+/// Time for which the list of the agent's rooms is cached. The first task from a new room is delayed by at most this.
+pub const ROOM_LIST_LIFETIME: Duration = Duration::from_secs(5);
 
-/// The consumers of an agent.
-pub struct Sources {
+/// The consumers from which an agent takes tasks, one for each room.
+pub struct TaskSources {
     bus: Unibus,
     inbox: std::result::Result<Subject, String>,
-    /// False if only the inbox has tasks.
+    /// True if the agent also takes tasks from the rooms of which it is a member, and not only from its inbox.
     follows_rooms: bool,
-    known: tokio::sync::Mutex<Known>,
+    known: tokio::sync::Mutex<ConsumerCache>,
 }
 
 #[derive(Default)]
-struct Known {
+struct ConsumerCache {
     jobs: BTreeMap<Subject, Jobs>,
     listed: Option<Instant>,
-    /// The height of the roster at which each room was examined, by id.
-    examined: BTreeMap<Bytes, u64>,
-    /// Rooms that the agent may use through grants alone.
-    granted: BTreeSet<Bytes>,
-    /// The reasons why rooms of the agent yield no tasks.
+    /// The roster height at which the agent's membership in each room was last checked, by room id.
+    checked_roster_heights: BTreeMap<Bytes, u64>,
+    /// The ids of the rooms that the agent can access only through grants. It takes no tasks from them.
+    grant_only_rooms: BTreeSet<Bytes>,
+    /// The error for each room from which the agent should take tasks but cannot.
     problems: BTreeMap<Subject, String>,
-    /// A problem that is reported once.
+    /// A warning that is shown to the model once, with the next list of problems.
     warning: Option<String>,
 }
 
-/// Jobs of one room. Those that are left in it go back to the consumer, and their deliveries do not count.
+/// Jobs that were fetched from one room. Dropping the batch releases the remaining jobs, and their deliveries do not
+/// count as attempts.
 pub struct Batch {
-    /// The room.
+    /// The room from which the jobs were fetched.
     pub room: Subject,
-    /// Its consumer.
+    /// The consumer that delivered the jobs.
     pub jobs: Jobs,
-    /// The jobs.
+    /// The fetched jobs that have not been handled yet.
     pub leased: Vec<LeasedJob>,
 }
 
 impl Batch {
-    /// Returns the jobs that are left, and waits until the next fetch can get them.
+    /// Releases the remaining jobs to the consumer, and waits until they can be fetched again.
     pub async fn release(mut self) {
         // After a failure they are delivered again when their leases end.
         drop(self.jobs.settle(std::mem::take(&mut self.leased), JobOutcome::Release).await);
@@ -71,8 +72,8 @@ impl Drop for Batch {
     }
 }
 
-impl Sources {
-    /// The sources of the user of the bus. Nothing is sent yet.
+impl TaskSources {
+    /// Creates the task sources of the signed-in user, without contacting the cluster.
     pub fn new(bus: Unibus, inbox_only: bool) -> Self {
         let identity = bus.identity();
         // The rooms of a person who runs the server are not meant for the model.
@@ -80,12 +81,12 @@ impl Sources {
         Self { inbox: Place::In.of_user(&identity.handle), follows_rooms, bus, known: tokio::sync::Mutex::default() }
     }
 
-    /// The room of the inbox.
+    /// Returns the subject of the agent's inbox. Fails if the user's name is not a valid agent name.
     pub fn inbox(&self) -> Result<&Subject> {
         self.inbox.as_ref().map_err(|problem| Failure::local(format!("inbox: {problem}")))
     }
 
-    /// The consumers by room. Those that are missing are created.
+    /// Returns the agent's consumer in each room from which it takes tasks, and creates any that are missing.
     pub async fn current(&self) -> Result<BTreeMap<Subject, Jobs>> {
         let inbox = self.inbox()?;
         let mut known = self.known.lock().await;
@@ -97,15 +98,15 @@ impl Sources {
                 known.warning = joined.err().map(|error| format!("register with work queues: {}", error.message));
             }
         }
-        if self.follows_rooms && known.listed.is_none_or(|listed| listed.elapsed() >= LISTING_LIFETIME) {
+        if self.follows_rooms && known.listed.is_none_or(|listed| listed.elapsed() >= ROOM_LIST_LIFETIME) {
             self.follow_rooms(&mut known, inbox).await?;
             known.listed = Some(Instant::now());
         }
         Ok(known.jobs.clone())
     }
 
-    /// The rooms of the agent from which no tasks can be taken, and the tasks that could not be read or were deleted
-    /// since the last call, each with the reason.
+    /// Describes each room from which the agent cannot take tasks, and each task that was unreadable or deleted since
+    /// the last call.
     pub async fn problems(&self) -> Vec<String> {
         let mut known = self.known.lock().await;
         let warning = known.warning.take();
@@ -123,7 +124,8 @@ impl Sources {
             .collect()
     }
 
-    /// Returns whether a task becomes a dead letter instead of being delivered again.
+    /// Returns whether a task of `room` with this many `deliveries` would become a dead letter instead of being
+    /// retried.
     pub async fn is_last_delivery(&self, room: &Subject, deliveries: u32) -> Result<bool> {
         let consumers = self.bus.client().consumers(room).await.during(format!("look at the consumer of {room}"))?;
         let settings = consumers.iter().find(|consumer| consumer.name == INBOX).and_then(|consumer| consumer.settings);
@@ -150,8 +152,9 @@ impl Sources {
         self.bus.worker(room.as_str(), INBOX).job_timeout(Duration::MAX).jobs()
     }
 
-    /// Opens the rooms to which the agent was added, and closes those in which it can no longer answer.
-    async fn follow_rooms(&self, known: &mut Known, inbox: &Subject) -> Result<()> {
+    /// Opens consumers in the rooms to which the agent was added, and forgets the rooms in which it can no longer
+    /// answer.
+    async fn follow_rooms(&self, known: &mut ConsumerCache, inbox: &Subject) -> Result<()> {
         let listed = self.bus.client().list_rooms(None).await.during("list the agent's rooms")?;
         let has_tasks = |room: &Room| {
             room.own_role() >= RoomRole::Member
@@ -164,28 +167,29 @@ impl Sources {
         known.problems.retain(|subject, _| rooms.contains_key(subject));
 
         for (subject, room) in rooms {
-            let is_examined = known.examined.get(&room.room_id) == Some(&room.roster_height);
-            if is_examined && (known.jobs.contains_key(&subject) || known.granted.contains(&room.room_id)) {
+            let is_examined = known.checked_roster_heights.get(&room.room_id) == Some(&room.roster_height);
+            if is_examined && (known.jobs.contains_key(&subject) || known.grant_only_rooms.contains(&room.room_id)) {
                 continue;
             }
             known.problems.remove(&subject);
             match self.open_as_member(&subject, &room).await {
                 Ok(Some(jobs)) => {
-                    known.granted.remove(&room.room_id);
+                    known.grant_only_rooms.remove(&room.room_id);
                     known.jobs.insert(subject, jobs);
                 }
-                Ok(None) => drop(known.granted.insert(room.room_id.clone())),
+                Ok(None) => drop(known.grant_only_rooms.insert(room.room_id.clone())),
                 Err(error) => {
-                    known.problems.insert(subject.clone(), problem(&subject, &error));
+                    known.problems.insert(subject.clone(), describe_problem(&subject, &error));
                     continue;
                 }
             }
-            known.examined.insert(room.room_id, room.roster_height);
+            known.checked_roster_heights.insert(room.room_id, room.roster_height);
         }
         Ok(())
     }
 
-    /// Opens a room from the start of the agent's membership; `None` if the agent is no member.
+    /// Opens the agent's consumer in a room, starting where its membership began. Returns `None` if the agent is not a
+    /// member.
     async fn open_as_member(&self, subject: &Subject, room: &Room) -> std::result::Result<Option<Jobs>, Error> {
         let agent = self.bus.identity().handle.as_str();
         let members = self.bus.client().members(subject).await?;
@@ -200,8 +204,8 @@ impl Sources {
         Ok(Some(jobs))
     }
 
-    /// Fetches up to `count` jobs from each room. Without a wait it returns the jobs of all rooms, and otherwise those of
-    /// the first room that has any.
+    /// Fetches up to `count` jobs from each room. If `wait` is zero, it returns the jobs of all rooms. Otherwise it
+    /// returns as soon as one room has jobs.
     pub async fn fetch(&self, count: u32, wait: Duration) -> Result<Vec<Batch>> {
         // A fetch that is dropped may lose jobs in transit until their leases end, so each runs to its end in a task.
         let begin = |(room, jobs): (Subject, Jobs)| {
@@ -229,22 +233,23 @@ impl Sources {
         Ok(batches)
     }
 
-    /// Returns whether the members of a shared room have changed since it was examined, and then has it examined again.
-    /// The agent may have been removed and added again meanwhile.
+    /// Returns whether a shared room's roster has changed since it was last checked, and if so forces a new check. The
+    /// agent may have been removed and added again in the meantime.
     async fn has_new_roster(&self, subject: &Subject) -> bool {
         if self.inbox().is_ok_and(|inbox| inbox == subject) {
             return false;
         }
         let Ok(room) = self.bus.room(subject.as_str()).await else { return false };
         let mut known = self.known.lock().await;
-        let is_new = known.examined.get(&room.room_id) != Some(&room.roster_height);
+        let is_new = known.checked_roster_heights.get(&room.room_id) != Some(&room.roster_height);
         if is_new {
             known.listed = None;
         }
         is_new
     }
 
-    /// Closes a room whose fetch was refused, so that it is opened anew. Only a failure of the inbox fails the call.
+    /// Handles a failed fetch. A transient error is returned. After any other error the room's consumer is forgotten,
+    /// so that it is opened again, and only an inbox that still exists fails the call.
     async fn note_failure(&self, room: Subject, error: Error) -> Result<()> {
         if error.is_transient() {
             return Err(error).during(format!("read {room}"));
@@ -259,7 +264,7 @@ impl Sources {
         if room == *self.inbox()? {
             return Err(error).during("read the inbox");
         }
-        known.problems.insert(room.clone(), problem(&room, &error));
+        known.problems.insert(room.clone(), describe_problem(&room, &error));
         Ok(())
     }
 }
@@ -268,6 +273,6 @@ fn inbox_name() -> ConsumerName {
     INBOX.parse().expect("a name")
 }
 
-fn problem(room: &Subject, error: &Error) -> String {
+fn describe_problem(room: &Subject, error: &Error) -> String {
     format!("take tasks from {room}: {}", error.message)
 }

@@ -5,9 +5,10 @@ use rmcp::schemars::JsonSchema;
 use serde::Deserialize;
 use unibus_proto::limits::LOCK_TTL_MAX;
 
-use super::arguments::{LIMIT_MAX, WAIT_MAX};
+use super::arguments::{LIMIT_MAX, WAIT_SECONDS_MAX};
 
-/// The largest whole number that every host's JSON holds exactly. Revisions stay below it until the year 2255.
+/// Maximum revision that a tool accepts: the largest integer that every JSON parser represents exactly. Revisions stay
+/// below it until the year 2255.
 const REVISION_MAX: u64 = (1 << 53) - 1;
 /// Longest delay, period and time to live, in seconds: ten years.
 const SECONDS_MAX: u64 = 3_653 * 24 * 3_600;
@@ -101,7 +102,7 @@ pub struct LockArguments {
     #[schemars(range(max = LOCK_SECONDS_MAX))]
     pub ttl_seconds: Option<u64>,
     /// Seconds to wait if the lock is held; default 0
-    #[schemars(range(max = WAIT_MAX))]
+    #[schemars(range(max = WAIT_SECONDS_MAX))]
     pub wait_seconds: Option<u64>,
     /// Only to renew a lock that you hold: the token that this tool has returned
     #[schemars(range(max = REVISION_MAX))]

@@ -8,25 +8,26 @@ use unibus_proto::subject::Subject;
 use crate::base::exit::Failure;
 use crate::base::parse::{self, MessagePlace};
 
-/// `ROOM/SEQUENCE`, or `ROOM/SEQUENCE@TIME` if the model may know another task at that place. A restore, and a new room
-/// under the subject of a removed one, use sequences again.
+/// The id of a task, written as `ROOM/SEQUENCE`. It is `ROOM/SEQUENCE@TIME` if the model may have seen another task
+/// with that sequence number, which happens after a restore or when a room is created again.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TaskId {
     /// The task's room.
     pub room: Subject,
-    /// Its sequence there.
+    /// The task's sequence number in its room.
     pub sequence: u64,
-    /// The time at which it was stored, in milliseconds since the Unix epoch.
+    /// The time at which the task was stored, in milliseconds since the Unix epoch. It is set only to resolve an
+    /// ambiguity.
     pub time_ms: Option<u64>,
 }
 
 impl TaskId {
-    /// The place of the task's message.
+    /// Returns the room and sequence number of the task's message.
     pub fn place(&self) -> MessagePlace {
         MessagePlace { subject: self.room.clone(), sequence: self.sequence.into() }
     }
 
-    /// Parses an id, which may have a position in place of its sequence.
+    /// Parses a task id. If the id has a position instead of a sequence number, that position is returned too.
     pub fn parse(text: &str) -> Result<(Self, Option<Position>), Failure> {
         let timed = text.split_once('@').and_then(|(place, time)| Some((place, Some(time.parse().ok()?))));
         let (place, time_ms) = timed.unwrap_or((text, None));

@@ -1,4 +1,4 @@
-//! The tools: the actions of a model on the bus, with their descriptions.
+//! The MCP tools for messages, tasks, files and rooms, with the descriptions that the model reads.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,40 +18,40 @@ use super::arguments::{
     AskArguments, DoneArguments, FilesArguments, HistoryArguments, InboxArguments, LIMIT_MAX, Outcome, RoomsArguments,
     SendArguments, read, schema,
 };
-use super::files::Folder;
-use super::inbox::{Inbox, Taken};
-use super::letter::{MARK, fitting, shorten, show};
+use super::files::TransferFolder;
+use super::inbox::{Inbox, TakenTasks};
+use super::letter::{UNTRUSTED_NOTICE, count_fitting, render_message, shorten};
 use super::state::{self, StateTools};
 use super::task_id::TaskId;
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::MessagePlace;
 use crate::base::random::random_word;
 use crate::operations::StateRights;
-use crate::operations::envelope::{Envelope, FAILED, LATER, OUTCOME, Place, TASK};
+use crate::operations::envelope::{Envelope, FAILED, LATER, OUTCOME_HEADER, Place, TASK_HEADER};
 use crate::operations::open_rooms::room::Rooms;
 use crate::operations::stored;
 use crate::session::During;
 
-/// Default wait of `ask`, in seconds. Hosts give a call up after a minute.
-const ASK_WAIT: u64 = 45;
-/// Default number of messages in an answer.
-pub const LIMIT: u32 = 20;
-/// Longest time that returning the unfinished tasks may delay the end of the program.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Default time for which `ask` waits for an answer, in seconds. MCP hosts abandon a call after a minute.
+const ASK_WAIT_SECONDS: u64 = 45;
+/// Default number of messages or entries in a tool result.
+pub const LIMIT_DEFAULT: u32 = 20;
+/// Timeout for handing back the unfinished tasks when the server exits.
+const RETURN_TASKS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// State that the tools share.
+/// Runs the MCP tools, and holds the state that their calls share.
 pub struct Tools {
     bus: Unibus,
     rooms: Rooms,
     reader: Reader,
     inbox: Inbox,
-    folder: Folder,
-    patience: Duration,
+    folder: TransferFolder,
+    timeout: Duration,
     /// The rooms whose keys, locks and schedules the model may use.
     pub rights: StateRights,
 }
 
-/// The tools as a host lists them.
+/// Returns the definitions of all tools that are available with these rights, for `tools/list`.
 pub fn list(rights: &StateRights) -> Vec<Tool> {
     let tool = |name: &'static str, schema: JsonObject, only_reads: bool, about: &'static str| {
         let annotations = ToolAnnotations::new().read_only(only_reads).destructive(false).open_world(true);
@@ -104,26 +104,27 @@ pub fn list(rights: &StateRights) -> Vec<Tool> {
     tools
 }
 
-/// The result of a call, and whether others have written it.
-pub struct Found {
-    /// The structured content.
+/// The result of a successful tool call.
+pub struct ToolOutput {
+    /// The result as JSON.
     pub value: Value,
-    /// It has text that others have written.
-    pub is_foreign: bool,
+    /// True if the result contains text that others have written, which the model must not take as instructions.
+    pub is_untrusted: bool,
 }
 
-/// A result without text of others.
-pub fn own(value: Value) -> Result<Found> {
-    Ok(Found { value, is_foreign: false })
+/// Returns a tool result that contains no text written by others.
+pub fn trusted_output(value: Value) -> Result<ToolOutput> {
+    Ok(ToolOutput { value, is_untrusted: false })
 }
 
-impl Found {
-    /// Hosts show the model either the content or the structured content, so both have the mark.
+impl ToolOutput {
+    /// Converts the output to an MCP result. Any notice about untrusted text goes into both the text content and the
+    /// structured content, because hosts show the model only one of them.
     fn into_result(mut self) -> CallToolResult {
         let mut content = Vec::new();
-        if self.is_foreign {
-            self.value["notice"] = MARK.into();
-            content.push(ContentBlock::text(MARK));
+        if self.is_untrusted {
+            self.value["notice"] = UNTRUSTED_NOTICE.into();
+            content.push(ContentBlock::text(UNTRUSTED_NOTICE));
         }
         content.push(ContentBlock::text(self.value.to_string()));
         let mut result = CallToolResult::success(content);
@@ -134,29 +135,30 @@ impl Found {
 
 impl Tools {
     /// Creates the tools for the user of the bus.
-    pub fn new(bus: Unibus, options: &Options, patience: Duration) -> Self {
+    pub fn new(bus: Unibus, options: &Options, timeout: Duration) -> Self {
         Self {
-            rooms: Rooms::new(bus.clone(), patience),
+            rooms: Rooms::new(bus.clone(), timeout),
             reader: bus.reader(),
             inbox: Inbox::new(bus.clone(), options.inbox_only),
-            folder: Folder::new(options.files.clone()),
+            folder: TransferFolder::new(options.files.clone()),
             bus,
-            patience,
+            timeout,
             rights: options.state.clone(),
         }
     }
 
-    /// Returns unfinished messages.
-    pub async fn leave(&self) {
-        drop(tokio::time::timeout(self.patience.min(LEAVE_TIMEOUT), self.inbox.leave()).await);
+    /// Hands the unfinished tasks back to their consumers before the server exits.
+    pub async fn return_unfinished(&self) {
+        drop(tokio::time::timeout(self.timeout.min(RETURN_TASKS_TIMEOUT), self.inbox.return_unfinished()).await);
     }
 
-    /// Returns the messages that a cancelled call has taken.
-    pub async fn take_back(&self, call: &RequestId) {
-        self.inbox.take_back(call).await;
+    /// Releases the tasks that the cancelled tool call `call` has taken.
+    pub async fn release_tasks_of(&self, call: &RequestId) {
+        self.inbox.release_tasks_of(call).await;
     }
 
-    /// Calls a tool. The error is for an unknown name; other failures are results that the model reads.
+    /// Calls the tool `name`. Only an unknown name is a protocol error; other failures become results that the model
+    /// reads.
     pub async fn call(
         &self,
         name: &str,
@@ -170,7 +172,7 @@ impl Tools {
                 "inbox" => self.read_inbox(read(name, given)?, call).await?,
                 "done" => self.finish(read(name, given)?).await?,
                 "history" => self.history(read(name, given)?).await?,
-                "files" => self.pass_files(read(name, given)?).await?,
+                "files" => self.transfer_files(read(name, given)?).await?,
                 "rooms" => self.list_rooms(read(name, given)?).await?,
                 _ => return StateTools { rooms: &self.rooms, rights: &self.rights }.call(name, given).await,
             }))
@@ -185,7 +187,7 @@ impl Tools {
         }
     }
 
-    async fn send(&self, SendArguments { to, text, thread, files, key }: SendArguments) -> Result<Found> {
+    async fn send(&self, SendArguments { to, text, thread, files, key }: SendArguments) -> Result<ToolOutput> {
         let to = self.recipient(&to).await?;
         // Models often give an empty text for an argument that they do not need.
         let key = key.filter(|key| !key.is_empty());
@@ -203,12 +205,15 @@ impl Tools {
         };
         // A true retry gets the same answer as the first call.
         published.content.take_if(|content| *content == Comparison::Same);
-        own(published
-            .with_content(json!({ "id": format!("{to}/{}", published.first.sequence.0), "thread": envelope.thread })))
+        trusted_output(
+            published.with_content(
+                json!({ "id": format!("{to}/{}", published.first.sequence.0), "thread": envelope.thread }),
+            ),
+        )
     }
 
-    async fn ask(&self, AskArguments { to, text, thread, files, wait_seconds }: AskArguments) -> Result<Found> {
-        let until = Instant::now() + Duration::from_secs(wait_seconds.unwrap_or(ASK_WAIT));
+    async fn ask(&self, AskArguments { to, text, thread, files, wait_seconds }: AskArguments) -> Result<ToolOutput> {
+        let until = Instant::now() + Duration::from_secs(wait_seconds.unwrap_or(ASK_WAIT_SECONDS));
         let to = self.recipient(&to).await?;
         let envelope = self.envelope(text, thread, files);
         let thread = envelope.thread.clone().unwrap_or_default();
@@ -216,7 +221,7 @@ impl Tools {
         let inbox = self.inbox.sources().inbox()?;
         let head = self.bus.room(inbox.as_str()).await.during(format!("open the inbox {inbox}"))?.head;
 
-        let _awaited = self.inbox.expect(&thread);
+        let _awaited = self.inbox.reserve_thread(&thread);
         let published = self.rooms.get(&to).await?.publish(vec![envelope.to_message()], None).await?;
         let question = format!("{to}/{}@{}", published.first.sequence.0, published.first.time_ms);
         let mut starts = BTreeMap::from([(inbox.clone(), head + 1)]);
@@ -225,15 +230,18 @@ impl Tools {
         }
         let Ok(answer) = tokio::time::timeout_at(until.into(), self.inbox.answer(&thread, &question, &starts)).await
         else {
-            return own(json!({ "answer": null, "thread": thread, "note": "no answer yet: it will arrive in inbox" }));
+            return trusted_output(
+                json!({ "answer": null, "thread": thread, "note": "no answer yet: it will arrive in inbox" }),
+            );
         };
         let answer = answer.map_err(Failure::partly)?;
         // If this fails, the answer comes again as a task, which is better than withholding it.
         drop(self.inbox.finish_answer(&answer).await);
-        Ok(Found { value: json!({ "answer": show(&answer, None, 0) }), is_foreign: true })
+        Ok(ToolOutput { value: json!({ "answer": render_message(&answer, None, 0) }), is_untrusted: true })
     }
 
-    /// The room for a recipient. A name without a dot is an agent's, or else a room's.
+    /// Returns the room to which a message for `to` is sent. A name without a dot means that agent's inbox, unless
+    /// there is no such inbox and a room has that name.
     async fn recipient(&self, to: &str) -> Result<Subject> {
         let inbox = recipient(to)?;
         let is_missing =
@@ -254,13 +262,13 @@ impl Tools {
         }
     }
 
-    async fn read_inbox(&self, arguments: InboxArguments, call: &RequestId) -> Result<Found> {
+    async fn read_inbox(&self, arguments: InboxArguments, call: &RequestId) -> Result<ToolOutput> {
         let until = Instant::now() + Duration::from_secs(arguments.wait_seconds.unwrap_or(0));
-        let limit = arguments.limit.unwrap_or(LIMIT).max(1);
-        let Taken { shown, has_more } = self.inbox.take(limit, until, call).await?;
+        let limit = arguments.limit.unwrap_or(LIMIT_DEFAULT).max(1);
+        let TakenTasks { shown, has_more } = self.inbox.take(limit, until, call).await?;
         let mut unfinished = self.inbox.unfinished().await;
         unfinished.retain(|id| shown.iter().all(|task| task["id"] != **id));
-        let is_foreign = !shown.is_empty();
+        let is_untrusted = !shown.is_empty();
         let mut value = json!({ "messages": shown, "more": has_more });
 
         // The host may have dropped the answer of an earlier call.
@@ -275,14 +283,14 @@ impl Tools {
         if !problems.is_empty() {
             value["problems"] = problems.into();
         }
-        Ok(Found { value, is_foreign })
+        Ok(ToolOutput { value, is_untrusted })
     }
 
-    async fn finish(&self, DoneArguments { id, position, reply, files, outcome }: DoneArguments) -> Result<Found> {
+    async fn finish(&self, DoneArguments { id, position, reply, files, outcome }: DoneArguments) -> Result<ToolOutput> {
         let (mut task, in_id) = TaskId::parse(&id)?;
         let position = position.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose()?.or(in_id);
         if let Some(position) = position {
-            task = self.inbox.identify(task, position).await?;
+            task = self.inbox.id_at_position(task, position).await?;
         }
         let jobs = self.inbox.consumer_of(&task).await?;
         let held = self.inbox.held(&task);
@@ -310,17 +318,19 @@ impl Tools {
         if is_exhausted {
             value["note"] = "the message has used up its deliveries, so it has failed and does not come again".into();
         }
-        own(value)
+        trusted_output(value)
     }
 
-    /// Returns whether a task came from `agent ask`, which waits until it is answered, if only with an empty text.
+    /// Returns whether `task` was sent by `agent ask`. That command waits for an answer, so it must get one, even if
+    /// empty.
     fn is_awaited(&self, task: &Received) -> bool {
         let private = format!("agent.{}.to.{}", self.bus.identity().handle, task.user);
         Envelope::of(task).reply_to.is_some_and(|room| room.as_str().starts_with(&private))
     }
 
-    /// Answers a message once, even if it was delivered twice and answered in other words. A reply with another outcome
-    /// than `done` leaves room for the final one. Returns the answer's id.
+    /// Publishes the answer to a task, and returns the answer's id. A task gets only one final answer, even if it is
+    /// delivered twice and the model words its answers differently. Replies with the outcome `later` or `failed` do not
+    /// count as final.
     async fn reply(
         &self,
         task_id: &TaskId,
@@ -335,10 +345,10 @@ impl Tools {
         let words = hex::encode(&sha256(format!("{text}\0{files:?}").as_bytes())[..8]);
         let answer = Envelope { text, files, ..Envelope::default() };
         let inbox = self.inbox.sources().inbox()?;
-        let (to, message) = address::of_answer(&self.bus, inbox, place, &task, answer).await?;
-        let mut message = message.header(TASK, format!("{id}@{}", task.time_ms));
+        let (to, message) = address::route_answer(&self.bus, inbox, place, &task, answer).await?;
+        let mut message = message.header(TASK_HEADER, format!("{id}@{}", task.time_ms));
 
-        // With the time, because a restore or a new room under the same subject uses sequences again.
+        // The key includes the time, because sequence numbers are reused after a restore or in a recreated room.
         let mut key = format!("mcp/reply/{id}/{}", task.time_ms);
         let unfinished = match outcome {
             Outcome::Done => None,
@@ -347,7 +357,7 @@ impl Tools {
         };
         if let Some(outcome) = unfinished {
             key = format!("{key}/{outcome}/{words}");
-            message = message.header(OUTCOME, outcome);
+            message = message.header(OUTCOME_HEADER, outcome);
         }
         match self.rooms.publish_once(&to, &key.into(), vec![message], None).await {
             Ok(published) if !published.first.duplicate => Ok(format!("{to}/{}", published.first.sequence.0)),
@@ -356,15 +366,15 @@ impl Tools {
         }
     }
 
-    async fn history(&self, HistoryArguments { room, id, offset, limit }: HistoryArguments) -> Result<Found> {
-        let limit = limit.unwrap_or(LIMIT).max(1);
+    async fn history(&self, HistoryArguments { room, id, offset, limit }: HistoryArguments) -> Result<ToolOutput> {
+        let limit = limit.unwrap_or(LIMIT_DEFAULT).max(1);
         let (room, from) = match (id, room) {
             (Some(id), _) => {
                 let (id, position) = TaskId::parse(&id)?;
-                if let Some(task) = self.inbox.displaced(&id).filter(|_| position.is_none()) {
-                    let mut shown = show(&task, None, offset.unwrap_or(0) as usize);
+                if let Some(task) = self.inbox.message_if_ambiguous(&id).filter(|_| position.is_none()) {
+                    let mut shown = render_message(&task, None, offset.unwrap_or(0) as usize);
                     shown["id"] = id.to_string().into();
-                    return Ok(Found { value: json!({ "messages": [shown] }), is_foreign: true });
+                    return Ok(ToolOutput { value: json!({ "messages": [shown] }), is_untrusted: true });
                 }
                 let place = place_of(&id, position);
                 (place.subject, Some(place.sequence))
@@ -380,18 +390,18 @@ impl Tools {
             return Err(Failure::local(format!("{step}: the room is ephemeral and stores no messages")));
         }
         if let Some(message) = from {
-            // A page may begin at a cut, but the message there is another one.
+            // After a restore, a page can begin at the first lost sequence, but a different message is stored there.
             self.bus.client().resolve(&room, message).await.during(&step)?;
         }
 
         let mut start = from.map_or(PageStart::Last, PageStart::from);
         let mut shown = Vec::new();
         // A page ends early if its messages are large.
-        while shown.len() < limit as usize && (from.is_none() || fitting(&shown) == shown.len()) {
+        while shown.len() < limit as usize && (from.is_none() || count_fitting(&shown) == shown.len()) {
             let page = self.reader.page(room.as_str(), start, limit as usize - shown.len()).await.during(&step)?;
             let messages = page.messages.iter().map(|Opened { message, refusal, .. }| {
                 let offset = offset.filter(|_| from.map(MessageRef::sequence) == Some(message.sequence)).unwrap_or(0);
-                let mut value = show(message, *refusal, offset as usize);
+                let mut value = render_message(message, *refusal, offset as usize);
                 value["position"] = page.first.at(message.sequence).to_string().into();
                 value
             });
@@ -404,30 +414,30 @@ impl Tools {
         }
 
         let omitted: Vec<Value> = match from {
-            Some(_) => shown.split_off(fitting(&shown)),
+            Some(_) => shown.split_off(count_fitting(&shown)),
             None => {
-                let older = shown.len() - fitting(shown.iter().rev());
+                let older = shown.len() - count_fitting(shown.iter().rev());
                 shown.drain(..older).collect()
             }
         };
-        let is_foreign = !shown.is_empty();
+        let is_untrusted = !shown.is_empty();
         let mut value = json!({ "messages": shown });
         if let Some(first) = omitted.first() {
             let which = if from.is_some() { "later" } else { "earlier" };
             let rest = format!("{which} messages did not fit: call history with this id to read them");
             value["omitted"] = json!({ "id": first["id"], "rest": rest });
         }
-        Ok(Found { value, is_foreign })
+        Ok(ToolOutput { value, is_untrusted })
     }
 
-    async fn pass_files(&self, FilesArguments { send, room, fetch, name }: FilesArguments) -> Result<Found> {
+    async fn transfer_files(&self, FilesArguments { send, room, fetch, name }: FilesArguments) -> Result<ToolOutput> {
         match (send, fetch) {
-            (None, None) => own(self.folder.list()?),
+            (None, None) => trusted_output(self.folder.list()?),
             (Some(name), None) => {
                 let missing = || Failure::usage("room: it is missing").remedy("call the tool again with this argument");
                 let room = subject(&room.ok_or_else(missing)?)?;
                 let file = self.folder.send(&self.bus, &room, &name).await?;
-                own(json!({ "id": file.place.to_string() }))
+                trusted_output(json!({ "id": file.place.to_string() }))
             }
             (None, Some(id)) => {
                 let (file, position) = TaskId::parse(&id)?;
@@ -440,14 +450,14 @@ impl Tools {
                 let message = found.into_message().during("fetch a file")?;
                 let file = self.bus.file_of(&message).during("fetch a file")?.ok_or_else(none)?;
                 let name = name.unwrap_or_else(|| file.name().to_owned());
-                own(self.folder.fetch(&place.subject, file, &name).await?)
+                trusted_output(self.folder.fetch(&place.subject, file, &name).await?)
             }
             (Some(_), Some(_)) => Err(Failure::usage("found both send and fetch, expected only one of them")
                 .remedy("call the tool once to send and once to fetch")),
         }
     }
 
-    async fn list_rooms(&self, arguments: RoomsArguments) -> Result<Found> {
+    async fn list_rooms(&self, arguments: RoomsArguments) -> Result<ToolOutput> {
         let filter = arguments.filter.as_deref().map(str::parse::<SubjectFilter>).transpose();
         let filter = filter.map_err(|error| Failure::usage(error.to_string()))?;
         let (rooms, next) = self.bus.list_rooms_page(filter.as_ref(), LIMIT_MAX, "").await.during("list rooms")?;
@@ -455,11 +465,11 @@ impl Tools {
             let policy = room.policy.unwrap_or_default();
             json!({ "room": room.subject, "last": room.head, "encrypted": policy.encrypt, "stored": policy.persist })
         };
-        own(json!({ "rooms": rooms.iter().map(describe).collect::<Vec<_>>(), "more": !next.is_empty() }))
+        trusted_output(json!({ "rooms": rooms.iter().map(describe).collect::<Vec<_>>(), "more": !next.is_empty() }))
     }
 }
 
-/// The place of a message, by its position if that is known.
+/// Returns the address of a task's message, using `position` if it is known and otherwise the id's sequence number.
 fn place_of(id: &TaskId, position: Option<Position>) -> MessagePlace {
     MessagePlace { subject: id.room.clone(), sequence: position.map_or(id.sequence.into(), MessageRef::from) }
 }
@@ -469,7 +479,7 @@ pub fn subject(text: &str) -> Result<Subject> {
     text.parse().map_err(|error| Failure::usage(format!("{error}")).remedy("call rooms to list the rooms"))
 }
 
-/// The inbox of an agent, or the room itself.
+/// Parses a recipient. A name with a dot is a room's subject, and any other name stands for that agent's inbox.
 fn recipient(to: &str) -> Result<Subject> {
     if to.contains('.') { subject(to) } else { Place::In.of(to).map_err(Failure::usage) }
 }

@@ -1,5 +1,5 @@
-//! Standard input and output. `rmcp` drops malformed lines and some overlong ones silently, which leaves the host
-//! waiting, so they are answered here.
+//! The MCP transport on standard input and output. It answers malformed and overlong lines with an error, because
+//! `rmcp` would drop some of them silently and leave the host waiting.
 
 use std::io;
 
@@ -14,18 +14,18 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexS
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Longest line; a longer one is no request of a model.
+/// Maximum length of a request line in bytes. No model produces a longer request.
 const LINE_BYTES_MAX: usize = 4 << 20;
-/// Longest line in which the id of a request is looked for. Some hosts write the id last.
-const SEARCHED_BYTES_MAX: u64 = 32 << 20;
-/// Size of a read, which is that of a pipe's buffer.
+/// Maximum number of bytes of an overlong line that are read to find its request id. Some hosts write the id last.
+const ID_SEARCH_BYTES_MAX: u64 = 32 << 20;
+/// Size of each read from standard input, in bytes. It equals the size of a pipe's buffer.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The transport of the server.
+/// The MCP server's transport, which reads requests from standard input and writes responses to standard output.
 pub struct Stdio {
     inner: AsyncRwTransport<RoleServer, DuplexStream, Stdout>,
     refusals: mpsc::Receiver<ServerJsonRpcMessage>,
-    /// The write of a refusal. It is a task, because `receive` can be cancelled.
+    /// The task that is writing an error response. The write runs as a task because `receive` can be cancelled.
     writing: Option<JoinHandle<io::Result<()>>>,
 }
 
@@ -34,7 +34,7 @@ impl Stdio {
     pub fn open() -> Self {
         let (accepted, input) = tokio::io::duplex(CHUNK_BYTES);
         let (refused, refusals) = mpsc::channel(1);
-        tokio::spawn(sort_lines(accepted, refused));
+        tokio::spawn(validate_lines(accepted, refused));
         Self { inner: AsyncRwTransport::new(input, tokio::io::stdout()), refusals, writing: None }
     }
 }
@@ -70,13 +70,14 @@ impl Transport<RoleServer> for Stdio {
     }
 }
 
-/// Passes on the lines of standard input that are JSON, and a refusal for each other line.
-async fn sort_lines(mut accepted: DuplexStream, refused: mpsc::Sender<ServerJsonRpcMessage>) -> io::Result<()> {
+/// Reads standard input. It writes valid JSON lines to `accepted`, and sends an error response to `refused` for each
+/// malformed or overlong line.
+async fn validate_lines(mut accepted: DuplexStream, refused: mpsc::Sender<ServerJsonRpcMessage>) -> io::Result<()> {
     let mut input = BufReader::with_capacity(CHUNK_BYTES, tokio::io::stdin());
     let mut is_rest = false;
     loop {
         let mut line = Vec::new();
-        if (&mut input).take(SEARCHED_BYTES_MAX).read_until(b'\n', &mut line).await? == 0 {
+        if (&mut input).take(ID_SEARCH_BYTES_MAX).read_until(b'\n', &mut line).await? == 0 {
             return Ok(());
         }
         // The rest of a line that was cut has been answered with its beginning.

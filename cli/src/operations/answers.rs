@@ -1,5 +1,5 @@
-//! The room in which a user without an inbox gets the answers of one agent: `agent.NAME.to.USER`. It is encrypted for
-//! these two, and whichever of them needs it first creates it.
+//! The answer room `agent.NAME.to.USER`, in which an agent answers a user who has no inbox. The room is encrypted for
+//! these two users, and whichever of them needs it first creates it.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use unibus_proto::v1::{Room, RoomPolicy, RoomRole};
 use crate::base::exit::{Failure, Result};
 use crate::session::During;
 
-/// Attempts to open a room that the other side is creating at the same time, and the pause between them.
+/// Maximum number of attempts to open an answer room while the other party is creating it.
 const ATTEMPTS_MAX: u32 = 10;
-const PAUSE: Duration = Duration::from_millis(300);
+const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
-/// The subject of the room. Once either side has a new key, it ends with a hash of their keys: the earlier room cannot
-/// be read with that key, and may have no admin left who could change it.
+/// Returns the subject of the room in which `agent` answers `user`. Once either has a new user key, the subject ends
+/// with a hash of both keys. The new key cannot read the earlier room, which may have no admin left to change that.
 pub async fn subject(bus: &Unibus, agent: &str, user: &str) -> Result<Subject> {
     let no_room = |why: String| Failure::local(format!("the answers of {agent} to {user} have no room: {why}"));
     let mut keys = Vec::new();
@@ -33,7 +33,8 @@ pub async fn subject(bus: &Unibus, agent: &str, user: &str) -> Result<Subject> {
     format!("agent.{agent}.to.{user}{suffix}").parse().map_err(|error| no_room(format!("{error}")))
 }
 
-/// Returns the room, which is created if need be. The user of the bus is `agent` or `user`.
+/// Returns the room in which `agent` answers `user`, and creates it if needed. `bus` must be signed in as one of the
+/// two.
 pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
     let subject = subject(bus, agent, user).await?;
     let step = format!("open the room for answers, {subject}");
@@ -56,7 +57,7 @@ pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
             Err(error) if error.code == ErrorCode::AlreadyExists && attempts < ATTEMPTS_MAX => attempts += 1,
             made => break made.map(drop).during(&step)?,
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 
     // Any user may have created a room with this subject.

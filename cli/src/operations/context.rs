@@ -1,4 +1,4 @@
-//! The surroundings of an operation: the signed-in client, and the user who has asked for the operation.
+//! The context in which an operation runs: the signed-in client, and a way to interact with the user.
 
 use std::sync::Arc;
 
@@ -6,23 +6,23 @@ use unibus_client::{Client, Credentials};
 
 use crate::base::again::Again;
 use crate::base::exit::Result;
-use crate::session::profile::Chosen;
+use crate::session::profile::SelectedProfile;
 use crate::session::{Global, Session};
 
-/// The way in which a front end reaches its user while an operation runs.
+/// How an operation shows messages to its user and asks for confirmation. The terminal and the console implement it.
 pub trait Dialog: Send + Sync {
     /// Shows progress or a warning.
     fn talk(&self, text: &str);
 
-    /// Succeeds if the user accepts the consequence by typing `name`. A front end that cannot ask refuses if `is_loss`,
-    /// and accepts otherwise.
+    /// Asks the user to accept `consequence` by typing `name`, and fails if they do not. If the front end cannot ask,
+    /// it fails when `is_loss` is true, and succeeds otherwise.
     fn confirm(&self, consequence: &str, name: &str, is_loss: bool) -> Result<()>;
 
-    /// The command line that stands for the operation.
+    /// Returns the command line that would run this operation.
     fn again(&self) -> Again;
 }
 
-/// The surroundings of one operation.
+/// What an operation needs from its front end: the client, the global options, and the dialog with the user.
 #[derive(Clone)]
 pub struct Context {
     /// The client; it signs in with its first call.
@@ -30,14 +30,14 @@ pub struct Context {
     /// The credentials of the client.
     pub credentials: &'static Credentials,
     /// The profile; `None` if the credentials come from the environment.
-    pub chosen: Option<&'static Chosen>,
+    pub chosen: Option<&'static SelectedProfile>,
     /// The options of every command.
     pub global: Global,
     dialog: Arc<dyn Dialog>,
 }
 
 impl Context {
-    /// The surroundings of an operation in this session.
+    /// Creates the context for an operation that runs in `session`.
     pub fn new(session: Session, global: Global, dialog: Arc<dyn Dialog>) -> Self {
         let Session { client, credentials, chosen } = session;
         Self { client, credentials, chosen, global, dialog }
@@ -48,25 +48,26 @@ impl Context {
         self.dialog.talk(text.as_ref());
     }
 
-    /// Shows a message for people only: nothing under `--json`.
+    /// Shows a message to the user, except under `--json`.
     pub fn hint(&self, text: impl AsRef<str>) {
         if !self.global.json {
             self.talk(text);
         }
     }
 
-    /// Asks the user to type the name of the object that is about to be destroyed. In a script, the command itself is
-    /// the answer.
+    /// Asks the user to confirm a destructive action by typing `name`. A script without a terminal is not asked, and
+    /// continues.
     pub fn confirm(&self, consequence: &str, name: &str) -> Result<()> {
         self.dialog.confirm(consequence, name, false)
     }
 
-    /// Like [`Self::confirm`], for data that nobody can bring back: a script needs `--yes`.
+    /// Asks the user to confirm an irreversible loss of data by typing `name`. A script without a terminal must pass
+    /// `--yes`.
     pub fn confirm_loss(&self, consequence: &str, name: &str) -> Result<()> {
         self.dialog.confirm(consequence, name, true)
     }
 
-    /// The command line that stands for the operation, for remedies that repeat it.
+    /// Returns the command line that would run this operation, for remedies that suggest running it again.
     pub fn again(&self) -> Again {
         self.dialog.again()
     }

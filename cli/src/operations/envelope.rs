@@ -14,39 +14,40 @@ use unibus_proto::id::Handle;
 use unibus_proto::limits::HEADER_VALUE_BYTES_MAX;
 use unibus_proto::subject::Subject;
 
-/// The name of the schema.
+/// The value of the `schema` field in a JSON message between agents.
 const SCHEMA: &str = "unibus.agent.v1.message";
-/// The consumer that delivers an agent's inbox.
+/// The name of the consumer that delivers an agent's tasks.
 pub const INBOX: &str = "inbox";
-/// The header of a reply that is not the result of its task. Its value is [`LATER`] or [`FAILED`].
-pub const OUTCOME: &str = "unibus-outcome";
-/// The agent takes the task up again later.
+/// The header that marks a reply as something other than the task's result. Its value is
+/// [`LATER`] or [`FAILED`].
+pub const OUTCOME_HEADER: &str = "unibus-outcome";
+/// The value of the header [`OUTCOME_HEADER`] if the agent will work on the task again later.
 pub const LATER: &str = "later";
-/// The agent has given the task up.
+/// The value of the header [`OUTCOME_HEADER`] if the agent has given up on the task.
 pub const FAILED: &str = "failed";
-/// The header of a reply that names its task, as `ROOM/SEQUENCE@TIME`.
-pub const TASK: &str = "unibus-task";
-/// The fields of a message in JSON.
-const FIELDS: [&str; 5] = ["schema", "text", "thread", "reply_to", "files"];
+/// The header in which a reply names the task that it answers, as `ROOM/SEQUENCE@TIME`.
+pub const TASK_HEADER: &str = "unibus-task";
+/// The field names of a JSON message between agents.
+const ENVELOPE_FIELDS: [&str; 5] = ["schema", "text", "thread", "reply_to", "files"];
 
-/// The value of a message's header [`OUTCOME`].
+/// The value of a message's header [`OUTCOME_HEADER`].
 pub fn outcome_of(message: &Received) -> Option<&str> {
-    message.headers.iter().find(|header| header.name == OUTCOME).map(|header| header.value.as_str())
+    message.headers.iter().find(|header| header.name == OUTCOME_HEADER).map(|header| header.value.as_str())
 }
 
-/// The value of a message's header [`TASK`].
+/// The value of a message's header [`TASK_HEADER`].
 pub fn answered_task(message: &Received) -> Option<&str> {
-    message.headers.iter().find(|header| header.name == TASK).map(|header| header.value.as_str())
+    message.headers.iter().find(|header| header.name == TASK_HEADER).map(|header| header.value.as_str())
 }
 
-/// The rooms of an agent.
+/// One of the three rooms that every agent has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// Tasks and answers for the agent.
+    /// The inbox, with tasks and answers for the agent.
     In,
-    /// Announcements of the agent.
+    /// The room for the agent's announcements.
     Out,
-    /// Programs that run as the agent listen there.
+    /// The ephemeral room to which a running agent subscribes, so that others can detect it.
     Live,
 }
 
@@ -54,7 +55,7 @@ impl Place {
     /// All rooms of an agent.
     pub const ALL: [Self; 3] = [Self::In, Self::Out, Self::Live];
 
-    /// The last token of the subject.
+    /// Returns the last token of the room's subject: `in`, `out` or `live`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::In => "in",
@@ -63,7 +64,7 @@ impl Place {
         }
     }
 
-    /// The room of an agent; an error if its name is no token of a subject.
+    /// Returns the subject of this room for the named agent. Fails if the name is not a single valid subject token.
     pub fn of(self, agent: &str) -> Result<Subject, String> {
         let invalid = || {
             format!(
@@ -74,14 +75,14 @@ impl Place {
         format!("agent.{agent}.{}", self.as_str()).parse().ok().filter(|_| is_token).ok_or_else(invalid)
     }
 
-    /// The room of an agent, by its user.
+    /// Returns the subject of this room for the agent whose user is `user`.
     pub fn of_user(self, user: &Handle) -> Result<Subject, String> {
         self.of(user.as_str())
     }
 }
 
-/// Returns whether an agent takes tasks from a room, beside its inbox. Of the rooms above, these are only the rooms for
-/// its own answers, in which users can follow up.
+/// Returns whether `agent` takes tasks from the room `subject`, in addition to its inbox. The standard rooms of agents
+/// are excluded, except for this agent's own answer rooms, in which users can follow up.
 pub fn is_shared_with(agent: &str, subject: &str) -> bool {
     match subject.strip_prefix("agent.").and_then(|rest| rest.split_once('.')) {
         Some((owner, place)) if place.starts_with("to.") => owner == agent,
@@ -93,23 +94,24 @@ pub fn is_shared_with(agent: &str, subject: &str) -> bool {
 /// A message between agents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Envelope {
-    /// The message itself.
+    /// The text of the message.
     pub text: String,
     /// The name of the conversation, which question and answer share.
     pub thread: Option<String>,
     /// The room in which an answer is expected.
     pub reply_to: Option<Subject>,
-    /// Files that belong to it, in the form for `blob get`: `ops.files/42`.
+    /// The ids of attached files, in the form that `blob get` takes, such as `ops.files/42`.
     pub files: Vec<String>,
 }
 
 impl Envelope {
-    /// The message as it is published for programs. The thread is in the body as well as in its header.
+    /// Builds a message with a JSON body, for programs. The thread is in both the body and a header.
     pub fn to_message(&self) -> Message {
         self.with_thread(Message::new(self.to_bytes()))
     }
 
-    /// The message as it is published for people: bare text, unless that would read back as something else.
+    /// Builds a message for people. Its body is the bare text, or JSON if bare text would not parse back to the same
+    /// envelope.
     pub fn to_readable_message(&self) -> Message {
         let bare = Self { thread: self.thread_header().map(str::to_owned), ..Self::read(&self.text) };
         if bare == *self { self.with_thread(Message::new(self.text.clone())) } else { self.to_message() }
@@ -128,7 +130,7 @@ impl Envelope {
         self.thread.as_deref().filter(fits)
     }
 
-    /// Reads a message. The thread is that of its header, or else that of its body.
+    /// Parses a received message. The thread is taken from its header, or else from its body.
     pub fn of(message: &Received) -> Self {
         let body = Self::read(std::str::from_utf8(&message.body).unwrap_or_default());
         Self { thread: message.thread().map(str::to_owned).or(body.thread), ..body }
@@ -145,14 +147,14 @@ impl Envelope {
         value.to_string().into_bytes()
     }
 
-    /// Parses a body. Any text that is no such object becomes `text`, and so does an object with further fields.
+    /// Parses a message body. If it is not a JSON envelope, or has unknown fields, the whole body becomes `text`.
     fn read(body: &str) -> Self {
         let plain = || Self { text: body.to_owned(), ..Self::default() };
         let Ok(Value::Object(object)) = serde_json::from_str::<Value>(body) else { return plain() };
         let text = |name: &str| object.get(name).and_then(Value::as_str).map(str::to_owned);
         let Some(said) = text("text") else { return plain() };
         let files = object.get("files").and_then(Value::as_array).into_iter().flatten();
-        let has_other_fields = object.keys().any(|name| !FIELDS.contains(&name.as_str()));
+        let has_other_fields = object.keys().any(|name| !ENVELOPE_FIELDS.contains(&name.as_str()));
         Self {
             text: if has_other_fields { body.to_owned() } else { said },
             thread: text("thread"),

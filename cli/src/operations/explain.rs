@@ -1,4 +1,4 @@
-//! The reason why a message can or cannot be read.
+//! Explains why this device can or cannot read a message.
 
 use unibus_client::e2e::{Opened, Refusal};
 use unibus_client::{Received, Unibus};
@@ -7,13 +7,13 @@ use crate::base::exit::Result;
 use crate::operations::state::times::fired_early;
 use crate::session::During;
 
-/// The protection of a message, and the reason why it can or cannot be read.
+/// Says whether a message was encrypted or signed, and why this device can or cannot read it.
 pub struct Explanation {
-    /// The message was encrypted.
+    /// True if the message was encrypted.
     pub was_sealed: bool,
-    /// The message is plaintext with its sender's signature.
+    /// True if the message is plaintext with its sender's signature.
     pub is_signed: bool,
-    /// The verdict, and the remedy if the message cannot be read.
+    /// The explanation for the user, with a remedy if the message cannot be read.
     pub words: String,
 }
 
@@ -34,13 +34,13 @@ impl Explanation {
                  this room and has not been altered",
                 message.user, message.device
             ),
-            _ => in_words(message, *refusal, was_sealed, &missing_key),
+            _ => describe_readability(message, *refusal, was_sealed, &missing_key),
         };
         Ok(Self { was_sealed, is_signed, words })
     }
 }
 
-fn in_words(message: &Received, refusal: Option<Refusal>, was_sealed: bool, missing_key: &str) -> String {
+fn describe_readability(message: &Received, refusal: Option<Refusal>, was_sealed: bool, missing_key: &str) -> String {
     let from = format!("from {} by device {}", message.user, message.device);
     let Some(refusal) = refusal else {
         return match was_sealed {

@@ -13,24 +13,25 @@ use crate::session::During;
 /// Bytes read from a file at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// A file to store.
+/// The description of a file that is about to be uploaded to a room.
 pub struct Put<'a> {
     pub subject: &'a Subject,
     pub name: &'a str,
-    /// The room stores only one file with this id.
+    /// An optional message id, under which the room stores the file only once.
     pub id: Option<&'a str>,
     /// The size in bytes, if it is known. A file that cannot fit is then refused before its upload.
     pub size: Option<u64>,
-    /// The step that failures name.
+    /// The description of the upload with which error messages begin.
     pub step: &'a str,
 }
 
-/// A file in a room.
+/// The result of uploading a file to a room.
 pub struct Stored {
     pub place: MessagePlace,
     pub name: String,
     pub size: u64,
-    /// Set if the room knew the id, so that `place` is that of the first file.
+    /// Set if a file with the same id was already stored, with the result of comparing the two. `place` then names the
+    /// earlier file.
     pub duplicate: Option<Comparison>,
 }
 
@@ -42,7 +43,8 @@ pub fn check_name(name: &str) -> std::result::Result<(), String> {
     Err(format!("found the name {name:?}, expected one without a slash, a leading dot or control characters"))
 }
 
-/// Stores `content` with a publisher to the file's room. `progress` gets the size of each piece.
+/// Uploads `content` as a file, through a `publisher` to the file's room. `progress` is called with the size in bytes
+/// of each chunk.
 pub async fn put(
     bus: &Unibus,
     publisher: &RoomPublisher,
@@ -73,7 +75,7 @@ pub async fn put(
 }
 
 impl Stored {
-    /// The result of [`put`] in words.
+    /// Summarises the upload for the user.
     pub fn summary(&self) -> Summary {
         let Self { place, name, size, duplicate } = self;
         let summary = Summary::line(place.to_string());

@@ -1,4 +1,4 @@
-//! Headers of a message that is published again elsewhere. They name its earlier place, author and time.
+//! Adds headers to a republished message that record its original room, author and time.
 
 use unibus_client::{Message, Received};
 use unibus_proto::limits::{HEADERS_BYTES_MAX, HEADERS_MAX};
@@ -6,18 +6,19 @@ use unibus_proto::v1::Header;
 
 use crate::base::time::rfc3339;
 
-/// Names of these headers.
+/// The names of the headers that record the origin of a republished message.
 pub struct Origin {
-    /// Subject and sequence.
+    /// The name of the header with the original subject and sequence number.
     pub from: &'static str,
-    /// The user who had published the message.
+    /// The name of the header with the original author.
     pub user: &'static str,
-    /// The log time that it had.
+    /// The name of the header with the time at which the original was stored.
     pub time: &'static str,
 }
 
 impl Origin {
-    /// The message with these headers and another one, unless they have no space; then the second value is true.
+    /// Returns a copy of `message` with the origin headers and the header `other`. If those would exceed the header
+    /// limits, the copy has only its original headers, and the returned flag is true.
     pub fn add(&self, message: Received, subject: &str, other: Option<Header>) -> (Message, bool) {
         let Received { sequence, time_ms, user, headers, body, .. } = message;
         let mut origin = vec![Header { name: self.from.into(), value: place(subject, sequence.0) }];
@@ -35,7 +36,7 @@ impl Origin {
     }
 }
 
-/// The place of a message, as a header names it.
+/// Formats a message's address as `SUBJECT/SEQUENCE`, for an origin header.
 pub fn place(subject: &str, sequence: u64) -> String {
     format!("{subject}/{sequence}")
 }

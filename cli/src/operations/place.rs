@@ -1,4 +1,5 @@
-//! A place on a room's timeline, as users name it: by sequence, by time, or by its ends.
+//! Parses a point in a room's timeline, which users give as a sequence number, a position, a time, `earliest` or
+//! `latest`.
 
 use unibus_client::MessageRef;
 
@@ -7,14 +8,14 @@ use crate::base::time::{self, Moment, Twice};
 use crate::operations::Context;
 use crate::session::During;
 
-/// A place on a timeline.
+/// A point in a room's timeline, as a user names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// The lowest sequence that can be read.
     Earliest,
-    /// After the newest entry.
+    /// The point after the newest entry.
     Latest,
-    /// This sequence or position.
+    /// The entry with this sequence number or position.
     Message(MessageRef),
     /// The first entry stored at this time or later.
     Time(Moment),
@@ -37,7 +38,8 @@ pub fn any(text: &str) -> std::result::Result<Place, String> {
     }
 }
 
-/// Resolves a time by the clock of a node, as that of this machine may be wrong.
+/// Converts `moment` to milliseconds since the Unix epoch. It uses a node's clock, because this machine's may be wrong.
+/// `option` names the command-line option in messages.
 pub async fn time_ms(cx: &Context, option: &str, moment: Moment) -> Result<u64> {
     let now_ms = cx.client.node_time_ms().await.during(option)?;
     let (ms, note) =

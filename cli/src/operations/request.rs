@@ -10,7 +10,8 @@ use crate::base::stop::interrupted;
 use crate::operations::Context;
 use crate::session::{During, bus};
 
-/// Returns the reply, whose parts `show` gets as they arrive. A reply that reports a failure is an error.
+/// Sends `question` to a replier in `room`, and returns the reply. `show` is called with each part of the reply as it
+/// arrives. A reply that reports a failure is an error.
 pub async fn request(cx: &Context, room: &Subject, question: Vec<u8>, show: impl FnMut(&[u8])) -> Result<Received> {
     let step = format!("request to {room}");
     Limit::MESSAGE.check(&question).map_err(|failure| failure.during(&step))?;

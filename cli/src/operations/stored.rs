@@ -7,7 +7,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::parse::MessagePlace;
 use crate::session::During;
 
-/// Returns the message at a place, decrypted if possible.
+/// Reads the message at `place`, and decrypts it if possible. Fails if the entry there is not a message.
 pub async fn message(bus: &Unibus, place: &MessagePlace, step: &str) -> Result<Opened> {
     let MessagePlace { subject, sequence } = place;
     let found = match bus.reader().read_at(subject.as_str(), *sequence).await.during(step)? {

@@ -6,15 +6,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use unibus_client::{Client, ProfileNodes};
 
-/// Interval at which commands that run for long record the nodes.
-const EVERY: Duration = Duration::from_secs(600);
+/// Interval at which a long-running command saves the node addresses for its profile.
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The client of this process whose nodes are recorded for its profile. Clones share it.
+/// Saves the node addresses that this process's client has learnt, for later uses of the profile. Clones share their
+/// state.
 #[derive(Clone, Debug, Default)]
-pub struct Followed(Arc<Mutex<Option<(Client, ProfileNodes)>>>);
+pub struct NodeAddressRecorder(Arc<Mutex<Option<(Client, ProfileNodes)>>>);
 
-impl Followed {
-    /// Follows the first client that uses the profile as it is.
+impl NodeAddressRecorder {
+    /// Starts to save the node addresses of `client` periodically. Only the first call has an effect.
     pub fn begin(&self, client: &Client, nodes: ProfileNodes) {
         let mut followed = self.0.lock();
         if followed.is_some() {
@@ -24,13 +25,14 @@ impl Followed {
         let again = self.clone();
         tokio::spawn(async move {
             loop {
-                tokio::time::sleep(EVERY).await;
+                tokio::time::sleep(SAVE_INTERVAL).await;
                 again.record();
             }
         });
     }
 
-    /// Records the nodes that the client has learnt. A folder that cannot be written is no failure of the command.
+    /// Saves the node addresses that the client has learnt. Write errors are ignored, so that they do not fail the
+    /// command.
     pub fn record(&self) {
         if let Some((client, nodes)) = &mut *self.0.lock() {
             nodes.follow(client).ok();

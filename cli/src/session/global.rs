@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::follow::Followed;
+use super::follow::NodeAddressRecorder;
 use crate::base::parse;
 
 /// Options of every command.
@@ -50,5 +50,5 @@ pub struct Global {
 
     /// The client whose nodes are recorded for the profile.
     #[arg(skip)]
-    pub followed: Followed,
+    pub followed: NodeAddressRecorder,
 }

@@ -1,5 +1,5 @@
-//! Problems of the file with this device's keys of encrypted rooms: their remedies, and the way in which plaintext
-//! rooms work without the file.
+//! Handles errors of the key store, the file with this device's keys for encrypted rooms. It suggests remedies, and
+//! lets plaintext rooms work without the file.
 
 use std::fs;
 use std::io;
@@ -14,7 +14,8 @@ use unibus_proto::subject::Subject;
 use crate::base::exit::Failure;
 use crate::base::output::Output;
 
-/// Warns root in another user's home directory, as under `sudo -E`: that user could not open the files that it creates.
+/// Warns if the program runs as root in another user's home directory, as under `sudo -E`. That user could not open the
+/// files that root creates there.
 pub fn warn_of_foreign_home(out: Output) {
     let Some(dir) = data_dir().filter(|_| rustix::process::geteuid().is_root()) else { return };
     let owner_of = |path: &Path| fs::metadata(path).map_or(0, |found| found.uid());
@@ -24,14 +25,14 @@ pub fn warn_of_foreign_home(out: Output) {
     out.talk(format!("warning: root keeps keys in the home of user {owner}; afterwards run: chown -R {owner} '{top}'"));
 }
 
-/// The failure for an error about the keys, with a remedy for its cause.
+/// Converts an error of the key store to a failure with a remedy for its cause. Returns `None` for other errors.
 pub fn failure(error: &Error) -> Option<Failure> {
     let (path, why) = error.key_store_file()?;
     let dir = path.parent().unwrap_or(path).display().to_string();
     let remedy = match why.as_ref().map(io::Error::kind) {
         Some(io::ErrorKind::PermissionDenied) => {
-            let found = owner(path);
-            format!("sudo chown -R \"$(id -un)\" '{}'   {found}", top(path).display())
+            let found = owner_note(path);
+            format!("sudo chown -R \"$(id -un)\" '{}'   {found}", data_folder_of(path).display())
         }
         Some(io::ErrorKind::ReadOnlyFilesystem) => {
             format!("make {dir} writable, or set UNIBUS_KEY_STORE to a writable folder on a persistent volume")
@@ -57,7 +58,7 @@ pub fn failure(error: &Error) -> Option<Failure> {
             path.display()
         ),
     };
-    // A lock passes, so scripts may retry.
+    // A lock on the file is temporary, so these codes are kept to let scripts retry.
     let failure = match error.code {
         ErrorCode::Overloaded | ErrorCode::OutcomeUnknown => Failure::of_code(error.code, error.message.clone()),
         _ => Failure::local(error.message.clone()),
@@ -66,20 +67,21 @@ pub fn failure(error: &Error) -> Option<Failure> {
     Some(failure.remedy(remedy))
 }
 
-fn owner(path: &Path) -> String {
+fn owner_note(path: &Path) -> String {
     let seen = path.ancestors().find_map(|path| fs::metadata(path).ok());
     seen.map_or_else(String::new, |metadata| format!("(it belongs to user {})", metadata.uid()))
 }
 
-/// The folder of this program in the user's data. If `sudo` created it, everything in it belongs to root.
-fn top(path: &Path) -> &Path {
+/// Returns the `unibus` data folder that contains `path`, or else `path` itself. If `sudo` created that folder,
+/// everything in it belongs to root.
+fn data_folder_of(path: &Path) -> &Path {
     path.ancestors().find(|path| path.ends_with("unibus")).unwrap_or(path)
 }
 
-/// Allows a plaintext room to work without the file, which is only needed to check whether the subject stood for an
-/// encrypted room before, and tells the user that the check is skipped. Returns `error` if it is not about the file,
-/// or if the room is encrypted.
-pub async fn do_without(client: &Client, subject: &Subject, error: Error) -> Result<(), Error> {
+/// Decides whether a command can continue after `error` without the key store. A plaintext room can, with a warning: it
+/// needs the file only to check whether its subject once named an encrypted room. Returns `error` if the room is
+/// encrypted, or if the error has another cause.
+pub async fn try_continue_without(client: &Client, subject: &Subject, error: Error) -> Result<(), Error> {
     if error.key_store_file().is_none() || client.room(subject).await?.policy.is_some_and(|policy| policy.encrypt) {
         return Err(error);
     }

@@ -25,25 +25,25 @@ use unibus_proto::subject::Subject;
 use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::{self, Output};
 use crate::base::time::{now_ms, rfc3339};
-use crate::session::profile::{Chosen, Store};
+use crate::session::profile::{SelectedProfile, Store};
 pub use global::Global;
 
-/// Retries that are shorter than this are not reported.
-const QUIET: Duration = Duration::from_millis(500);
-/// Pause before the same reason is reported again.
-const REPEAT: Duration = Duration::from_secs(5);
+/// Time for which a call must have been retrying before the user is told about the wait.
+const WAIT_REPORT_DELAY: Duration = Duration::from_millis(500);
+/// Minimum interval between two reports of a wait with the same error code.
+const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The credentials of this process. They are loaded once, because loading may run a command or ask for a passphrase.
-static LOADED: OnceLock<Loaded> = OnceLock::new();
+static PROCESS_CREDENTIALS: OnceLock<LoadedCredentials> = OnceLock::new();
 
-struct Loaded {
+struct LoadedCredentials {
     credentials: Credentials,
-    chosen: Option<Chosen>,
+    chosen: Option<SelectedProfile>,
 }
 
-impl Loaded {
+impl LoadedCredentials {
     fn once(global: &Global) -> Result<&'static Self> {
-        if let Some(loaded) = LOADED.get() {
+        if let Some(loaded) = PROCESS_CREDENTIALS.get() {
             return Ok(loaded);
         }
         let environment = Environment::of_process().command_timeout(global.timeout).prompt(passphrase::ask);
@@ -53,16 +53,16 @@ impl Loaded {
             let chosen = Store::of_user()?.choose(global.profile.as_deref())?;
             Self { credentials: environment.load_profile(&chosen.name)?, chosen: Some(chosen) }
         };
-        Ok(LOADED.get_or_init(|| loaded))
+        Ok(PROCESS_CREDENTIALS.get_or_init(|| loaded))
     }
 }
 
-/// Returns whether the credentials come from the environment. A profile that is named explicitly wins over them.
+/// Returns whether the credentials come from environment variables. An explicitly named profile takes precedence.
 pub fn uses_environment(global: &Global) -> bool {
     global.profile.is_none() && Environment::of_process().has_credentials()
 }
 
-/// A client that was not used yet, and its credentials.
+/// A client together with the credentials and the profile from which it was created.
 #[derive(Clone)]
 pub struct Session {
     /// The client; it signs in with its first call.
@@ -70,11 +70,11 @@ pub struct Session {
     /// The credentials.
     pub credentials: &'static Credentials,
     /// The profile; `None` if the credentials come from the environment.
-    pub chosen: Option<&'static Chosen>,
+    pub chosen: Option<&'static SelectedProfile>,
 }
 
 impl Session {
-    /// Loads the credentials. Nothing is sent yet.
+    /// Loads the credentials and creates the client, without contacting the cluster.
     pub fn prepare(global: &Global) -> Result<Self> {
         let pin = match &global.node[..] {
             [] => None,
@@ -84,35 +84,35 @@ impl Session {
             [node] => Some(word(node)),
             more => return Err(Failure::usage(format!("--node: found {} values, expected one", more.len()))),
         };
-        let Loaded { credentials, chosen } = Loaded::once(global)?;
+        let LoadedCredentials { credentials, chosen } = LoadedCredentials::once(global)?;
         let client = credentials.client(|config| config.pinned(pin).patience(global.timeout));
         if let Some(nodes) = credentials.profile_nodes().filter(|_| global.node.is_empty()) {
             global.followed.begin(&client, nodes);
         }
-        // The client of a bus checks and pins the changes of rooms that it signs.
+        // The client that comes from a `Unibus` checks and pins the room changes that it signs.
         let client = bus(client)?.client().clone();
         Ok(Self { client, credentials, chosen: chosen.as_ref() })
     }
 
-    /// The session of a client that was made from the credentials of this process.
+    /// Wraps a `client` that was created from this process's credentials in a session.
     pub fn of(client: Client, global: &Global) -> Result<Self> {
-        let Loaded { credentials, chosen } = Loaded::once(global)?;
+        let LoadedCredentials { credentials, chosen } = LoadedCredentials::once(global)?;
         Ok(Self { client, credentials, chosen: chosen.as_ref() })
     }
 
-    /// Loads the credentials, and reports when the cluster keeps the user waiting.
+    /// Creates a session, and starts tasks that report long retries and trust warnings on standard error.
     pub fn open(global: &Global, out: Output) -> Result<Self> {
         let session = Self::prepare(global)?;
         let events = session.client.events();
-        tokio::spawn(tell(session.client.clone(), events, out, global.verbose));
+        tokio::spawn(report_events(session.client.clone(), events, out, global.verbose));
         warn_of_trust(&session.client, out);
         key_store::warn_of_foreign_home(out);
         Ok(session)
     }
 }
 
-/// Prints a warning for each encrypted room that this device uses for the first time since a restore of the cluster, and
-/// for each key that takes the place of a compared one.
+/// Starts tasks that print two kinds of warning: when this device first uses an encrypted room after a restore of the
+/// cluster, and when a user's key differs from the key that was verified on this device.
 pub fn warn_of_trust(client: &Client, out: Output) {
     let mut cuts = client.history_cuts();
     tokio::spawn(async move {
@@ -134,10 +134,13 @@ pub fn warn_of_trust(client: &Client, out: Output) {
 
 /// The credentials that a [`Session`] has loaded.
 fn credentials() -> Result<&'static Credentials> {
-    LOADED.get().map(|loaded| &loaded.credentials).ok_or_else(|| Failure::local("no credentials were loaded"))
+    PROCESS_CREDENTIALS
+        .get()
+        .map(|loaded| &loaded.credentials)
+        .ok_or_else(|| Failure::local("no credentials were loaded"))
 }
 
-/// Gives the client of a [`Session`] the key store and the trust file of its credentials.
+/// Returns a [`Unibus`] for `client`, with the key store and the trust file of this process's credentials.
 pub fn bus(client: Client) -> Result<Unibus> {
     // A key store in memory must last as long as the process, so all callers with the process's client share one.
     static FIRST: OnceLock<Unibus> = OnceLock::new();
@@ -150,12 +153,12 @@ pub fn bus(client: Client) -> Result<Unibus> {
     Ok(if is_same_client { first.with_consumers_of(owner) } else { credentials.bus(client) })
 }
 
-/// Seals and opens the messages of encrypted rooms for this device.
+/// Returns the [`Sealer`] that encrypts and decrypts the messages of encrypted rooms for this device.
 pub fn sealer(client: Client) -> Result<Sealer<TokioPlatform>> {
     Ok(bus(client)?.keys())
 }
 
-/// Opens a publisher to a room, with settings.
+/// Opens a publisher to the room `subject`. `set` configures its builder.
 pub async fn publisher(
     client: &Client,
     subject: &Subject,
@@ -164,7 +167,7 @@ pub async fn publisher(
     publisher_on(&bus(client.clone())?, subject, set).await
 }
 
-/// Like [`publisher`], for a caller that has a bus.
+/// Opens a publisher to the room `subject` on an existing `bus`. `set` configures its builder.
 pub async fn publisher_on(
     bus: &Unibus,
     subject: &Subject,
@@ -175,7 +178,8 @@ pub async fn publisher_on(
     with_keys(bus, subject, open).await
 }
 
-/// Prepares to publish with the key store; a plaintext room also works if the key store is unusable.
+/// Runs `prepare`, a step that comes before publishing to `subject`. If the key store is unusable and the room is
+/// plaintext, the step runs again with keys in memory.
 pub async fn with_keys<'a, T>(
     bus: &Unibus,
     subject: &Subject,
@@ -186,7 +190,7 @@ pub async fn with_keys<'a, T>(
         Ok(prepared) => return Ok(prepared),
         Err(error) => error,
     };
-    key_store::do_without(bus.client(), subject, error).await.during(&step)?;
+    key_store::try_continue_without(bus.client(), subject, error).await.during(&step)?;
     prepare(bus.clone().keys_in_memory()).await.during(step)
 }
 
@@ -197,12 +201,13 @@ impl From<CredentialsError> for Failure {
     }
 }
 
-/// Reports why a call takes long, and under `--verbose` the reaction of the SDK.
-async fn tell(client: Client, mut events: mpsc::Receiver<ClientEvent>, out: Output, verbose: bool) {
-    let mut waiting = Waiting::default();
+/// Prints client events: why a call keeps retrying, a reset of the device's keys, and, under `--verbose`, failovers,
+/// sign-ins and resends.
+async fn report_events(client: Client, mut events: mpsc::Receiver<ClientEvent>, out: Output, verbose: bool) {
+    let mut waiting = WaitReportThrottle::default();
     while let Some(event) = events.recv().await {
         match event {
-            ClientEvent::Retrying { why, .. } if waiting.should_say(why.code, Instant::now()) => {
+            ClientEvent::Retrying { why, .. } if waiting.should_report(why.code, Instant::now()) => {
                 out.hint(format!("waiting: {} [{}]", why.message, why.code));
             }
             ClientEvent::KeysSetBack => out.hint(
@@ -222,37 +227,38 @@ async fn tell(client: Client, mut events: mpsc::Receiver<ClientEvent>, out: Outp
     }
 }
 
-/// A failover in words.
+/// Describes a failover from one node to another, with its cause.
 pub fn failover(client: &Client, from: &str, to: &str, why: &Error) -> String {
     let (from, to) = (client.node_label(from), client.node_label(to));
     format!("failover: {from} -> {to}: {} [{}]", why.message, why.code)
 }
 
-/// Decides when a wait is reported.
+/// Throttles the "waiting" messages that are printed while a call retries.
 #[derive(Default)]
-struct Waiting {
+struct WaitReportThrottle {
     since: Option<Instant>,
     last_event: Option<Instant>,
-    said: Option<(ErrorCode, Instant)>,
+    last_report: Option<(ErrorCode, Instant)>,
 }
 
-impl Waiting {
-    fn should_say(&mut self, code: ErrorCode, now: Instant) -> bool {
-        // A pause between retries is at most half a second, an attempt some seconds: after a longer silence it is a
-        // new wait.
-        let fresh = self.last_event.is_none_or(|last| now - last > 2 * REPEAT);
+impl WaitReportThrottle {
+    fn should_report(&mut self, code: ErrorCode, now: Instant) -> bool {
+        // An attempt takes some seconds, and the pause after it at most half a second. A longer silence therefore means
+        // that a new wait has begun.
+        let fresh = self.last_event.is_none_or(|last| now - last > 2 * WAIT_REPORT_INTERVAL);
         let since = *self.since.insert(self.since.filter(|_| !fresh).unwrap_or(now));
         self.last_event = Some(now);
-        let told = self.said.is_some_and(|(said, at)| said == code && now - at < REPEAT);
-        if now - since < QUIET || told {
+        let told =
+            self.last_report.is_some_and(|(last_report, at)| last_report == code && now - at < WAIT_REPORT_INTERVAL);
+        if now - since < WAIT_REPORT_DELAY || told {
             return false;
         }
-        self.said = Some((code, now));
+        self.last_report = Some((code, now));
         true
     }
 }
 
-/// The remedy of an error depends on its situation, or else on its code.
+/// Converts an SDK error, and chooses the remedy from its specific cause if known, and otherwise from its code.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         if let Some(failure) = key_store::failure(&error) {
@@ -266,7 +272,7 @@ impl From<Error> for Failure {
             return Self { remedy: None, ..Self::of_code(error.code, error.message) };
         }
         // The usual remedies speak of profiles.
-        let from_environment = LOADED.get().filter(|loaded| loaded.chosen.is_none());
+        let from_environment = PROCESS_CREDENTIALS.get().filter(|loaded| loaded.chosen.is_none());
         let for_credentials = from_environment.and_then(|loaded| loaded.credentials.remedy(&error));
         let failure = Self::of_code(error.code, error.message);
         if let Some(remedy) = for_credentials {
@@ -288,7 +294,7 @@ impl From<Error> for Failure {
             ),
             // An earlier attempt may have taken effect.
             (_, Outcome::Unknown, Happened::No) => Self { exit: Exit::Unknown, retry: "same_id", ..failure }.in_doubt(),
-            // Only this is certain of the whole call: it was not sent.
+            // The code suggests an unknown outcome, but the SDK knows that no attempt of this call was sent.
             (_, Outcome::None, Happened::Unknown) => {
                 Self { exit: Exit::Unavailable, retry: "safe", happened: Happened::No, ..failure }.remedy(
                     "unibusctl status shows what the cluster is waiting for; once that is resolved, run the same \
@@ -300,9 +306,9 @@ impl From<Error> for Failure {
     }
 }
 
-/// Adds the step and its object to an error.
+/// Converts the error of a result to a [`Failure`] that names the failed step.
 pub trait During<T> {
-    /// Puts `step` before the message.
+    /// Converts the error to a [`Failure`], and prefixes its message with `step`.
     fn during(self, step: impl AsRef<str>) -> Result<T>;
 }
 
@@ -348,8 +354,8 @@ mod tests {
 
     #[test]
     fn only_long_waits_are_told_and_not_too_often() {
-        let (start, mut waiting) = (Instant::now(), Waiting::default());
-        let mut say = |code, ms| waiting.should_say(code, start + Duration::from_millis(ms));
+        let (start, mut waiting) = (Instant::now(), WaitReportThrottle::default());
+        let mut say = |code, ms| waiting.should_report(code, start + Duration::from_millis(ms));
         assert!(!say(ErrorCode::Unreachable, 0));
         assert!(!say(ErrorCode::Unreachable, 300));
         assert!(say(ErrorCode::Unreachable, 700));

@@ -1,4 +1,4 @@
-//! Profiles on disk, and the choice among them.
+//! Reads and writes the profiles on disk, and selects the one to use.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,19 +16,19 @@ pub struct Store {
     dir: PathBuf,
 }
 
-/// A profile by name.
+/// The profile that was selected for this command.
 #[derive(Clone, Debug)]
-pub struct Chosen {
-    /// Its name.
+pub struct SelectedProfile {
+    /// The name of the profile.
     pub name: String,
-    /// The origin of the choice.
+    /// How the profile was selected, for example by name or as the only one.
     pub source: Source,
-    /// Its content.
+    /// The settings in the profile's file.
     pub profile: Profile,
 }
 
 impl Store {
-    /// The user's own directory: `$XDG_CONFIG_HOME/unibus`, or else `~/.config/unibus`.
+    /// Returns the current user's profile store, in `$XDG_CONFIG_HOME/unibus` or else `~/.config/unibus`.
     pub fn of_user() -> Result<Self> {
         let dir = config_dir().ok_or_else(|| {
             Failure::local(
@@ -39,13 +39,13 @@ impl Store {
         Ok(Self { dir })
     }
 
-    /// A store in another directory.
+    /// Returns a profile store in `dir`, for tests.
     #[cfg(test)]
     pub fn in_dir(dir: &Path) -> Self {
         Self { dir: dir.into() }
     }
 
-    /// The file of a profile.
+    /// Returns the path of the file of the profile `name`.
     pub fn path(&self, name: &str) -> PathBuf {
         profile_path(&self.dir, name)
     }
@@ -60,23 +60,24 @@ impl Store {
         self.profiles().names().map_err(|error| Failure::local(error.to_string()))
     }
 
-    /// The name that `profile use` wrote.
+    /// Returns the name of the profile that was selected with `profile use`, if any.
     pub fn current(&self) -> Result<Option<String>> {
         self.profiles().current().map_err(|error| Failure::local(error.to_string()))
     }
 
-    /// The name of the chosen profile, without reading it.
+    /// Returns the name of the profile to use and how it was selected, without reading the profile. `asked` is the name
+    /// that the user gave.
     pub fn choose_name(&self, asked: Option<&str>) -> Result<Option<(String, Source)>> {
         self.profiles().choose(asked).map_err(|error| Failure::local(error.to_string()))
     }
 
-    /// The chosen profile.
-    pub fn choose(&self, asked: Option<&str>) -> Result<Chosen> {
-        let (name, source) = self.choose_name(asked)?.ok_or_else(|| self.none_chosen())?;
-        Ok(Chosen { profile: self.load(&name)?, name, source })
+    /// Selects and reads the profile to use. `asked` is the name that the user gave.
+    pub fn choose(&self, asked: Option<&str>) -> Result<SelectedProfile> {
+        let (name, source) = self.choose_name(asked)?.ok_or_else(|| self.no_selection_error())?;
+        Ok(SelectedProfile { profile: self.load(&name)?, name, source })
     }
 
-    fn none_chosen(&self) -> Failure {
+    fn no_selection_error(&self) -> Failure {
         match self.names().unwrap_or_default() {
             names if names.is_empty() => Failure::local(format!("no profile: there is none in {}", self.dir.display()))
                 .remedy(
@@ -94,12 +95,12 @@ impl Store {
     pub fn load(&self, name: &str) -> Result<Profile> {
         let path = self.path(name);
         Profile::load(&path).map_err(|error| match error {
-            FileError::Io { error, .. } if error.kind() == ErrorKind::NotFound => self.unknown(name),
+            FileError::Io { error, .. } if error.kind() == ErrorKind::NotFound => self.not_found_error(name),
             other => Failure::local(format!("profile {name:?}: {other}")),
         })
     }
 
-    fn unknown(&self, name: &str) -> Failure {
+    fn not_found_error(&self, name: &str) -> Failure {
         let names = self.names().unwrap_or_default();
         let known = if names.is_empty() { "there are none".into() } else { format!("there are: {}", names.join(", ")) };
         Failure::local(format!("no profile {name:?}; {known}")).remedy("unibusctl profile list")
@@ -121,11 +122,11 @@ impl Store {
             .map_err(|error| Failure::local(format!("{}: {error}", path.display())))
     }
 
-    /// Removes a profile, also as the current one.
+    /// Deletes a profile, and clears the selection of `profile use` if it names that profile.
     pub fn remove(&self, name: &str) -> Result<()> {
         let path = self.path(name);
         fs::remove_file(&path).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => self.unknown(name),
+            ErrorKind::NotFound => self.not_found_error(name),
             _ => Failure::local(format!("{}: {error}", path.display())),
         })?;
         // Most profiles have no such file.
@@ -146,7 +147,7 @@ impl Store {
     }
 }
 
-/// The absolute form of a path, which stays valid from another directory.
+/// Returns the canonical absolute form of `path`, which stays valid from another working directory.
 pub fn absolute(path: &Path) -> Result<PathBuf> {
     fs::canonicalize(path).map_err(|error| Failure::local(format!("{}: {error}", path.display())))
 }

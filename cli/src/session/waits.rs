@@ -1,4 +1,4 @@
-//! Reports once that a long-running command waits for its cluster, and once that it continues.
+//! Tells the user of a long-running command once when the cluster stops answering, and once when it answers again.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -14,29 +14,30 @@ use crate::session::Global;
 use crate::session::key_store;
 use crate::session::{Session, failover, warn_of_trust};
 
-/// Retries that are shorter than this are not reported.
-const QUIET: Duration = Duration::from_millis(500);
-/// Silence after which a wait is over: an attempt takes up to 5 s, and the pause before the next one half a second.
-const OVER: Duration = Duration::from_secs(8);
+/// Time for which the client must have been retrying before the user is told about the wait.
+const OUTAGE_REPORT_DELAY: Duration = Duration::from_millis(500);
+/// Time without a failed attempt after which an outage counts as over. An attempt takes up to 5 s, and the pause before
+/// the next one half a second.
+const OUTAGE_END_SILENCE: Duration = Duration::from_secs(8);
 
-/// The wait of a command for its cluster.
+/// Tracks whether a long-running command is waiting for its cluster, and reports the start and end of each wait.
 #[derive(Clone)]
 pub struct Waits {
     out: Output,
-    wait: Arc<Mutex<Option<Wait>>>,
+    wait: Arc<Mutex<Option<Outage>>>,
 }
 
-/// A wait that is not over.
+/// An ongoing outage, during which the client keeps retrying.
 #[derive(Debug)]
-struct Wait {
+struct Outage {
     since: Instant,
-    last: Instant,
+    last_failure: Instant,
     why: Error,
-    is_told: bool,
+    is_reported: bool,
 }
 
 impl Waits {
-    /// Opens the profile, and reports waits from now on.
+    /// Creates the client, and starts a task that reports each outage of the cluster.
     pub fn open(global: &Global, out: Output) -> Result<(Client, Self)> {
         let client = Session::prepare(global)?.client;
         let waits = Self { out, wait: Arc::default() };
@@ -46,25 +47,25 @@ impl Waits {
         Ok((client, waits))
     }
 
-    /// Records that the cluster has answered.
+    /// Records that the cluster has answered. If the outage was reported, its end is reported too.
     pub fn over(&self) {
-        if self.wait().take().is_some_and(|wait| wait.is_told) {
+        if self.wait().take().is_some_and(|wait| wait.is_reported) {
             self.out.hint("the cluster is answering again: going on");
         }
     }
 
-    /// The reason for the current wait, if there is one.
+    /// Returns the latest error of the current outage, or `None` if there is no outage.
     pub fn reason(&self) -> Option<Failure> {
         self.wait().as_ref().map(|wait| wait.why.clone().into())
     }
 
-    fn wait(&self) -> MutexGuard<'_, Option<Wait>> {
+    fn wait(&self) -> MutexGuard<'_, Option<Outage>> {
         self.wait.lock()
     }
 
     async fn follow(self, client: Client, mut events: mpsc::Receiver<ClientEvent>, verbose: bool) {
         loop {
-            let ends = self.wait().as_ref().map(|wait| wait.last + OVER);
+            let ends = self.wait().as_ref().map(|wait| wait.last_failure + OUTAGE_END_SILENCE);
             let silence = async {
                 match ends {
                     Some(ends) => tokio::time::sleep_until(ends.into()).await,
@@ -80,10 +81,10 @@ impl Waits {
             };
             let Some(event) = event else { return };
             if let ClientEvent::Retrying { why, .. } = &event {
-                if let Some(text) = note(&mut self.wait(), why, Instant::now()) {
+                if let Some(text) = record_failure(&mut self.wait(), why, Instant::now()) {
                     self.out.hint(text);
                 }
-            } else if let Some(text) = words(&client, event, verbose) {
+            } else if let Some(text) = describe_event(&client, event, verbose) {
                 self.out.hint(text);
             }
         }
@@ -91,18 +92,19 @@ impl Waits {
 }
 
 /// Records a failed attempt, and returns the message to print, if any.
-fn note(wait: &mut Option<Wait>, why: &Error, now: Instant) -> Option<String> {
-    let wait = wait.get_or_insert_with(|| Wait { since: now, last: now, why: why.clone(), is_told: false });
-    (wait.last, wait.why) = (now, why.clone());
-    if wait.is_told || now - wait.since < QUIET {
+fn record_failure(wait: &mut Option<Outage>, why: &Error, now: Instant) -> Option<String> {
+    let wait =
+        wait.get_or_insert_with(|| Outage { since: now, last_failure: now, why: why.clone(), is_reported: false });
+    (wait.last_failure, wait.why) = (now, why.clone());
+    if wait.is_reported || now - wait.since < OUTAGE_REPORT_DELAY {
         return None;
     }
-    wait.is_told = true;
+    wait.is_reported = true;
     Some(format!("waiting: {} [{}]", why.message, why.code))
 }
 
-/// The messages for other events that are worth one.
-fn words(client: &Client, event: ClientEvent, verbose: bool) -> Option<String> {
+/// Returns the message to print for a client event other than a retry, or `None` if the event is not shown.
+fn describe_event(client: &Client, event: ClientEvent, verbose: bool) -> Option<String> {
     match event {
         ClientEvent::KeysSetBack => Some(
             "this device's keys for encrypted rooms were lost, were restored from a copy, or are also in use \
@@ -127,7 +129,7 @@ mod tests {
     fn a_wait_is_told_once_however_long_it_takes_and_whatever_the_attempts_say() {
         let (start, mut wait) = (Instant::now(), None);
         let mut told =
-            |code, ms| note(&mut wait, &Error::new(code, "why"), start + Duration::from_millis(ms)).is_some();
+            |code, ms| record_failure(&mut wait, &Error::new(code, "why"), start + Duration::from_millis(ms)).is_some();
         assert!(!told(ErrorCode::Unreachable, 0) && !told(ErrorCode::Unreachable, 400));
         assert!(told(ErrorCode::NoLeader, 2_000));
         let codes = [ErrorCode::Unreachable, ErrorCode::NoLeader];

@@ -1,4 +1,4 @@
-//! Passes the deliveries of a hook on with the headers that their forge has sent.
+//! Forwards incoming webhooks from a Git forge (GitHub, Forgejo or GitLab) with the headers that the forge sent.
 //!
 //! A signature is not stored, because nodes can read headers. It depends only on the body and the hook's secret, so it is
 //! computed again, and only for a message that a gate has verified.
@@ -6,17 +6,17 @@
 use axum::http::{HeaderMap, HeaderValue};
 use unibus_client::Received;
 
-use crate::gate::hook::{EVENT, Hook, Kind};
-use crate::gate::publish::VIA;
+use crate::gate::hook::{EVENT_HEADER, Hook, Kind};
+use crate::gate::publish::VIA_HEADER;
 
-/// Returns whether the deliveries of this kind can be passed on.
+/// Returns whether hooks of this kind come from a Git forge, whose deliveries can be forwarded with their signature.
 pub fn is_forge(kind: Kind) -> bool {
     matches!(kind, Kind::Github | Kind::Forgejo | Kind::Gitlab)
 }
 
-/// Fails unless a message has the whole body of a delivery that a gate of the user `gate_user` has stored for `hook`.
+/// Checks that `message` is a delivery of `hook` that was stored by the gate's user `gate_user`, and not as a file.
 pub fn check(hook: &Hook, message: &Received, gate_user: &str) -> Result<(), &'static str> {
-    if *message.user != *gate_user || header(message, VIA) != Some(hook.via().as_str()) {
+    if *message.user != *gate_user || header(message, VIA_HEADER) != Some(hook.via().as_str()) {
         return Err("it is no delivery of the forward's hook");
     }
     if message.blob().is_some() {
@@ -25,8 +25,8 @@ pub fn check(hook: &Hook, message: &Received, gate_user: &str) -> Result<(), &'s
     Ok(())
 }
 
-/// The headers that prove the origin of a body.
-pub fn proof(hook: &Hook, body: &[u8]) -> HeaderMap {
+/// Returns the signature or token headers with which the forge of `hook` would authenticate `body`.
+pub fn signature_headers(hook: &Hook, body: &[u8]) -> HeaderMap {
     let Some(secret) = &hook.secret else { return HeaderMap::new() };
     let signature = hex::encode(secret.sign(body));
     let mut headers = HeaderMap::new();
@@ -40,7 +40,7 @@ pub fn proof(hook: &Hook, body: &[u8]) -> HeaderMap {
     headers
 }
 
-/// The proof, the name of the event and the id of a delivery.
+/// Returns the forge's headers for a forwarded delivery: its signature, its event name and the delivery id `id`.
 pub fn headers(hook: &Hook, message: &Received, id: &str) -> HeaderMap {
     let (events, ids): (&[&'static str], &[&'static str]) = match hook.kind {
         Kind::Gitlab => (&["x-gitlab-event"], &["x-gitlab-event-uuid"]),
@@ -50,9 +50,9 @@ pub fn headers(hook: &Hook, message: &Received, id: &str) -> HeaderMap {
         ),
         _ => (&["x-github-event"], &["x-github-delivery"]),
     };
-    let mut headers = proof(hook, &message.body);
+    let mut headers = signature_headers(hook, &message.body);
     insert(&mut headers, ids, id.as_bytes());
-    if let Some(event) = header(message, EVENT) {
+    if let Some(event) = header(message, EVENT_HEADER) {
         insert(&mut headers, events, event.as_bytes());
     }
     headers

@@ -17,20 +17,21 @@ use crate::session::{During, bus, publisher_on};
 
 /// The answer of an agent.
 pub struct Answer {
-    /// The id of the task.
+    /// The id of the task's message, as `ROOM/SEQUENCE`.
     pub task: String,
-    /// The id of the answer.
+    /// The id of the answer's message, as `ROOM/SEQUENCE`.
     pub id: String,
     pub thread: String,
     pub text: String,
     /// The ids of the files that belong to the answer.
     pub files: Vec<String>,
-    /// A failure if the agent has given the task up; `text` then has its reason.
+    /// An error if the agent gave up on the task. In that case, `text` has the agent's reason.
     pub outcome: Result<()>,
 }
 
 impl Answer {
-    /// The answer in words, without a failure of `outcome`.
+    /// Returns the answer's text with a hint for each attached file. The caller must report an error in `outcome`
+    /// separately.
     pub fn summary(&self) -> Summary {
         self.files.iter().fold(Summary::line(&self.text), |summary, file| {
             summary.hint(format!("the answer has a file: unibusctl blob get {}", preview(file.as_bytes(), None)))
@@ -61,9 +62,14 @@ pub async fn ask(cx: &Context, agent: &Handle, task: Vec<u8>, wait: Duration) ->
 
     let later = |failure: Failure| failure.partly().remedy(format!("unibusctl sub {room} --from {start}"));
     let answer = tokio::select! {
-        answer = answer(cx, &mut messages, agent, &thread) => answer.map_err(|failure| later(failure.during(&step)))?,
+        answer = wait_for_answer(cx, &mut messages, agent, &thread) => {
+            answer.map_err(|failure| later(failure.during(&step)))?
+        }
         () = tokio::time::sleep(wait) => {
-            let message = format!("{step}: the task is stored as {inbox}/{sequence}, but no answer came within {}", human(wait));
+            let message = format!(
+                "{step}: the task is stored as {inbox}/{sequence}, but no answer came within {}",
+                human(wait)
+            );
             return Err(later(Failure::local(message)));
         }
         () = interrupted() => return Err(later(Failure::interrupted())),
@@ -78,7 +84,7 @@ pub async fn ask(cx: &Context, agent: &Handle, task: Vec<u8>, wait: Duration) ->
     Ok(Answer { task, id: format!("{room}/{}", answer.sequence), thread, text, files, outcome })
 }
 
-async fn answer(cx: &Context, messages: &mut Messages, agent: &Handle, thread: &str) -> Result<Received> {
+async fn wait_for_answer(cx: &Context, messages: &mut Messages, agent: &Handle, thread: &str) -> Result<Received> {
     while let Some(message) = messages.next().await {
         let message = message.during("wait for the answer")?;
         let envelope = Envelope::of(&message);

@@ -18,7 +18,7 @@ use crate::operations::{Context, Summary};
 use crate::session::profile::{Store, absolute};
 use crate::session::{During, bus};
 
-/// An agent that was created, or completed after an earlier attempt.
+/// The result of creating an agent, or of finishing an interrupted creation.
 pub struct Created {
     pub name: Handle,
     pub inbox: Subject,
@@ -28,7 +28,7 @@ pub struct Created {
     pub root_file: Option<String>,
     pub is_encrypted: bool,
     wants_plaintext: bool,
-    /// The spare admin, if that user can read the inbox.
+    /// The name of the spare admin, if that user can read the agent's inbox.
     spare_admin: Option<String>,
 }
 
@@ -46,7 +46,7 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     }
     client.check_can_certify(&step).await.during(&step)?;
     root::warn_if_missing(cx).await;
-    let identity = identity(name, &client.identity().handle, &path)?;
+    let identity = create_or_load_identity(name, &client.identity().handle, &path)?;
     let is_new = client.add_user(&identity.public_card(), UserRole::Member).await.during(&step)?.created;
     user::pin_key(cx, &identity.public_card()).await?;
     if is_new && trust_path(&path).exists() {
@@ -63,7 +63,7 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     root::save_beside(&path, root)?;
     let agent = client.as_user(identity.with_root(root));
     let as_agent = Unibus::from_client(agent.clone()).keys_in_memory().trusting(Credentials::trust_beside(&path)?);
-    let is_encrypted = Box::pin(rooms::make(cx, &bus(client.clone())?, &as_agent, plaintext, &step)).await?;
+    let is_encrypted = Box::pin(rooms::set_up(cx, &bus(client.clone())?, &as_agent, plaintext, &step)).await?;
 
     let consumer = INBOX.parse().expect("a name");
     let made = agent.change_consumer(&inbox, &consumer, ConsumerSettings::default(), Some(Start::Earliest), false);
@@ -106,7 +106,7 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
 }
 
 impl Created {
-    /// The result in words.
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let Self { name, inbox, outbox, identity_file, .. } = self;
         let protection = match (self.is_encrypted, self.wants_plaintext) {
@@ -147,8 +147,8 @@ fn check_profile(profiles: &Store, name: &Handle, identity: &Path, step: &str) -
     )))
 }
 
-/// The certificate authority file for the agent's profile. If the caller has no profile, it is written beside the
-/// agent's identity file.
+/// Returns the path of the CA certificate for the agent's profile. If the caller has no profile to take it from, the
+/// certificate is written beside the agent's identity file.
 fn ca_file(cx: &Context, identity: &Path) -> Result<PathBuf> {
     if let Some(chosen) = cx.chosen {
         return Ok(chosen.profile.ca.clone());
@@ -159,8 +159,8 @@ fn ca_file(cx: &Context, identity: &Path) -> Result<PathBuf> {
     absolute(&path)
 }
 
-/// The agent's identity: a new one, or that of an earlier run.
-fn identity(name: &Handle, owner: &Handle, path: &Path) -> Result<Identity> {
+/// Generates the agent's identity and saves it at `path`, or loads the one that an earlier run has saved there.
+fn create_or_load_identity(name: &Handle, owner: &Handle, path: &Path) -> Result<Identity> {
     let mut identity = Identity::generate(name.clone(), DeviceKind::Agent, now_ms(), fill);
     identity.owner = Some(owner.clone());
     let refused = |error: &FileError| {

@@ -1,4 +1,4 @@
-//! Agents: their creation, their presence, and the tasks that people give them.
+//! Creates and lists agents, checks whether they are running, and sends them tasks.
 
 mod ask;
 mod create;
@@ -20,10 +20,11 @@ use crate::base::exit::Result;
 use crate::operations::envelope::Place;
 use crate::session::During;
 
-/// An agent that is not found within this time is away. The first look stores a keyring, which takes several round trips.
-const LOOK: Duration = Duration::from_secs(10);
+/// Timeout for checking whether an agent is running. The first check stores a keyring, which takes several round trips.
+const PRESENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The names of the agents that the caller can see, each with its room for announcements if the caller may read that.
+/// Lists the agents that the caller can see, by name. Each comes with its announcement room if the caller may read that
+/// room.
 pub async fn list(bus: &Unibus) -> Result<BTreeMap<String, Option<Room>>> {
     let rooms = bus.client().list_rooms(Some(&filter("agent.*.*"))).await.during("list the agents")?;
     let mut agents = BTreeMap::new();
@@ -41,17 +42,22 @@ pub async fn list(bus: &Unibus) -> Result<BTreeMap<String, Option<Room>>> {
     Ok(agents)
 }
 
-/// Returns whether a program listens as the agent: a message to its ephemeral room reaches a node with subscribers.
+/// Returns whether the agent `name` is running. It sends a message to the agent's ephemeral room, and checks whether
+/// any node has a subscriber for it.
 pub async fn is_there(bus: &Unibus, name: &str) -> bool {
     let Ok(room) = Place::Live.of(name) else { return false };
     let look = async {
-        let publisher = bus.publisher_with(room.as_str(), |publisher| publisher.patience(LOOK)).await?;
+        let publisher = bus.publisher_with(room.as_str(), |publisher| publisher.patience(PRESENCE_TIMEOUT)).await?;
         publisher.send("").await
     };
-    matches!(tokio::time::timeout(LOOK, look).await, Ok(Ok(ack)) if ack.sent_to.is_some_and(|nodes| nodes > 0))
+    matches!(
+        tokio::time::timeout(PRESENCE_TIMEOUT, look).await,
+        Ok(Ok(ack)) if ack.sent_to.is_some_and(|nodes| nodes > 0)
+    )
 }
 
-/// Time at which the newest message of a room was stored.
+/// Returns the time of the room's newest entry, in milliseconds since the Unix epoch. `None` if that entry is not a
+/// message, or cannot be fetched.
 pub async fn last_ms(client: &Client, room: Option<&Room>) -> Option<u64> {
     let room = room?;
     let subject: Subject = room.subject.parse().ok()?;

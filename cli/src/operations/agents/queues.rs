@@ -1,5 +1,5 @@
-//! The consumers of an agent in work queues. A work queue keeps jobs only for the consumers that it has, so the cluster
-//! creates the agent's consumer together with its membership.
+//! Registers an agent's consumer with work queues. A work queue keeps jobs only for existing consumers, so the cluster
+//! must create the agent's consumer at the moment the agent becomes a member.
 
 use unibus_client::{Client, ConsumerUpdate, Error, ErrorCode};
 use unibus_proto::id::ConsumerName;

@@ -1,4 +1,4 @@
-//! The rooms, members and grants of a new agent.
+//! Sets up the rooms, memberships and grants of a new agent.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,14 @@ use crate::operations::envelope::Place;
 use crate::operations::rooms::role_name;
 use crate::session::During;
 
-/// Refuses a new plaintext agent whose rooms the cluster's policy forbids, before its user is added.
+/// Fails if the cluster's policy forbids the plaintext rooms of a new agent. Call it before adding the agent's user.
 pub async fn check_plaintext(client: &Client, agent: &Handle, step: &str) -> Result<()> {
     // Nodes of 0.1 have no policy, and the nodes check each room again when it is created.
     let Ok(policy) = client.policy().await else { return Ok(()) };
     for place in Place::ALL {
         let subject = place.of_user(agent).map_err(Failure::usage)?;
         match client.room(&subject).await {
-            // An inbox that exists decides on the other rooms.
+            // An existing inbox determines whether the other rooms are encrypted.
             Ok(inbox) if place == Place::In && is_encrypted(&inbox) => return Ok(()),
             Err(error) if error.code == ErrorCode::RoomNotFound && !policy.allows_plaintext(&subject) => {
                 let message = format!("{step}: the cluster's policy forbids the plaintext room {subject}");
@@ -36,9 +36,9 @@ pub async fn check_plaintext(client: &Client, agent: &Handle, step: &str) -> Res
     Ok(())
 }
 
-/// Creates the rooms that an agent lacks, and lets it and other users in. Returns whether its inbox is encrypted: an
-/// inbox that exists stays as it is, and decides on the other rooms.
-pub async fn make(cx: &Context, bus: &Unibus, as_agent: &Unibus, wants_plaintext: bool, step: &str) -> Result<bool> {
+/// Creates an agent's missing rooms, and gives the agent and other users access to them. Returns whether the inbox is
+/// encrypted. An existing inbox is not changed, and determines whether the other rooms are encrypted.
+pub async fn set_up(cx: &Context, bus: &Unibus, as_agent: &Unibus, wants_plaintext: bool, step: &str) -> Result<bool> {
     let agent = &as_agent.identity().handle;
     let mut encrypt = !wants_plaintext;
     for place in Place::ALL {
@@ -47,7 +47,7 @@ pub async fn make(cx: &Context, bus: &Unibus, as_agent: &Unibus, wants_plaintext
         if place == Place::In {
             encrypt = is_encrypted(&room);
         }
-        if is_managed(&room) {
+        if is_encrypted_and_administered(&room) {
             add(bus, &subject, agent.as_str(), RoomRole::Member, step).await?;
         }
     }
@@ -64,7 +64,7 @@ async fn create(bus: &Unibus, as_agent: &Unibus, room: (Place, &Subject), encryp
     match bus.room(subject.as_str()).await {
         Err(error) if error.code == ErrorCode::RoomNotFound => {}
         Err(error) => return Err(error).during(step),
-        Ok(_) => return existing(bus, as_agent, subject, encrypt, step).await,
+        Ok(_) => return check_existing(bus, as_agent, subject, encrypt, step).await,
     }
 
     let share_history = encrypt && place == Place::Out;
@@ -75,7 +75,9 @@ async fn create(bus: &Unibus, as_agent: &Unibus, room: (Place, &Subject), encryp
     };
     match bus.client().create_room_with(subject, settings).await {
         // The caller has no right in this room.
-        Err(error) if error.code == ErrorCode::AlreadyExists => existing(bus, as_agent, subject, encrypt, step).await,
+        Err(error) if error.code == ErrorCode::AlreadyExists => {
+            check_existing(bus, as_agent, subject, encrypt, step).await
+        }
         Err(error) if error.code == ErrorCode::VersionSkew && encrypt => Err(error).during(step).map_err(|failure| {
             failure.remedy(format!(
                 "upgrade all nodes, or let them read its tasks: unibusctl agent new {agent} --plaintext"
@@ -85,8 +87,9 @@ async fn create(bus: &Unibus, as_agent: &Unibus, room: (Place, &Subject), encryp
     }
 }
 
-/// Returns an existing room if the caller, the agent or its owner has created it. A third user could read the tasks.
-async fn existing(bus: &Unibus, as_agent: &Unibus, subject: &Subject, encrypt: bool, step: &str) -> Result<Room> {
+/// Returns an existing room of the agent. Fails unless the caller, the agent or the agent's owner created it, because
+/// any other creator could read the tasks.
+async fn check_existing(bus: &Unibus, as_agent: &Unibus, subject: &Subject, encrypt: bool, step: &str) -> Result<Room> {
     let mut found = look_up(bus.client(), subject, step).await?;
     if found.is_none() {
         // The owner's rooms may be hidden from another admin, who then has no role in them.
@@ -120,8 +123,8 @@ async fn existing(bus: &Unibus, as_agent: &Unibus, subject: &Subject, encrypt: b
     )))
 }
 
-/// Returns whether the key that signed a creation is, or was, that of the user whom it names. The nodes are asked only
-/// if there is no root, and neither the caller nor the agent knows that user.
+/// Returns whether a room's creation was signed with a current or former key of its named creator. The nodes are
+/// trusted for that key only if there is no root of trust, and neither the caller nor the agent knows the creator.
 async fn has_key_of_creator(
     bus: &Unibus,
     as_agent: &Unibus,
@@ -142,7 +145,7 @@ async fn has_key_of_creator(
     Ok(keys.contains(fingerprint) || client.certified(creator, *fingerprint).await?.is_some())
 }
 
-/// A room with its creation; `None` if the user may not see both.
+/// Returns a room together with the record of its creation, or `None` if the user may not see both.
 async fn look_up(client: &Client, subject: &Subject, step: &str) -> Result<Option<(Room, RoomCreation)>> {
     let room = match client.room(subject).await {
         Err(error) if error.code == ErrorCode::RoomNotFound => return Ok(None),
@@ -172,12 +175,15 @@ async fn grant(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
     Ok(())
 }
 
-/// No grant lets anybody read an encrypted room. So every user becomes a reader of the agent's announcements, and the
-/// agent a reader of those of the caller's other agents.
+/// Adds every active user as a reader of the agent's announcement room, and the agent as a reader of the announcement
+/// rooms of the caller's other agents. Membership is needed because grants cannot open an encrypted room.
 async fn share_announcements(cx: &Context, bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
     let own = Place::Out.of_user(agent).map_err(Failure::usage)?;
     let rooms = bus.client().list_rooms(Some(&filter("agent.*.out"))).await.during(step)?;
-    for subject in rooms.iter().filter(|room| is_managed(room)).filter_map(|room| room.subject.parse::<Subject>().ok())
+    for subject in rooms
+        .iter()
+        .filter(|room| is_encrypted_and_administered(room))
+        .filter_map(|room| room.subject.parse::<Subject>().ok())
     {
         let members = bus.members(subject.as_str()).await.during(step)?;
         let mut readers = vec![agent.to_string()];
@@ -206,7 +212,8 @@ async fn share_announcements(cx: &Context, bus: &Unibus, agent: &Handle, step: &
     Ok(())
 }
 
-/// Names the members whose user key is no longer the one in the roster. To trust a new key is a person's decision.
+/// Warns about each member whose current user key differs from the key in the room's roster. Only a person can decide
+/// to trust the new key.
 fn warn_of_new_keys(cx: &Context, subject: &Subject, members: &[RoomMember], users: &[User]) {
     let keys: BTreeMap<_, _> = users.iter().map(|user| (&user.handle, sha256(&user.user_key))).collect();
     for member in members.iter().filter(|it| keys.get(&it.user).is_some_and(|key| it.key_fingerprint != key[..])) {
@@ -231,12 +238,12 @@ fn is_encrypted(room: &Room) -> bool {
     room.policy.is_some_and(|policy| policy.encrypt)
 }
 
-/// Returns whether a room is encrypted, and the caller chooses its members.
-fn is_managed(room: &Room) -> bool {
+/// Returns whether a room is encrypted and the caller is one of its admins.
+fn is_encrypted_and_administered(room: &Room) -> bool {
     is_encrypted(room) && room.own_role() == RoomRole::Admin
 }
 
-/// A filter that is known to be valid.
+/// Parses a subject filter that is known to be valid. Panics otherwise.
 pub fn filter(text: &str) -> SubjectFilter {
     text.parse().expect("a filter")
 }

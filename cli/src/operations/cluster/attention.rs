@@ -1,4 +1,4 @@
-//! The list "Needs attention", which the nodes compute, as `status` and the console show it.
+//! Fetches the list "Needs attention", which the nodes compute, for `status` and the console.
 
 use std::time::Duration;
 
@@ -8,25 +8,25 @@ use unibus_proto::v1::{AttentionItem, ListAttentionResponse};
 use crate::base::output::thousands;
 use crate::base::time::human;
 
-/// Time limit for the list, which must not hold up the status. A node answers within 1.5 s.
+/// Timeout for fetching the list "Needs attention", so that it cannot hold up the status. A node answers within 1.5 s.
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// Age from which the list says how old it is.
-const NOTED_AGE_MS: u64 = 5_000;
+/// Once the list "Needs attention" is this many milliseconds old, a note shows its age.
+const AGE_NOTE_THRESHOLD_MS: u64 = 5_000;
 
-/// The answer to a request for the list.
+/// The result of asking a node for the list "Needs attention".
 #[derive(Clone, Default)]
 pub enum Attention {
-    /// The node is too old to have a list.
+    /// The node's version is too old to provide the list.
     #[default]
     Unsupported,
     /// The request has failed for this reason.
     Failed(String),
-    /// The list.
+    /// The node returned the list.
     Listed(ListAttentionResponse),
 }
 
 impl Attention {
-    /// Asks a node.
+    /// Asks a node for the list "Needs attention".
     pub async fn fetch(client: &Client) -> Self {
         match tokio::time::timeout(TIMEOUT, client.attention()).await {
             Ok(Ok(list)) => list.map_or(Self::Unsupported, Self::Listed),
@@ -35,17 +35,17 @@ impl Attention {
         }
     }
 
-    /// The listed items.
+    /// Returns the items that need attention. The slice is empty if the list is unavailable.
     pub fn items(&self) -> &[AttentionItem] {
         if let Self::Listed(list) = self { &list.items } else { &[] }
     }
 
-    /// Returns whether another request may find items that this one could not.
+    /// Returns whether items may be missing, because the request failed or the node is still examining the rooms.
     pub fn is_incomplete(&self) -> bool {
         matches!(self, Self::Failed(_) | Self::Listed(ListAttentionResponse { age_ms: None, .. }))
     }
 
-    /// Sentences about the items that the list leaves out.
+    /// Returns the notes to show below the list: why it is unavailable, how many items it omits, and how old it is.
     pub fn notes(&self) -> Vec<String> {
         let list = match self {
             Self::Unsupported => return Vec::new(),
@@ -59,7 +59,7 @@ impl Attention {
         });
         let age = match list.age_ms {
             None => Some("the node is still examining the rooms; ask again in a few seconds".into()),
-            Some(..NOTED_AGE_MS) => None,
+            Some(..AGE_NOTE_THRESHOLD_MS) => None,
             Some(age_ms) => Some(format!("the rooms were examined {} ago", human(Duration::from_millis(age_ms)))),
         };
         unlisted.chain(age).collect()

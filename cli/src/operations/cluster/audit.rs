@@ -1,4 +1,4 @@
-//! The check of the audit log's hash chain.
+//! Verifies the hash chain of the audit log.
 
 use unibus_client::Client;
 use unibus_proto::audit::{check_chain, hash};
@@ -10,16 +10,16 @@ use crate::base::output::hex;
 use crate::operations::Summary;
 use crate::session::During;
 
-/// The end of an intact chain.
-pub struct Intact {
+/// The newest entry of an audit log whose hash chain has been verified.
+pub struct VerifiedChain {
     /// The sequence of the newest entry.
     pub head: u64,
-    /// Its hash, in hexadecimal.
+    /// The hash of the newest entry, in hexadecimal.
     pub hash: String,
 }
 
-impl Intact {
-    /// The result in words.
+impl VerifiedChain {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         Summary::line(format!("intact up to entry {}, hash {}", self.head, self.hash)).hint(
             "nothing was changed, removed or inserted; save the hash outside the cluster so that you can check these \
@@ -29,7 +29,7 @@ impl Intact {
 }
 
 /// Reads the whole log, and fails if an entry was changed, removed or inserted.
-pub async fn verify(client: &Client) -> Result<Intact> {
+pub async fn verify(client: &Client) -> Result<VerifiedChain> {
     let broken = |why: String| {
         Failure::local(format!("audit verify: {why}"))
             .remedy("run `unibusctl verify` to check whether all nodes hold the same audit log")
@@ -53,5 +53,5 @@ pub async fn verify(client: &Client) -> Result<Intact> {
         from = checked + 1;
         last = entries.into_iter().last();
     };
-    Ok(Intact { head: checked, hash: head_hash })
+    Ok(VerifiedChain { head: checked, hash: head_hash })
 }

@@ -1,4 +1,4 @@
-//! Changes of the members of the cluster, and their progress.
+//! Adds, drains, removes and replaces nodes, and waits for these changes to complete.
 
 use std::time::{Duration, Instant};
 
@@ -10,40 +10,40 @@ use crate::base::stop::interrupted;
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
-/// Interval between looks at the progress of a change.
-const LOOK: Duration = Duration::from_millis(300);
-/// Interval of progress messages; progress changes with each entry that a node gets.
-const TELL_EVERY: Duration = Duration::from_secs(2);
-/// Time in which a started node answers; one that does not is down.
-const START_PATIENCE: Duration = Duration::from_secs(30);
-const IN_BACKGROUND: &str =
+/// Interval at which the progress of a node change is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Minimum interval between progress messages. Without it, every entry that a node receives would cause one.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// Time within which a starting node must become reachable. After that, it counts as down.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const IN_BACKGROUND_NOTE: &str =
     "the change is recorded, and the cluster completes it in the background\nnext: unibusctl node list";
 
-/// A change of a node.
+/// A change to a node's membership or role in the cluster.
 #[derive(Clone, Copy)]
 pub enum Change<'a> {
     /// Admits a node that asks to join.
     Add,
-    /// Moves its leaderships to the other nodes.
+    /// Moves the leadership of the node's Raft groups to the other nodes.
     Drain,
-    /// Lets it lead again.
+    /// Allows a drained node to lead Raft groups again.
     Undrain,
-    /// Removes it for good.
+    /// Removes the node from the cluster permanently.
     Remove,
-    /// Removes it for good, once the named node has its data.
+    /// Removes the node permanently, once the named replacement has received the data.
     ReplaceWith(&'a str),
 }
 
-/// A node after a change.
+/// The result of adding, draining, removing or replacing a node.
 pub struct Changed {
-    /// The node; after a replacement, the new one.
+    /// The changed node. After a replacement, this is the new node.
     pub node: NodeInfo,
-    /// The outcome and the next step, with `NODE` for the node's name.
+    /// A message with the outcome and the next step. `NODE` in it stands for the node's name.
     pub outcome: &'static str,
 }
 
 impl Changed {
-    /// The result in words.
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let NodeInfo { name, node_id, groups_moved, groups, .. } = &self.node;
         let state = state_name(self.node.state());
@@ -52,7 +52,8 @@ impl Changed {
     }
 }
 
-/// Records a change of the node with this name or id, which the cluster then carries out. A removal needs confirmation.
+/// Asks the cluster to change the node with the name or id `node`, and returns without waiting for completion. The user
+/// must confirm a removal.
 pub async fn record(cx: &Context, node: &str, change: Change<'_>) -> Result<Changed> {
     let client = &cx.client;
     if matches!(change, Change::Remove | Change::ReplaceWith(_)) {
@@ -67,7 +68,7 @@ pub async fn record(cx: &Context, node: &str, change: Change<'_>) -> Result<Chan
             client.replace_node(node, new).await.during(format!("replace node {node} with {new}"))?
         }
     };
-    Ok(Changed { node, outcome: IN_BACKGROUND })
+    Ok(Changed { node, outcome: IN_BACKGROUND_NOTE })
 }
 
 /// Waits until a recorded change is carried out, and reports the progress.
@@ -83,33 +84,37 @@ pub async fn wait(cx: &Context, recorded: NodeInfo) -> Result<Changed> {
                 false => progress(now, &nodes),
                 true => {
                     let status = client.status(None).await.during(&step)?;
-                    let Some(lack) = lack(now, &status) else { return Ok((now.clone(), status.nodes.len())) };
-                    down = lack.is_down.then(|| down.unwrap_or_else(Instant::now));
-                    if down.is_some_and(|since| since.elapsed() > START_PATIENCE) {
-                        return Err(Failure::local(format!("{step}: {}", lack.what)).remedy(lack.remedy));
+                    let Some(blocker) = find_blocker(now, &status) else {
+                        return Ok((now.clone(), status.nodes.len()));
+                    };
+                    down = blocker.is_down.then(|| down.unwrap_or_else(Instant::now));
+                    if down.is_some_and(|since| since.elapsed() > START_TIMEOUT) {
+                        return Err(Failure::local(format!("{step}: {}", blocker.description)).remedy(blocker.remedy));
                     }
-                    lack.what
+                    blocker.description
                 }
             };
-            let is_due = |(at, what): &(Instant, String)| *what != progress && at.elapsed() >= TELL_EVERY;
+            let is_due =
+                |(at, description): &(Instant, String)| *description != progress && at.elapsed() >= PROGRESS_INTERVAL;
             if told.as_ref().is_none_or(is_due) {
                 cx.hint(&progress);
                 told = Some((Instant::now(), progress));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let (done, count): (NodeInfo, usize) = tokio::select! {
         done = watch => done.map_err(Failure::partly)?,
         () = interrupted() => {
-            cx.hint(IN_BACKGROUND);
+            cx.hint(IN_BACKGROUND_NOTE);
             return Err(Failure::interrupted());
         }
     };
     Ok(Changed { outcome: done_text(&done, count), node: done })
 }
 
-/// The present row of a node. If the node has healed meanwhile, that is the member with its name.
+/// Finds the current entry for the `recorded` node in `all`. If the node has healed under a new id, it is found by its
+/// name.
 fn current<'a>(recorded: &'a NodeInfo, all: &'a ListNodesResponse) -> &'a NodeInfo {
     let member = all.nodes.iter().find(|node| is_member(recorded) && is_member(node) && node.name == recorded.name);
     member.or_else(|| all.nodes.iter().find(|node| node.node_id == recorded.node_id)).unwrap_or(recorded)
@@ -120,18 +125,18 @@ pub fn is_member(node: &NodeInfo) -> bool {
     matches!(node.state(), NodeState::Voter | NodeState::Draining)
 }
 
-/// A reason why a change is not complete although every group has the wanted state.
+/// The reason why a node change is not complete yet, although every Raft group has reached the wanted state.
 #[derive(Debug, PartialEq)]
-struct Lack {
-    what: String,
+struct Blocker {
+    description: String,
     remedy: String,
-    /// The condition does not end without help.
+    /// True if the nodes that are being waited for are unreachable, so that an operator may have to start them.
     is_down: bool,
 }
 
-/// The missing condition of a change. A voter must be ready; a drained node must be safe to stop, so the other ready
-/// nodes must form a majority without it, if the cluster has enough nodes for that.
-fn lack(node: &NodeInfo, status: &GetStatusResponse) -> Option<Lack> {
+/// Returns what a node change is still waiting for, if anything. A voter must be ready. A drained node must be safe to
+/// stop: the other ready nodes must form a majority, provided that the cluster has enough nodes.
+fn find_blocker(node: &NodeInfo, status: &GetStatusResponse) -> Option<Blocker> {
     let is_it = |other: &&NodeStatus| other.node_id == node.node_id;
     let remedy = |names: &[&str]| format!("start {}, then check: unibusctl status", names.join(", "));
     let why_not = |node: &NodeStatus| match node.reachable {
@@ -141,8 +146,8 @@ fn lack(node: &NodeInfo, status: &GetStatusResponse) -> Option<Lack> {
     match node.state() {
         NodeState::Unspecified | NodeState::Voter => {
             let heard = status.nodes.iter().find(is_it).filter(|heard| !is_ready(heard))?;
-            let what = format!("{} is not ready yet: {}", node.name, why_not(heard));
-            Some(Lack { what, remedy: remedy(&[&node.name]), is_down: !heard.reachable })
+            let description = format!("{} is not ready yet: {}", node.name, why_not(heard));
+            Some(Blocker { description, remedy: remedy(&[&node.name]), is_down: !heard.reachable })
         }
         NodeState::Draining => {
             let needed = status.nodes.len() / 2 + 1;
@@ -154,13 +159,13 @@ fn lack(node: &NodeInfo, status: &GetStatusResponse) -> Option<Lack> {
             let names: Vec<&str> = missing.iter().map(|other| other.name.as_str()).collect();
             let told: Vec<String> =
                 missing.iter().map(|other| format!("{} is not ready: {}", other.name, why_not(other))).collect();
-            let what = format!(
+            let description = format!(
                 "{} no longer leads any Raft group, but must not be stopped yet: the cluster needs {needed} other \
                  ready nodes for a quorum, and {}",
                 node.name,
                 told.join(", ")
             );
-            Some(Lack { what, remedy: remedy(&names), is_down: missing.iter().all(|other| !other.reachable) })
+            Some(Blocker { description, remedy: remedy(&names), is_down: missing.iter().all(|other| !other.reachable) })
         }
         _ => None,
     }
@@ -183,7 +188,7 @@ fn progress(node: &NodeInfo, all: &ListNodesResponse) -> String {
     format!("{name} {}: groups {groups_moved} of {groups} moved{waits}", state_name(node.state()))
 }
 
-/// Outcome of a change and the next step, in a cluster of `count` nodes.
+/// Returns the message for a completed node change, with the next step, in a cluster of `count` nodes.
 fn done_text(node: &NodeInfo, count: usize) -> &'static str {
     match node.state() {
         // With fewer than three nodes there is no majority without one of them.
@@ -200,7 +205,7 @@ fn done_text(node: &NodeInfo, count: usize) -> &'static str {
     }
 }
 
-/// The word for the state of a node.
+/// Returns the display name of a node's state.
 pub fn state_name(state: NodeState) -> &'static str {
     match state {
         NodeState::Unspecified | NodeState::Voter => "voter",
@@ -258,17 +263,18 @@ mod tests {
     fn a_drained_node_is_safe_to_stop_when_the_others_are_ready() {
         let drained = node(2, NodeState::Draining, 9, 0);
         let (up, behind, down) = ((true, ""), (true, "catches up"), (false, ""));
-        assert_eq!(lack(&drained, &status(&[up, up, up])), None);
-        assert_eq!(lack(&drained, &status(&[up, behind, up])), None, "its own state does not matter");
-        let waits = lack(&drained, &status(&[up, up, behind])).expect("publishing would stop");
+        assert_eq!(find_blocker(&drained, &status(&[up, up, up])), None);
+        assert_eq!(find_blocker(&drained, &status(&[up, behind, up])), None, "its own state does not matter");
+        let waits = find_blocker(&drained, &status(&[up, up, behind])).expect("publishing would stop");
         assert!(
-            waits.what.contains("must not be stopped yet") && waits.what.contains("n3 is not ready: catches up"),
+            waits.description.contains("must not be stopped yet")
+                && waits.description.contains("n3 is not ready: catches up"),
             "{waits:?}"
         );
         assert!(!waits.is_down);
-        assert!(lack(&drained, &status(&[down, up, up])).is_some_and(|lack| lack.is_down));
-        assert_eq!(lack(&drained, &status(&[down, up, up, up, up])), None, "three of five are left");
-        assert_eq!(lack(&drained, &status(&[up, up])), None, "it cannot get better");
+        assert!(find_blocker(&drained, &status(&[down, up, up])).is_some_and(|blocker| blocker.is_down));
+        assert_eq!(find_blocker(&drained, &status(&[down, up, up, up, up])), None, "three of five are left");
+        assert_eq!(find_blocker(&drained, &status(&[up, up])), None, "it cannot get better");
         assert!(done_text(&drained, 2).contains("nothing can be published"));
     }
 
@@ -276,9 +282,11 @@ mod tests {
     fn a_node_that_is_back_is_waited_for_until_it_is_ready() {
         let back = node(2, NodeState::Voter, 9, 0);
         let (up, behind, down) = ((true, ""), (true, "catches up"), (false, ""));
-        assert_eq!(lack(&back, &status(&[down, up, up])), None);
-        assert!(lack(&back, &status(&[up, behind, up])).is_some_and(|lack| !lack.is_down));
-        assert!(lack(&back, &status(&[up, down, up])).is_some_and(|lack| lack.remedy.contains("start n2")));
+        assert_eq!(find_blocker(&back, &status(&[down, up, up])), None);
+        assert!(find_blocker(&back, &status(&[up, behind, up])).is_some_and(|blocker| !blocker.is_down));
+        assert!(
+            find_blocker(&back, &status(&[up, down, up])).is_some_and(|blocker| blocker.remedy.contains("start n2"))
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The policy for plaintext rooms.
+//! Changes and describes the cluster's policy on plaintext rooms.
 
 use unibus_client::{Client, Error};
 use unibus_proto::subject::SubjectFilter;
@@ -9,40 +9,41 @@ use crate::base::output::count;
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
-/// Subjects that one line names.
-const NAMED_MAX: usize = 10;
+/// Maximum number of subjects that a warning about plaintext rooms lists.
+const LISTED_SUBJECTS_MAX: usize = 10;
 
-/// The policy that forbids plaintext rooms outside of these filters. The default policy allows all of them.
+/// Returns a policy that forbids plaintext rooms unless they match one of the filters in `except`.
 pub fn forbidding(except: &[SubjectFilter]) -> ClusterPolicy {
     let plaintext_exceptions = except.iter().map(|filter| filter.as_str().to_owned()).collect();
     ClusterPolicy { forbids_plaintext: true, plaintext_exceptions }
 }
 
-/// A policy that is in force now.
-pub struct InForce {
-    /// The policy.
+/// The result of changing the cluster's policy.
+pub struct AppliedPolicy {
+    /// The policy that is now in force.
     pub policy: ClusterPolicy,
-    /// The subjects of the existing rooms that it would forbid.
-    remaining: Vec<String>,
+    /// The subjects of the existing plaintext rooms that the new policy would not allow anybody to create.
+    violating_rooms: Vec<String>,
 }
 
-impl InForce {
-    /// The result in words.
+impl AppliedPolicy {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let mut summary = Summary::line(in_words(&self.policy));
-        if !self.remaining.is_empty() {
-            summary = summary.talk(format!("warning: {}", remaining_words(&self.remaining)));
+        if !self.violating_rooms.is_empty() {
+            summary = summary.talk(format!("warning: {}", remaining_words(&self.violating_rooms)));
         }
         summary.hint("next: unibusctl check posture")
     }
 }
 
-/// Replaces the policy.
-pub async fn set(cx: &Context, policy: ClusterPolicy) -> Result<InForce> {
+/// Replaces the cluster's policy, and lists the existing rooms that violate the new one.
+pub async fn set(cx: &Context, policy: ClusterPolicy) -> Result<AppliedPolicy> {
     let client = &cx.client;
     client.set_policy(policy.clone()).await.during("change the policy")?;
-    let remaining = rooms_against(client, &policy).await.during("the policy is in force; list the plaintext rooms")?;
-    Ok(InForce { policy, remaining })
+    let violating_rooms =
+        rooms_against(client, &policy).await.during("the policy is in force; list the plaintext rooms")?;
+    Ok(AppliedPolicy { policy, violating_rooms })
 }
 
 /// The subjects of the existing plaintext rooms that the policy would not let anybody create.
@@ -59,14 +60,14 @@ pub fn is_against(policy: &ClusterPolicy, room: &PlaintextRoom) -> bool {
     !room.subject.parse().is_ok_and(|subject| policy.allows_plaintext(&subject))
 }
 
-/// Names the rooms that were created before the policy forbade them.
+/// Returns a sentence that names the plaintext rooms that were created before the policy forbade them.
 pub fn remaining_words(subjects: &[String]) -> String {
-    let named = subjects[..subjects.len().min(NAMED_MAX)].join(", ");
-    let more = if subjects.len() > NAMED_MAX { ", ..." } else { "" };
+    let named = subjects[..subjects.len().min(LISTED_SUBJECTS_MAX)].join(", ");
+    let more = if subjects.len() > LISTED_SUBJECTS_MAX { ", ..." } else { "" };
     format!("the nodes can still read {} from before the policy: {named}{more}", count(subjects.len() as u64, "room"))
 }
 
-/// The policy for people.
+/// Describes the policy in one line.
 pub fn in_words(policy: &ClusterPolicy) -> String {
     match (policy.forbids_plaintext, &policy.plaintext_exceptions[..]) {
         (false, _) => "plaintext rooms are allowed".into(),

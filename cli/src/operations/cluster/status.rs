@@ -21,7 +21,7 @@ pub fn has_quorum(status: &GetStatusResponse) -> bool {
     2 * reachable(status).count() > status.nodes.len()
 }
 
-/// The state of the cluster in one line; of a healthy one with up to 99 groups, it fits 80 columns.
+/// Summarises the cluster's state in one line. For a healthy cluster with up to 99 groups, the line fits 80 columns.
 pub fn headline(status: &GetStatusResponse) -> String {
     let ready = status.nodes.iter().filter(|node| is_ready(node)).count();
     let groups = groups(status);
@@ -41,34 +41,34 @@ pub fn is_ready(node: &NodeStatus) -> bool {
     node.reachable && node.not_ready.is_empty()
 }
 
-/// The state of a group, combined from all nodes.
+/// The state of a Raft group, combined from the reports of all reachable nodes.
 #[derive(Debug, Default, PartialEq)]
 pub struct Group {
-    /// The id of the node that leads with a majority.
+    /// The id of the leader. `None` if no leader is known, or if no majority of the nodes reports the group.
     pub leader: Option<u64>,
-    /// The highest term.
+    /// The highest Raft term that any replica reports.
     pub term: u64,
-    /// The highest committed index.
+    /// The highest committed log index that any replica reports.
     pub committed: u64,
     /// The applied index on each reachable node.
     pub applied: Vec<u64>,
-    /// The number of rooms.
+    /// The number of rooms in the group.
     pub rooms: u64,
     /// The index of the newest snapshot.
     pub snapshot: u64,
-    /// The agreement of the replicas.
+    /// Whether the replicas' state hashes agree.
     pub hash: Hash,
 }
 
-/// The agreement of a group's replicas.
+/// The result of comparing the state hashes of a Raft group's replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Hash {
     /// No two replicas have a hash at the same index yet.
     #[default]
     NotCompared,
-    /// Equal at every common index.
+    /// The hashes are equal at every log index that replicas have in common.
     Same,
-    /// Different at the same index: a defect or damage.
+    /// Two replicas have different hashes at the same log index, which means a bug or damaged data.
     Differs,
 }
 
@@ -82,7 +82,7 @@ impl Hash {
     }
 }
 
-/// The Raft groups, by id.
+/// Combines the nodes' reports into the state of each Raft group, by group id.
 pub fn groups(status: &GetStatusResponse) -> BTreeMap<u32, Group> {
     let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
     let mut hashes: BTreeMap<(u32, u64), Vec<&str>> = BTreeMap::new();
@@ -135,20 +135,21 @@ fn agreement(groups: &BTreeMap<u32, Group>) -> String {
     }
 }
 
-/// The link between two nodes, from the measurements at both ends: the shorter round trip and the higher loss.
+/// The network link between two nodes. Of the measurements at its two ends, it has the shorter round trip and the
+/// higher loss.
 pub struct Link<'a> {
     /// The names of the nodes, in alphabetical order.
     pub ends: [&'a str; 2],
-    /// One end does not hear the other.
+    /// True if at least one of the two nodes receives nothing from the other.
     pub is_silent: bool,
-    /// `None` if the link is silent or was never measured.
+    /// The round-trip time. `None` if the link is silent or was never measured.
     pub round_trip: Option<Duration>,
     /// Packets per thousand that were lost recently.
     pub loss_per_thousand: u32,
 }
 
 impl Link<'_> {
-    /// The loss as a percentage.
+    /// Formats the packet loss as a percentage.
     pub fn loss(&self) -> String {
         if self.is_silent { "100%".into() } else { format!("{:.1}%", f64::from(self.loss_per_thousand) / 10.0) }
     }
@@ -175,7 +176,7 @@ pub fn links(status: &GetStatusResponse) -> Vec<Link<'_>> {
     links.collect()
 }
 
-/// The nodes, the round trip and the loss of each link.
+/// Returns a table row for each link between nodes, with the nodes' names, the round-trip time and the packet loss.
 pub fn link_rows(status: &GetStatusResponse) -> Vec<Vec<String>> {
     let row =
         |link: Link<'_>| vec![link.ends.join(" - "), link.round_trip.map_or_else(|| "-".into(), human), link.loss()];
@@ -201,7 +202,7 @@ pub fn lag(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> u64 {
     node.replicas.iter().map(behind).sum()
 }
 
-/// The table of the Raft groups, without its head.
+/// Returns a table row for each Raft group.
 pub fn group_rows(status: &GetStatusResponse) -> Vec<Vec<String>> {
     let name = |id: u64| {
         let node = status.nodes.iter().find(|node| node.node_id == id);
@@ -225,7 +226,7 @@ pub fn group_rows(status: &GetStatusResponse) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// Whole days until a certificate ends.
+/// Returns the number of whole days until a certificate expires.
 pub fn days_left(certificate: &NodeCertificate) -> u64 {
     certificate.expires_ms.saturating_sub(now_ms()) / DAY_MS
 }

@@ -15,10 +15,10 @@ use crate::base::output::thousands;
 use crate::operations::rooms::usage;
 use crate::session::During;
 
-/// Most rooms that are looked at; a filter selects others.
+/// Maximum number of rooms in a sample. To see other rooms, the user must give a filter.
 const ROOMS_MAX: usize = 5_000;
-/// Time limit for a node's list of its users.
-const USERS_PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for asking a node for its connected users.
+const USER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The order of rooms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -29,30 +29,30 @@ pub enum TopOrder {
     Size,
 }
 
-/// The cluster at one moment.
+/// A snapshot of the cluster's nodes, users, rooms and consumers, as `top` collects it.
 pub struct Sample {
-    /// The time at which it was taken.
+    /// The time at which the sample was taken.
     pub at: Instant,
     /// The state of the nodes.
     pub status: GetStatusResponse,
-    /// The users at each node that named them, by the node's name. `None`: the caller is no admin, or the nodes are
-    /// too old.
+    /// The connected users of each node that reported them, by node name. `None` if the caller is not an admin, or the
+    /// nodes' version is too old.
     pub users: Option<BTreeMap<String, Vec<ConnectedUser>>>,
-    /// The rooms that were looked at.
+    /// The rooms in the sample.
     pub rooms: Vec<Room>,
-    /// There are more rooms.
+    /// True if more rooms exist than the sample contains.
     pub has_more_rooms: bool,
-    /// `None`: the node is too old to list consumers of all rooms.
+    /// The consumers of the selected rooms. `None` if the node's version is too old to list the consumers of all rooms.
     pub consumers: Option<Vec<Consumer>>,
 }
 
 impl Sample {
-    /// Asks the cluster; the filter selects rooms and consumers.
+    /// Takes a sample of the cluster. `filter` selects its rooms and consumers.
     pub async fn take(client: &Client, filter: Option<&SubjectFilter>) -> Result<Self> {
         Self::with_rooms(client, filter, rooms(client, filter)).await
     }
 
-    /// Like [`take`](Self::take), but an admin of the cluster gets the rooms of all users.
+    /// Takes a sample like [`take`](Self::take), but includes the rooms of all users if the caller is a cluster admin.
     pub async fn take_all(client: &Client, filter: Option<&SubjectFilter>) -> Result<Self> {
         let all = async {
             match usage::list(client, filter, ROOMS_MAX).await.during("top, list rooms")? {
@@ -98,8 +98,8 @@ async fn rooms(client: &Client, filter: Option<&SubjectFilter>) -> Result<(Vec<R
     }
 }
 
-/// Each node knows only its own users, so all are asked. The caller is connected to the node that answered the status:
-/// an empty list there is a refusal.
+/// Asks every reachable node for its connected users, and returns them by node name. Returns `None` if the node that
+/// answered `status` lists none: the caller itself is connected there, so the node must be withholding the list.
 async fn users(client: &Client, status: &GetStatusResponse) -> Option<BTreeMap<String, Vec<ConnectedUser>>> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id)?;
     if own.users.is_empty() {
@@ -107,7 +107,7 @@ async fn users(client: &Client, status: &GetStatusResponse) -> Option<BTreeMap<S
     }
     let others = status.nodes.iter().filter(|node| node.node_id != own.node_id && node.reachable);
     let asked = others.map(|node| async move {
-        let answer = tokio::time::timeout(USERS_PATIENCE, client.status(Some(&node.client_address))).await;
+        let answer = tokio::time::timeout(USER_LIST_TIMEOUT, client.status(Some(&node.client_address))).await;
         let nodes = answer.ok()?.ok()?.nodes;
         nodes.into_iter().find(|it| it.node_id == node.node_id).map(|it| (it.name, it.users))
     });
@@ -115,23 +115,23 @@ async fn users(client: &Client, status: &GetStatusResponse) -> Option<BTreeMap<S
     Some(answered.chain([(own.name.clone(), own.users.clone())]).collect())
 }
 
-/// The figures that two samples give together.
+/// One screen of `top`, with the rates computed from two consecutive samples.
 pub struct Frame {
     /// The state of the cluster in one line.
     pub headline: String,
     /// The problems that the nodes report.
     pub problems: Vec<String>,
-    /// The nodes.
+    /// The activity of each node.
     pub nodes: Vec<NodeRow>,
     /// The rooms with their messages per second, the busiest first.
     pub rooms: Vec<(Room, Option<f64>)>,
-    /// There are more rooms than were looked at.
+    /// True if more rooms exist than the sample contained.
     pub has_more_rooms: bool,
-    /// `None` if the node is too old to list the consumers of all rooms.
+    /// The consumers of the selected rooms. `None` if the node's version is too old to list the consumers of all rooms.
     pub consumers: Option<Vec<Consumer>>,
     /// The connected users; `None` if the nodes do not name them.
     pub users: Option<Vec<UserRow>>,
-    /// Figures that are missing, with the reason.
+    /// Notes that explain which figures are missing, and why.
     pub notes: Vec<String>,
 }
 
@@ -139,9 +139,9 @@ pub struct Frame {
 pub struct NodeRow {
     /// The node's report.
     pub status: NodeStatus,
-    /// Messages in per second.
+    /// Messages published through this node per second.
     pub published: Option<f64>,
-    /// Messages out per second.
+    /// Messages delivered by this node per second.
     pub delivered: Option<f64>,
     /// The number of connected users.
     pub users: Option<usize>,
@@ -150,17 +150,17 @@ pub struct NodeRow {
 /// The activity of a user.
 #[derive(Default)]
 pub struct UserRow {
-    /// The handle.
+    /// The user's handle.
     pub name: String,
-    /// Connections at all nodes.
+    /// Number of the user's connections, over all nodes.
     pub connections: u32,
-    /// Subscriptions at all nodes.
+    /// Number of the user's subscriptions, over all nodes.
     pub subscriptions: u32,
-    /// The names of those nodes.
+    /// The names of the nodes to which the user is connected.
     pub nodes: Vec<String>,
 }
 
-/// Growth per second; `None` without an earlier value, or when the count began anew.
+/// Returns a counter's growth per second. `None` if a value is missing, the counter was reset, or no time has passed.
 pub fn rate(now: Option<u64>, before: Option<u64>, time: Duration) -> Option<f64> {
     #[allow(clippy::cast_precision_loss, reason = "a rate is shown with few digits")]
     let growth = now?.checked_sub(before?)? as f64;
@@ -168,7 +168,7 @@ pub fn rate(now: Option<u64>, before: Option<u64>, time: Duration) -> Option<f64
 }
 
 impl Frame {
-    /// Compares a sample with the one before it.
+    /// Builds a frame from the sample `now`, with rates relative to `before`, and sorts its rooms in the order `by`.
     pub fn of(now: &Sample, before: Option<&Sample>, by: TopOrder) -> Self {
         let time = before.map_or(Duration::ZERO, |before| now.at - before.at);
         let node = |status: &NodeStatus| {
@@ -218,12 +218,12 @@ impl Frame {
     }
 }
 
-/// Messages of a consumer that no worker has.
+/// Returns the number of a consumer's messages that are undelivered or waiting for a retry.
 pub fn waiting(consumer: &Consumer) -> u64 {
     consumer.undelivered + u64::from(consumer.waiting)
 }
 
-/// A rate with few digits, or a dash.
+/// Formats a rate, with one decimal if it is below 10. An unknown rate is shown as a dash.
 pub fn per_second(rate: Option<f64>) -> String {
     match rate {
         None => "-".into(),

@@ -1,4 +1,4 @@
-//! The comparison of the contents of all replicas.
+//! Compares the contents of all replicas, for `unibusctl verify`.
 
 use unibus_proto::id::GroupId;
 use unibus_proto::v1::{GroupVerification, ReplicaContent, VerifyResponse};
@@ -13,7 +13,7 @@ pub async fn compare(cx: &Context) -> Result<VerifyResponse> {
     cx.client.verify().await.during("verify")
 }
 
-/// The result in words, with a line for each group. The exit code is the verdict.
+/// Summarises a comparison of replicas, with one line for each Raft group. The exit code is that of [`verdict`].
 pub fn summary(found: &VerifyResponse) -> Summary {
     let exit = verdict(found);
     let lines = rows(found).iter().map(|row| row.join("\t")).collect();
@@ -26,7 +26,8 @@ pub fn summary(found: &VerifyResponse) -> Summary {
     summary.hint(conclusion(found, exit))
 }
 
-/// `Failed` if replicas differ, or else `Partly` if some were not compared.
+/// Returns the exit code for a comparison: `Failed` if replicas differ, `Partly` if some were not compared, and
+/// otherwise `Done`.
 pub fn verdict(found: &VerifyResponse) -> Exit {
     match () {
         () if found.groups.iter().any(|group| !group.differences.is_empty()) => Exit::Failed,
@@ -47,7 +48,7 @@ fn compared(group: &GroupVerification) -> impl Iterator<Item = &ReplicaContent> 
     group.replicas.iter().filter(|replica| replica.missing.is_empty())
 }
 
-/// The name, index, compared replicas, segments, hash and verdict of each group.
+/// Returns a table row for each Raft group: its name, log index, compared replicas, segments, hash and verdict.
 pub fn rows(found: &VerifyResponse) -> Vec<Vec<String>> {
     let row = |group: &GroupVerification| {
         let first = compared(group).next();

@@ -1,4 +1,4 @@
-//! Moves, pauses and removes consumers.
+//! Resets, pauses and removes consumers.
 
 use unibus_client::{Client, ConsumerUpdate, MessageRef, Start};
 use unibus_proto::id::ConsumerName;
@@ -7,8 +7,8 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{FilterConsumer, RoomRole};
 
 use super::{
-    Change, Changed, Each, Selection, find, for_filter, has_filter, in_rooms, over_filters, own_sequences, owner_flag,
-    resolve, subjects, subjects_with,
+    Change, Changed, Each, Selection, find, find_in_rooms, has_filter, over_filters, owner_flag, resolve,
+    sequence_with_filter_error, subjects, subjects_with, try_for_whole_filter,
 };
 use crate::base::exit::Result;
 use crate::base::output::count;
@@ -16,7 +16,7 @@ use crate::operations::place::{self, Place};
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
-/// Restarts the delivery at another place.
+/// Moves the selected consumers to `to`, so that delivery continues from there.
 pub async fn reset(cx: &Context, selection: &Selection, to: Place, each: Each<'_>) -> Result<()> {
     let Selection { client, rooms, name } = selection;
     let is_one = rooms.as_subject().is_some();
@@ -24,7 +24,7 @@ pub async fn reset(cx: &Context, selection: &Selection, to: Place, each: Each<'_
         Place::Earliest => Start::Earliest,
         Place::Latest => Start::Latest,
         Place::Message(MessageRef::Sequence(Sequence(sequence))) if !is_one => {
-            return Err(own_sequences(sequence, rooms)
+            return Err(sequence_with_filter_error(sequence, rooms)
                 .remedy("name one room instead of a filter, or give a time, `earliest` or `latest` as the position"));
         }
         Place::Message(message) => Start::Sequence(Sequence(resolve(client, rooms, &[message]).await?[0])),
@@ -52,7 +52,7 @@ pub async fn reset(cx: &Context, selection: &Selection, to: Place, each: Each<'_
     Ok(())
 }
 
-/// Says what becomes of skipped jobs if the room is a work queue, and returns whether it is one.
+/// If the room is a work queue, tells the user what happens to skipped jobs. Returns whether it is a work queue.
 pub async fn explain_skipped_jobs(cx: &Context, subject: &Subject) -> bool {
     let Some(room) = cx.client.room(subject).await.ok().filter(|room| room.until_acked) else { return false };
     cx.hint(match room.own_role() {
@@ -67,14 +67,15 @@ pub async fn explain_skipped_jobs(cx: &Context, subject: &Subject) -> bool {
     true
 }
 
-/// Pauses or resumes the delivery.
+/// Pauses the selected consumers, or resumes them if `paused` is false.
 pub async fn pause(cx: &Context, selection: &Selection, paused: bool, each: Each<'_>) -> Result<()> {
     let Selection { client, rooms, name } = selection;
     let (verb, back) = if paused { ("pause", "resume") } else { ("resume", "pause") };
     let mut left = 0;
     let subjects = subjects_with(client, rooms, name).await?;
     let update = client.update_filter_consumer(rooms, name, ConsumerUpdate::default().paused(paused));
-    let is_done = for_filter(client, rooms, update).await.during(format!("{verb} consumer {name} of {rooms}"))?;
+    let is_done =
+        try_for_whole_filter(client, rooms, update).await.during(format!("{verb} consumer {name} of {rooms}"))?;
     for subject in &subjects {
         let consumer = match is_done {
             true => find(client, subject, name).await?,
@@ -96,27 +97,28 @@ pub async fn pause(cx: &Context, selection: &Selection, paused: bool, each: Each
     Ok(())
 }
 
-/// The result of a removal.
-pub struct Removed {
+/// The result of removing a consumer.
+pub struct RemovedConsumer {
     pub existed: bool,
     /// Number of rooms that keep the consumer, because another filter selects them.
     pub kept: u64,
-    /// The narrower filters that have lost the consumer too.
+    /// The narrower filters whose consumer of the same name was removed as well.
     narrower: Vec<String>,
     selection: Selection,
 }
 
 /// Removes a consumer. One that does not exist is no failure, so that scripts can repeat the command.
-pub async fn remove(cx: &Context, selection: Selection) -> Result<Removed> {
+pub async fn remove(cx: &Context, selection: Selection) -> Result<RemovedConsumer> {
     let Selection { client, rooms, name } = &selection;
     let subjects = subjects(client, rooms).await?;
-    let existed = has_filter(client, rooms, name).await? || !in_rooms(client, subjects.clone(), name).await?.is_empty();
+    let existed =
+        has_filter(client, rooms, name).await? || !find_in_rooms(client, subjects.clone(), name).await?.is_empty();
     let narrower = narrower_filters(client, rooms, name).await?;
     if !narrower.is_empty() {
         let consequence = format!("this also removes consumer {name} of {}, with its positions", narrower.join(", "));
         cx.confirm(&consequence, name.as_str())?;
     }
-    let is_done = for_filter(client, rooms, client.remove_filter_consumer(rooms, name)).await;
+    let is_done = try_for_whole_filter(client, rooms, client.remove_filter_consumer(rooms, name)).await;
     let is_done = is_done.during(format!("remove consumer {name} of {rooms}"))?;
     if !is_done {
         // A forward of the gate has a filter without a wildcard, which would give the consumer to a later room.
@@ -129,12 +131,12 @@ pub async fn remove(cx: &Context, selection: Selection) -> Result<Removed> {
         }
     }
 
-    let kept = if is_done { in_rooms(client, subjects, name).await?.len() as u64 } else { 0 };
-    Ok(Removed { existed, kept, narrower, selection })
+    let kept = if is_done { find_in_rooms(client, subjects, name).await?.len() as u64 } else { 0 };
+    Ok(RemovedConsumer { existed, kept, narrower, selection })
 }
 
-impl Removed {
-    /// The result in words.
+impl RemovedConsumer {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let Selection { rooms, name, .. } = &self.selection;
         let mut summary = Summary::line(format!("{name}\t{}", if self.existed { "removed" } else { "not found" }));
@@ -160,7 +162,8 @@ impl Removed {
     }
 }
 
-/// The other filters of a consumer that `rooms` covers, if the consumer has the filter `rooms` itself.
+/// Returns the narrower filters within `rooms` over which the consumer `name` also exists. The list is empty unless the
+/// consumer exists over `rooms` itself.
 async fn narrower_filters(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<String>> {
     if rooms.as_subject().is_some() {
         return Ok(Vec::new());

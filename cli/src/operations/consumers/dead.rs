@@ -1,4 +1,4 @@
-//! Dead letters, and messages that wait for a retry.
+//! Retries, drops and moves dead letters, and brings forward messages that wait for a retry.
 
 use std::collections::BTreeSet;
 
@@ -9,19 +9,19 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::DeadMessage;
 use unibus_proto::v1::explain_delivery_response::State;
 
-use super::mover::Mover;
-use super::{Change, Changed, Each, Selection, find, own_sequences, owner_flag, resolve, subjects_with};
+use super::mover::DeadLetterMover;
+use super::{Change, Changed, Each, Selection, find, owner_flag, resolve, sequence_with_filter_error, subjects_with};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::count;
 use crate::session::{During, bus};
 
-/// The dead letters of a consumer.
+/// Returns the handle for listing, retrying and discarding a consumer's dead letters.
 pub fn letters(client: &Client, subject: &Subject, name: &ConsumerName) -> Result<DeadLetters> {
     let bus = bus(client.clone())?;
     Ok(bus.dead_letters(subject.as_str(), name.as_str())?)
 }
 
-/// The words for the reason of a dead message.
+/// Returns the reason why a message became a dead letter. If none was recorded, it ran out of deliveries.
 pub fn reason(dead: &DeadMessage) -> String {
     match &*dead.reason {
         "" => format!("not finished in time, {}", count(dead.deliveries.into(), "delivery").replace("ys", "ies")),
@@ -29,7 +29,7 @@ pub fn reason(dead: &DeadMessage) -> String {
     }
 }
 
-/// The words that stand for a consumer in a suggested command.
+/// Returns the arguments that identify a consumer in a suggested command: its subject, its name and any `--owner`.
 pub fn named(client: &Client, subject: &Subject, name: &ConsumerName) -> String {
     format!("{subject} {name}{}", owner_flag(client))
 }
@@ -43,7 +43,8 @@ pub fn without_content(named: &str, sequences: &[u64]) -> Failure {
     .remedy(format!("unibusctl consumer dead drop {named} {sequences}"))
 }
 
-/// The rooms whose dead messages are meant; sequences need a single one.
+/// Returns the rooms whose dead letters a command applies to. Fails if `sequences` are given together with a wildcard
+/// filter.
 async fn chosen_rooms(
     client: &Client,
     rooms: &SubjectFilter,
@@ -51,15 +52,14 @@ async fn chosen_rooms(
     sequences: &[u64],
 ) -> Result<Vec<Subject>> {
     match sequences.first() {
-        Some(&sequence) if rooms.as_subject().is_none() => {
-            Err(own_sequences(sequence, rooms)
-                .remedy("name one room instead of a filter, or omit the sequence numbers"))
-        }
+        Some(&sequence) if rooms.as_subject().is_none() => Err(sequence_with_filter_error(sequence, rooms)
+            .remedy("name one room instead of a filter, or omit the sequence numbers")),
         _ => subjects_with(client, rooms, name).await,
     }
 }
 
-/// The dead messages of these sequences, or all; fails if one of them is not dead.
+/// Returns the dead letters with these sequence numbers, or all if `sequences` is empty. Fails if a number is not that
+/// of a dead letter.
 pub(super) async fn chosen_messages(
     letters: &DeadLetters,
     named: &str,
@@ -78,7 +78,7 @@ pub(super) async fn chosen_messages(
     Ok(dead)
 }
 
-/// Delivers dead messages again: those of the sequences, or all.
+/// Delivers the dead letters in `messages` again, or all dead letters if the list is empty.
 pub async fn retry(selection: &Selection, messages: &[MessageRef], each: Each<'_>) -> Result<()> {
     let Selection { client, rooms, name } = selection;
     let sequences = &resolve(client, rooms, messages).await?;
@@ -110,7 +110,7 @@ async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, seque
     Ok(retried)
 }
 
-/// Delivers messages that wait for a retry now: those of the sequences, or all.
+/// Ends the retry delay of `messages`, so that they are delivered now. An empty list means all waiting messages.
 pub async fn hasten(selection: &Selection, messages: &[MessageRef], each: Each<'_>) -> Result<()> {
     let Selection { client, rooms, name } = selection;
     let sequences = &resolve(client, rooms, messages).await?;
@@ -139,7 +139,7 @@ pub async fn hasten(selection: &Selection, messages: &[MessageRef], each: Each<'
     Ok(())
 }
 
-/// Acknowledges dead messages: those of the sequences, or all.
+/// Drops the dead letters in `messages` by acknowledging them. With `all`, the list must be empty, and all are dropped.
 pub async fn give_up(selection: &Selection, messages: &[MessageRef], all: bool, each: Each<'_>) -> Result<()> {
     let Selection { client, rooms, name } = selection;
     if messages.is_empty() != all {
@@ -158,12 +158,12 @@ pub async fn give_up(selection: &Selection, messages: &[MessageRef], all: bool, 
     Ok(())
 }
 
-/// Moves dead messages to another room: those of the sequences, or all.
+/// Moves the dead letters in `messages` to the room `to`, or all dead letters if the list is empty.
 pub async fn move_to(selection: &Selection, messages: &[MessageRef], to: &Subject, each: Each<'_>) -> Result<()> {
     let Selection { client, rooms, name } = selection;
     let sequences = &resolve(client, rooms, messages).await?;
     let chosen = chosen_rooms(client, rooms, name, sequences).await?;
-    let mut mover = Mover::open(client, (rooms, &chosen), to).await?;
+    let mut mover = DeadLetterMover::open(client, (rooms, &chosen), to).await?;
     for subject in chosen.iter().filter(|subject| *subject != to) {
         let moved = Box::pin(mover.take(subject, name, sequences)).await?;
         each(Changed { selection, subject, change: Change::Moved(moved, to) })?;

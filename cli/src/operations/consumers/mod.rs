@@ -20,38 +20,39 @@ use crate::base::output::count;
 use crate::base::time::now_ms;
 use crate::session::During;
 
-/// Rooms of a filter that are asked for their consumers at a time.
-const LOOKUPS_AT_ONCE: usize = 32;
+/// Maximum number of rooms whose consumers are listed concurrently.
+const CONCURRENT_LOOKUPS: usize = 32;
 
-/// The consumers of one name, in a room or in the rooms of a filter.
+/// The consumers that a command applies to: those with one name, in one room or in all rooms that match a filter.
 pub struct Selection {
-    /// The client [of their owner](of_owner).
+    /// A client that acts on the consumers of their owner, as [`of_owner`] returns it.
     pub client: Client,
     pub rooms: SubjectFilter,
     pub name: ConsumerName,
 }
 
-/// Receives the result of each room at once, because a later room may fail.
+/// A callback that gets the result for each room as soon as it is known, because a later room may fail.
 pub type Each<'a> = &'a dyn Fn(Changed<'_>) -> Result<()>;
 
-/// The result of an operation in one room.
+/// The result of a consumer operation in one room.
 pub struct Changed<'a> {
     pub subject: &'a Subject,
     pub change: Change<'a>,
     selection: &'a Selection,
 }
 
-/// A change of one consumer.
+/// What an operation has done to one consumer.
 #[derive(Clone, Copy)]
 pub enum Change<'a> {
-    /// The consumer was created, moved, given settings, or kept as it was.
+    /// `consumer put` has created, moved or reconfigured the consumer, or left it unchanged.
     Put {
         consumer: &'a Consumer,
         created: bool,
         moved_from: Option<u64>,
         has_settings: bool,
     },
-    /// The consumer was moved. A reset to `undo_to` loses no message.
+    /// The consumer was moved from the sequence `from`. Resetting it to `undo_to` reverts the move without losing a
+    /// message.
     Reset {
         consumer: &'a Consumer,
         from: u64,
@@ -59,18 +60,19 @@ pub enum Change<'a> {
     },
     Paused(&'a Consumer),
     Resumed(&'a Consumer),
-    /// This number of dead letters is delivered again.
+    /// This many dead letters will be delivered again.
     Retried(u64),
-    /// This number of waiting messages is due now.
+    /// This many messages that were waiting for a retry are now due.
     Hastened(u64),
-    /// This number of dead letters was moved to another room.
+    /// This many dead letters were moved to the given room.
     Moved(u64, &'a Subject),
-    /// This number of dead letters was dropped.
+    /// This many dead letters were dropped.
     Dropped(u64),
 }
 
 impl Changed<'_> {
-    /// The result as a line of data, which begins with the room if a filter selected it.
+    /// Formats the result as a tab-separated line. It starts with the room's subject if the command had a wildcard
+    /// filter.
     pub fn line(&self) -> String {
         let words = match self.change {
             Change::Put { consumer, created: true, .. } => format!("made\tnext sequence {}", consumer.next_sequence),
@@ -95,23 +97,24 @@ impl Changed<'_> {
     }
 }
 
-/// The client for the consumers of `owner`, or for its own.
+/// Returns a client that acts on the consumers of `owner`, or on the caller's own consumers if `owner` is `None`.
 pub fn of_owner(client: Client, owner: Option<&Handle>) -> Client {
     owner.map_or_else(|| client.clone(), |owner| client.with_consumers_of(owner.clone()))
 }
 
-/// The option that a suggested command needs to name the same consumer.
+/// Returns ` --owner USER` for a suggested command if the client acts on another user's consumers, and otherwise an
+/// empty string.
 pub fn owner_flag(client: &Client) -> String {
     client.consumers_of().map_or_else(String::new, |owner| format!(" --owner {owner}"))
 }
 
-/// A consumer's settings and state.
+/// Fetches the settings and state of the consumer `name` in a room. Fails if it does not exist.
 pub async fn find(client: &Client, subject: &Subject, name: &ConsumerName) -> Result<Consumer> {
     let found = client.consumers(subject).await.during(format!("consumer {name} of {subject}"))?;
     pick(found, subject, name)
 }
 
-/// The consumer of this name among those of a room.
+/// Returns the consumer `name` from `found`, the consumers of the room `subject`. Fails if it is not among them.
 pub fn pick(found: Vec<Consumer>, subject: &Subject, name: &ConsumerName) -> Result<Consumer> {
     found.into_iter().find(|consumer| consumer.name == name.as_str()).ok_or_else(|| {
         let message = format!("consumer {name}: you have no consumer with that name in {subject}");
@@ -120,7 +123,8 @@ pub fn pick(found: Vec<Consumer>, subject: &Subject, name: &ConsumerName) -> Res
     })
 }
 
-/// The consumers of a room with their workers: those of the client's owner, or all that the caller may see.
+/// Lists a room's consumers with their workers. With `of_all`, it includes those of every user that the caller may see;
+/// otherwise only those of the user for whom the client acts.
 pub async fn with_workers(client: &Client, subject: &Subject, of_all: bool) -> Result<Vec<Consumer>> {
     let owner = client.consumers_of().filter(|_| !of_all);
     let listed = client.list_consumers_with_workers(Some(subject.into()), of_all || owner.is_some()).await;
@@ -129,14 +133,15 @@ pub async fn with_workers(client: &Client, subject: &Subject, of_all: bool) -> R
     Ok(found)
 }
 
-/// The age of the first message that is not done.
+/// Returns the age of a consumer's oldest unfinished message.
 pub fn age(consumer: &Consumer) -> Duration {
     Duration::from_millis(now_ms().saturating_sub(consumer.oldest_ms))
 }
 
-/// Returns whether the cluster has made a change for a whole filter. If it is too old for that, or the consumer is that of
-/// another user, the caller changes each room.
-async fn for_filter(
+/// Runs `change`, which applies to a whole filter, and returns true if the cluster made it. Returns false if the caller
+/// must change each room separately: `rooms` has no wildcard, the consumer is another user's, or the cluster is too
+/// old.
+async fn try_for_whole_filter(
     client: &Client,
     rooms: &SubjectFilter,
     change: impl Future<Output = std::result::Result<(), unibus_client::Error>>,
@@ -150,7 +155,7 @@ async fn for_filter(
     }
 }
 
-/// The caller's consumers over a filter that `rooms` covers or is covered by.
+/// Lists the caller's filter consumers whose filter either covers `rooms` or is covered by it.
 pub async fn over_filters(client: &Client, rooms: &SubjectFilter) -> Result<Vec<FilterConsumer>> {
     if client.consumers_of().is_some() {
         return Ok(Vec::new());
@@ -167,7 +172,7 @@ async fn has_filter(client: &Client, rooms: &SubjectFilter, name: &ConsumerName)
     Ok(rooms.as_subject().is_none() && over_filters(client, rooms).await?.iter().any(is_meant))
 }
 
-/// The room that a filter names, or those that it selects.
+/// Returns the subject itself if `rooms` has no wildcard, and otherwise the subjects of the matching stored rooms.
 pub async fn subjects(client: &Client, rooms: &SubjectFilter) -> Result<Vec<Subject>> {
     match rooms.as_subject() {
         Some(subject) => Ok(vec![subject]),
@@ -176,13 +181,14 @@ pub async fn subjects(client: &Client, rooms: &SubjectFilter) -> Result<Vec<Subj
     }
 }
 
-/// The room that a filter names, or those that it selects and that have the consumer; at least one.
+/// Returns the subject itself if `rooms` has no wildcard, and otherwise the matching rooms that have the consumer
+/// `name`. Fails if neither a room nor a filter has that consumer.
 pub async fn subjects_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<Subject>> {
     let found = subjects(client, rooms).await?;
     if rooms.as_subject().is_some() {
         return Ok(found);
     }
-    let with: Vec<_> = in_rooms(client, found, name).await?.into_iter().map(|(subject, _)| subject).collect();
+    let with: Vec<_> = find_in_rooms(client, found, name).await?.into_iter().map(|(subject, _)| subject).collect();
     if with.is_empty() && !has_filter(client, rooms, name).await? {
         let message = format!("consumer {name}: you have no consumer with that name in any room that matches {rooms}");
         let remedy = format!("unibusctl consumer put '{rooms}' {name} --from earliest");
@@ -193,18 +199,22 @@ pub async fn subjects_with(client: &Client, rooms: &SubjectFilter, name: &Consum
 
 /// The rooms that a filter selects and that have the consumer now.
 pub async fn rooms_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<Subject>> {
-    let found = in_rooms(client, matching_rooms(client, rooms).await?, name).await?;
+    let found = find_in_rooms(client, matching_rooms(client, rooms).await?, name).await?;
     Ok(found.into_iter().map(|(subject, _)| subject).collect())
 }
 
-/// The consumer of this name in each of the rooms that has one, with the room.
-async fn in_rooms(client: &Client, subjects: Vec<Subject>, name: &ConsumerName) -> Result<Vec<(Subject, Consumer)>> {
+/// Looks up the consumer `name` in each of `subjects`, and returns the rooms that have it, each with its consumer.
+async fn find_in_rooms(
+    client: &Client,
+    subjects: Vec<Subject>,
+    name: &ConsumerName,
+) -> Result<Vec<(Subject, Consumer)>> {
     let look_up = async |subject: Subject| {
         let found = none_if_unreadable(consumers(client, &subject).await)?;
         let found = found.into_iter().find(|consumer| consumer.name == name.as_str());
         Ok::<_, Failure>(found.map(|consumer| (subject, consumer)))
     };
-    let found: Vec<_> = stream::iter(subjects).map(look_up).buffered(LOOKUPS_AT_ONCE).try_collect().await?;
+    let found: Vec<_> = stream::iter(subjects).map(look_up).buffered(CONCURRENT_LOOKUPS).try_collect().await?;
     Ok(found.into_iter().flatten().collect())
 }
 
@@ -212,7 +222,8 @@ async fn consumers(client: &Client, subject: &Subject) -> Result<Vec<Consumer>> 
     client.consumers(subject).await.during(format!("list the consumers of {subject}"))
 }
 
-/// A filter also selects rooms to which the caller may only publish, such as the inbox of an agent.
+/// Turns a `RoomNotFound` error into an empty list of consumers. A filter can match rooms that the caller may publish
+/// to but not read, such as an agent's inbox.
 pub fn none_if_unreadable(found: Result<Vec<Consumer>>) -> Result<Vec<Consumer>> {
     found
         .or_else(|failure| if failure.code == ErrorCode::RoomNotFound.as_str() { Ok(Vec::new()) } else { Err(failure) })
@@ -225,7 +236,7 @@ async fn matching_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec<S
     Ok(stored.filter_map(|room| room.subject.parse().ok()).collect())
 }
 
-/// Like [`matching_rooms`], but at least one.
+/// Returns the stored rooms that match `filter`. Fails if there are none.
 pub async fn stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec<Subject>> {
     let stored = matching_rooms(client, filter).await?;
     if stored.is_empty() {
@@ -246,26 +257,27 @@ pub async fn check_rooms(client: &Client, rooms: &SubjectFilter) -> Result<()> {
     Ok(())
 }
 
-/// The refusal of a sequence beside a filter.
-fn own_sequences(sequence: u64, rooms: &SubjectFilter) -> Failure {
+/// Returns the usage error for a sequence number that was given together with a wildcard filter.
+fn sequence_with_filter_error(sequence: u64, rooms: &SubjectFilter) -> Failure {
     Failure::usage(format!(
         "sequence {sequence} is ambiguous: each room that matches {rooms} has its own sequence numbers"
     ))
 }
 
-/// The sequences of messages that a user has named. A position is checked, and needs the name of its room.
+/// Converts the user's message references to sequence numbers. A position is validated in its room, so it cannot be
+/// combined with a wildcard filter.
 async fn resolve(client: &Client, rooms: &SubjectFilter, messages: &[MessageRef]) -> Result<Vec<u64>> {
     let mut sequences = Vec::with_capacity(messages.len());
     for &message in messages {
         sequences.push(match (rooms.as_subject(), message) {
             (Some(subject), _) => client.resolve(subject, message).await?.0,
             (None, MessageRef::Sequence(sequence)) => sequence.0,
-            (None, _) => return Err(position_with_filter(rooms)),
+            (None, _) => return Err(position_with_filter_error(rooms)),
         });
     }
     Ok(sequences)
 }
 
-fn position_with_filter(rooms: &SubjectFilter) -> Failure {
+fn position_with_filter_error(rooms: &SubjectFilter) -> Failure {
     Failure::usage(format!("found the filter {rooms}, but a position belongs to one room")).remedy("name that room")
 }

@@ -1,4 +1,4 @@
-//! Publishes dead messages to another room, and acknowledges them where they were.
+//! Moves dead letters by publishing them to another room and then acknowledging them in their original room.
 
 use unibus_client::{Client, DeadLetter, ErrorCode, FileReader, Message, RoomPublisher, Unibus};
 use unibus_proto::id::ConsumerName;
@@ -11,19 +11,21 @@ use crate::base::exit::{Failure, Result};
 use crate::operations::origin::Origin;
 use crate::session::{During, bus, publisher_on};
 
-/// Headers of the messages in the other room.
-const MOVED: Origin = Origin { from: "unibus-moved-from", user: "unibus-moved-user", time: "unibus-moved-time" };
-const REASON: &str = "unibus-moved-reason";
+/// The names of the headers that record the original room, author and time of a moved dead letter.
+const ORIGIN_HEADERS: Origin =
+    Origin { from: "unibus-moved-from", user: "unibus-moved-user", time: "unibus-moved-time" };
+const REASON_HEADER: &str = "unibus-moved-reason";
 
-/// Moves messages to one room.
-pub(super) struct Mover<'a> {
+/// Moves dead letters to one destination room.
+pub(super) struct DeadLetterMover<'a> {
     bus: Unibus,
     to: &'a Subject,
     publisher: RoomPublisher,
 }
 
-impl<'a> Mover<'a> {
-    /// Checks that the other room may have the messages of these rooms. Nothing is published yet.
+impl<'a> DeadLetterMover<'a> {
+    /// Checks that the room `to` can take the dead letters of the `chosen` rooms, and opens a publisher to it. Nothing
+    /// is published yet.
     pub async fn open(client: &Client, (rooms, chosen): (&SubjectFilter, &[Subject]), to: &'a Subject) -> Result<Self> {
         let step = format!("move the dead letters of {rooms} to {to}");
         let refused = |why: String| Failure::local(format!("{step}: {why}; nothing was changed"));
@@ -51,7 +53,7 @@ impl<'a> Mover<'a> {
         Ok(Self { bus, to, publisher })
     }
 
-    /// Moves the dead messages of these sequences, or all, and returns their number.
+    /// Moves the dead letters with these sequence numbers, or all if `sequences` is empty. Returns how many were moved.
     pub async fn take(&mut self, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
         let step = format!("move the dead letters of {name} in {subject} to {}", self.to);
         let mut letters = letters(self.bus.client(), subject, name)?;
@@ -84,8 +86,9 @@ impl<'a> Mover<'a> {
         Err(partly(without_content(&named, &empty).during(format!("{step}: moved {moved}")), moved))
     }
 
-    /// Publishes a message to the other room. The time of a known failure tells a repeated command, which publishes nothing
-    /// twice within a day, from another death of the same message. Without it, twice is better than not at all.
+    /// Publishes a dead letter to the destination room. The idempotency key includes the time of the failure, so a
+    /// command that is repeated within a day publishes nothing twice, but a message that fails again can be moved
+    /// again. If that time is unknown, no key is used, because a duplicate is better than a loss.
     async fn copy(
         &mut self,
         found: DeadLetter,
@@ -101,8 +104,8 @@ impl<'a> Mover<'a> {
         let file = self.bus.file_of(&found.message)?;
         let key = format!("dead/{}/{name}/{}/{}", found.message.room_id, dead.sequence, dead.failed_ms);
         let key = (dead.failed_ms > 0).then_some(key.as_str());
-        let reason = Header { name: REASON.into(), value: reason(dead) };
-        let (message, _) = MOVED.add(found.message, subject.as_str(), Some(reason));
+        let reason = Header { name: REASON_HEADER.into(), value: reason(dead) };
+        let (message, _) = ORIGIN_HEADERS.add(found.message, subject.as_str(), Some(reason));
         match (file, key) {
             (Some(file), _) => self.copy_file(file, message.headers, key).await,
             (None, Some(key)) => Ok(self.publisher.send_once(key, PRODUCER_LIFETIME, vec![message]).await.map(drop)?),
@@ -110,7 +113,7 @@ impl<'a> Mover<'a> {
         }
     }
 
-    /// Stores a file in the other room, unless that room knows the key.
+    /// Copies a file to the destination room, unless that room has already stored one under the idempotency `key`.
     async fn copy_file(&self, mut reader: FileReader, mut headers: Vec<Header>, key: Option<&str>) -> Result<()> {
         let Self { bus, publisher, .. } = self;
         let writer = match key {

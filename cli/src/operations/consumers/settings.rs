@@ -11,8 +11,8 @@ use unibus_proto::v1::{Consumer, ConsumerSettings, Rate};
 
 use super::control::explain_skipped_jobs;
 use super::{
-    Change, Changed, Each, Selection, for_filter, in_rooms, matching_rooms, owner_flag, position_with_filter,
-    stored_rooms,
+    Change, Changed, Each, Selection, find_in_rooms, matching_rooms, owner_flag, position_with_filter_error,
+    stored_rooms, try_for_whole_filter,
 };
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::StartAt;
@@ -60,7 +60,8 @@ impl Put {
         }
     }
 
-    /// The users who are to share the consumer; `None` if that does not change.
+    /// Returns the users with whom to share the consumer. The list is empty for `--unshare`, and `None` means no
+    /// change.
     fn sharing(&self) -> Option<&[Handle]> {
         self.share.as_deref().or(self.unshare.then_some(&[]))
     }
@@ -84,20 +85,20 @@ pub async fn put(cx: &Context, selection: &Selection, input: &Put, each: Each<'_
         return put_in(cx, selection, input, &subject, each).await;
     }
     if matches!(input.from, Some(StartAt::Message(MessageRef::Position(_)))) {
-        return Err(position_with_filter(rooms));
+        return Err(position_with_filter_error(rooms));
     }
-    let known = in_rooms(client, matching_rooms(client, rooms).await?, name).await?;
+    let known = find_in_rooms(client, matching_rooms(client, rooms).await?, name).await?;
     let known: BTreeSet<Subject> = known.into_iter().map(|(subject, _)| subject).collect();
     let update = ConsumerUpdate::default().settings(input.settings()).key(input.key.as_deref().unwrap_or_default());
     let update = update.earliest(input.from == Some(StartAt::Earliest));
     let update = if let Some(users) = input.sharing() { update.share_with(users) } else { update };
     let update = if let Some(rate) = input.rate { update.rate(rate) } else { update };
-    let is_put = for_filter(client, rooms, client.put_filter_consumer(rooms, name, update)).await;
+    let is_put = try_for_whole_filter(client, rooms, client.put_filter_consumer(rooms, name, update)).await;
     let is_put = is_put.during(format!("put consumer {name} of {rooms}"))?;
 
     let subjects = if is_put { matching_rooms(client, rooms).await? } else { stored_rooms(client, rooms).await? };
     if is_put && !matches!(input.from, Some(StartAt::Message(_))) {
-        for (subject, consumer) in in_rooms(client, subjects.clone(), name).await? {
+        for (subject, consumer) in find_in_rooms(client, subjects.clone(), name).await? {
             let change = input.change(&consumer, !known.contains(&subject), None);
             report(cx, input, Changed { selection, subject: &subject, change }, each)?;
         }
@@ -164,7 +165,8 @@ fn report(cx: &Context, input: &Put, changed: Changed<'_>, each: Each<'_>) -> Re
     Ok(())
 }
 
-/// Warns of `--key NAME:VALUE`. It is no error, because the name of a header may contain a colon.
+/// Warns if the value of `--key` looks like `NAME:VALUE`. This is not an error, because a header's name may contain a
+/// colon.
 fn check_key(cx: &Context, key: &str) {
     if let Some((header, _)) = key.split_once(':') {
         cx.talk(format!(

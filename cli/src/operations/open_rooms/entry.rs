@@ -11,20 +11,22 @@ use unibus_client::{Notice, Position, Received};
 
 use crate::base::time::rfc3339;
 
-/// A message, ready for any number of readers.
+/// A message that has been rendered as a server-sent event once, and can be shared by any number of readers.
 #[derive(Debug)]
 pub struct Entry {
-    /// Its sequence; in an ephemeral room a number that counts from the start of the subscription.
+    /// The message's sequence number. In an ephemeral room, it is a counter that starts with the subscription.
     pub place: u64,
-    /// Its position; `None` in an ephemeral room.
+    /// The message's position. `None` in an ephemeral room.
     pub position: Option<Position>,
-    /// A server-sent event. User data is on one line of JSON, so it can neither end an event nor begin one.
+    /// The message as a server-sent event. User data is on one line of JSON, so it can neither end an event nor begin
+    /// one.
     pub event: Bytes,
     json: Range<usize>,
 }
 
 impl Entry {
-    /// Renders a message at its place, with the reason if its body cannot be read.
+    /// Renders `message`, whose sequence number or counter is `place`. `refusal` is the reason if its body cannot be
+    /// read.
     pub fn new(place: u64, position: Option<Position>, message: &Received, refusal: Option<Refusal>) -> Self {
         let mut event = match message.ephemeral {
             true => "data: ".to_owned(),
@@ -54,14 +56,15 @@ impl Entry {
     }
 }
 
-/// Like [`describe`], with the message's position.
+/// Renders a message as JSON with [`describe`], and adds its `position`.
 pub fn describe_at(message: &Received, position: Option<Position>, refusal: Option<Refusal>) -> Value {
     let mut value = describe(message, refusal);
     value["position"] = position.map(|position| position.to_string()).into();
     value
 }
 
-/// The JSON form of a message: its body is `text`, or `base64` if it is no UTF-8; a file has neither.
+/// Renders a message as JSON. Its body is in the field `text`, or in `base64` if it is not UTF-8. A file has neither
+/// field.
 pub fn describe(message: &Received, refusal: Option<Refusal>) -> Value {
     let headers = message.headers.iter().map(|header| json!({ "name": header.name, "value": header.value }));
     let mut value = json!({

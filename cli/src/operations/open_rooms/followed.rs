@@ -6,49 +6,50 @@ use std::time::{Duration, Instant};
 
 use unibus_proto::id::RoomId;
 
-/// Time for which a position still counts as one of an earlier timeline after a later one was first followed. Without a
-/// limit, readers of the later timeline would be sent back at each reconnect.
-const DOUBT: Duration = Duration::from_secs(15 * 60);
+/// Time for which a numeric event id may still be attributed to an earlier timeline, after a later timeline got its
+/// first follower. Without this limit, readers of the later timeline would be sent back at every reconnect.
+const AMBIGUITY_PERIOD: Duration = Duration::from_secs(15 * 60);
 
-/// A room in one history of the cluster.
+/// Identifies one numbering of a subject's messages. A restore of the cluster, or a recreated room, begins a new
+/// timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeline {
-    /// The room.
+    /// The id of the room.
     pub room: RoomId,
-    /// The history.
+    /// The cluster's history number, which changes with each restore.
     pub history: u64,
 }
 
-/// The timelines of a subject that had followers, oldest first.
+/// Records how far followers have read in each recent timeline of a subject, oldest first.
 #[derive(Default)]
-pub(super) struct Followed(VecDeque<Stretch>);
+pub(super) struct FollowedTimelines(VecDeque<TimelineProgress>);
 
-struct Stretch {
+struct TimelineProgress {
     timeline: Timeline,
     since: Instant,
-    /// The sequence that no follower has passed.
+    /// The highest sequence number that any follower may have reached in this timeline.
     end: u64,
 }
 
-impl Followed {
-    /// Records that followers may have reached the sequence `end`.
+impl FollowedTimelines {
+    /// Records that followers of `timeline` may have reached the sequence number `end`.
     pub(super) fn note(&mut self, timeline: Timeline, end: u64, now: Instant) {
-        self.forget(now);
+        self.drop_expired(now);
         match self.0.iter_mut().find(|stretch| stretch.timeline == timeline) {
             Some(stretch) => stretch.end = end,
-            None => self.0.push_back(Stretch { timeline, since: now, end }),
+            None => self.0.push_back(TimelineProgress { timeline, since: now, end }),
         }
     }
 
     /// The oldest timeline other than the `current` one in which a follower may have reached the sequence `next`.
     pub(super) fn earlier(&mut self, current: Timeline, next: u64, now: Instant) -> Option<Timeline> {
-        self.forget(now);
+        self.drop_expired(now);
         let found = self.0.iter().find(|stretch| stretch.timeline != current && next <= stretch.end);
         found.map(|stretch| stretch.timeline)
     }
 
-    fn forget(&mut self, now: Instant) {
-        while self.0.get(1).is_some_and(|later| now - later.since > DOUBT) {
+    fn drop_expired(&mut self, now: Instant) {
+        while self.0.get(1).is_some_and(|later| now - later.since > AMBIGUITY_PERIOD) {
             self.0.pop_front();
         }
     }
@@ -64,15 +65,15 @@ mod tests {
         let old = Timeline { room, history: 0 };
         let new = Timeline { room, history: 7 };
         let begin = Instant::now();
-        let mut followed = Followed::default();
+        let mut followed = FollowedTimelines::default();
         followed.note(old, 10, begin);
         assert_eq!(followed.earlier(old, 10, begin), None);
 
-        let later = begin + DOUBT * 9;
+        let later = begin + AMBIGUITY_PERIOD * 9;
         assert_eq!(followed.earlier(new, 10, later), Some(old));
         followed.note(new, 20, later);
-        assert_eq!(followed.earlier(new, 10, later + DOUBT), Some(old));
-        assert_eq!(followed.earlier(new, 11, later + DOUBT), None);
-        assert_eq!(followed.earlier(new, 10, later + DOUBT * 2), None);
+        assert_eq!(followed.earlier(new, 10, later + AMBIGUITY_PERIOD), Some(old));
+        assert_eq!(followed.earlier(new, 11, later + AMBIGUITY_PERIOD), None);
+        assert_eq!(followed.earlier(new, 10, later + AMBIGUITY_PERIOD * 2), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The database of idempotency keys, which outlasts a failure of its disk.
+//! Opens the database of idempotency keys, and reopens it after a disk error.
 //!
 //! After one failed read or write, redb refuses all work until the file is opened again. Opening it again loses the
 //! changes that were not synced, as a crash does.
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use redb::{Database, DatabaseError, Error};
 
-/// Memory for the pages of the file.
+/// Size of the database's page cache, in bytes.
 const CACHE_BYTES: usize = 8 << 20;
 
 /// A database that is closed when its disk fails, and opened again at its next use.
@@ -25,7 +25,8 @@ impl KeyFile {
         Ok(Self { path: path.into(), database: Some(open(path)?).into() })
     }
 
-    /// Runs a transaction, which must end before `transaction` returns. The error is a text for the user.
+    /// Calls `transaction` with the open database. Any database transaction must end before that closure returns. An
+    /// error is returned as text for the user.
     pub fn run<T>(&self, transaction: impl FnOnce(&Database) -> Result<T, Error>) -> Result<T, String> {
         let database = self.opened().map_err(|error| error.to_string())?;
         let result = transaction(database.as_ref().expect("it is open"));

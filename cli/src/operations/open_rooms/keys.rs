@@ -1,7 +1,7 @@
-//! The gate's own memory of idempotency keys, on disk, for keys that the nodes may forget within a day.
+//! The gate's on-disk record of idempotency keys, for keys that the nodes may forget within a day.
 //!
-//! A key is noted before its message is published, and the place of the message afterwards. A restore of the cluster
-//! makes all notes void, because it may have lost their messages.
+//! A key is recorded before its message is published, and the message's sequence number is added afterwards. A restore
+//! of the cluster invalidates all records, because it may have lost their messages.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,48 +24,51 @@ use crate::base::exit::{Failure, Result};
 
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// The file with the keys of the last day.
+/// The gate's database of the idempotency keys that were used in the last day.
 #[derive(Clone)]
-pub struct Keys {
+pub struct IdempotencyKeys {
     file: Arc<KeyFile>,
-    /// Notes that wait for the next transaction, so that concurrent requests share its sync.
-    waiting: Arc<Mutex<Vec<Note>>>,
+    /// The writes that wait for the next transaction, so that concurrent requests share one fsync.
+    waiting: Arc<Mutex<Vec<PendingWrite>>>,
 }
 
-struct Note {
+struct PendingWrite {
     key: KeyId,
-    used: Used,
+    used: KeyRecord,
     needs_sync: bool,
     written: oneshot::Sender<std::result::Result<(), String>>,
 }
 
-/// A key that was used.
+/// The record of an idempotency key that has been used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Used {
-    /// Sequence of its first message; 0 while the messages are not known to be stored.
+pub struct KeyRecord {
+    /// The sequence number of the first message under this key. It is 0 until the messages are known to be stored.
     pub first: u64,
-    /// Sequence of its last message. Until then 0, or [`SENT_WITH_ID`].
+    /// The sequence number of the last message under this key. Until the messages are known to be stored, it is 0 or
+    /// [`SENT_WITH_ID`].
     pub last: u64,
-    /// Time at which the first was stored, or else the key noted, milliseconds since the Unix epoch.
+    /// The time at which the first message was stored, or else at which the key was recorded, in milliseconds since the
+    /// Unix epoch.
     pub time_ms: u64,
     /// Digest of the messages, or 0 for a file and in an encrypted room.
     pub digest: u64,
 }
 
-/// Marks a key that is being published as a message id, and not as the name of a producer.
+/// The value of [`KeyRecord::last`] while a publish is pending whose key is sent as a message id, and not as a producer
+/// name.
 pub const SENT_WITH_ID: u64 = 1;
 
-/// A key of a room, in the file.
+/// The hash under which the database stores an idempotency key of a room.
 pub type KeyId = u128;
 
-/// The id of a key in a room, as long as the room has this `history`.
+/// Hashes the idempotency key `name` with its room and that room's `history`, so that a restore invalidates the key.
 pub fn key_id(room: RoomId, history: u64, name: &str) -> KeyId {
     let history = if history == 0 { Vec::new() } else { history.to_be_bytes().into() };
     let hash = sha256(&[&room.0[..], &history, name.as_bytes()].concat());
     KeyId::from_be_bytes(*hash.first_chunk().expect("a hash is longer"))
 }
 
-/// The digest of messages with their headers.
+/// Returns a nonzero hash of the headers and bodies of `messages`.
 pub fn digest(messages: &[Message]) -> u64 {
     let mut hash = Context::new(&SHA256);
     let mut add = |part: &[u8]| {
@@ -84,13 +87,14 @@ pub fn digest(messages: &[Message]) -> u64 {
     u64::from_be_bytes(*hash.finish().as_ref().first_chunk().expect("a hash is longer")).max(1)
 }
 
-impl Used {
-    /// The use of a key whose messages are stored.
+impl KeyRecord {
+    /// Creates the record for an idempotency key whose messages have been stored.
     pub fn of(Published { first, last, .. }: &Published, digest: u64) -> Self {
         Self { first: first.sequence.0, last: last.sequence.0, time_ms: first.time_ms, digest }
     }
 
-    /// The answers to the messages, if they are known to be stored.
+    /// Rebuilds the acknowledgements of the key's messages, marked as duplicates. `None` unless they are known to be
+    /// stored.
     pub fn published(&self) -> Option<Published> {
         let ack = |sequence| Ack {
             sequence: Sequence(sequence),
@@ -103,46 +107,46 @@ impl Used {
     }
 }
 
-/// The keys of a day.
+/// Returns the definition of the table that holds the idempotency keys of one day.
 fn table(day: &str) -> TableDefinition<'_, KeyId, (u64, u64, u64, u64)> {
     TableDefinition::new(day)
 }
 
-fn failed(error: impl std::fmt::Display) -> Failure {
+fn database_error(error: impl std::fmt::Display) -> Failure {
     let message = format!("the gate cannot use its file of idempotency keys: {error}");
     Failure::of_code(ErrorCode::Overloaded, message).remedy("free space on the gate's disk")
 }
 
-impl Keys {
+impl IdempotencyKeys {
     /// Opens the file, or creates it. Fails if another gate has it open.
     pub fn open(path: &Path) -> std::result::Result<Self, DatabaseError> {
         Ok(Self { file: Arc::new(KeyFile::open(path)?), waiting: Arc::default() })
     }
 
     /// Looks up a key that was used within the last day.
-    pub fn find(&self, key: KeyId, now_ms: u64) -> Result<Option<Used>> {
-        let used = self.file.run(|database| read(database, key, now_ms / DAY_MS)).map_err(failed)?;
+    pub fn find(&self, key: KeyId, now_ms: u64) -> Result<Option<KeyRecord>> {
+        let used = self.file.run(|database| read(database, key, now_ms / DAY_MS)).map_err(database_error)?;
         Ok(used.filter(|used| used.time_ms + DAY_MS > now_ms))
     }
 
-    /// Notes the use of a key. A use whose message may not be stored yet is on disk when this returns; the place of a
-    /// message follows with the next one, as the room has it as well.
-    pub async fn note(&self, key: KeyId, used: Used, now_ms: u64) -> Result<()> {
+    /// Records the use of an idempotency key. A pending use is synced to disk before this returns. A completed use is
+    /// synced only with a later write, because the room also knows its outcome.
+    pub async fn record(&self, key: KeyId, used: KeyRecord, now_ms: u64) -> Result<()> {
         self.add(key, used, used.first == 0, now_ms).await
     }
 
-    /// Like [`note`](Self::note), but the place of a message is on disk too when this returns.
-    pub async fn note_durably(&self, key: KeyId, used: Used, now_ms: u64) -> Result<()> {
+    /// Records the use of an idempotency key, and always syncs it to disk before returning.
+    pub async fn record_durably(&self, key: KeyId, used: KeyRecord, now_ms: u64) -> Result<()> {
         self.add(key, used, true, now_ms).await
     }
 
-    async fn add(&self, key: KeyId, used: Used, needs_sync: bool, now_ms: u64) -> Result<()> {
+    async fn add(&self, key: KeyId, used: KeyRecord, needs_sync: bool, now_ms: u64) -> Result<()> {
         let (written, result) = oneshot::channel();
-        self.waiting.lock().push(Note { key, used, needs_sync, written });
+        self.waiting.lock().push(PendingWrite { key, used, needs_sync, written });
         let keys = self.clone();
         let writing = tokio::task::spawn_blocking(move || keys.write_waiting(now_ms / DAY_MS));
-        writing.await.map_err(failed)?;
-        result.await.map_err(failed)?.map_err(failed)
+        writing.await.map_err(database_error)?;
+        result.await.map_err(database_error)?.map_err(database_error)
     }
 
     fn write_waiting(&self, day: u64) {
@@ -161,8 +165,8 @@ impl Keys {
     }
 }
 
-/// The latest use of a key, today or the day before.
-fn read(database: &Database, key: KeyId, today: u64) -> std::result::Result<Option<Used>, redb::Error> {
+/// Looks up the latest record of `key` in today's and yesterday's tables.
+fn read(database: &Database, key: KeyId, today: u64) -> std::result::Result<Option<KeyRecord>, redb::Error> {
     let read = database.begin_read()?;
     for day in [today, today.saturating_sub(1)] {
         let found = match read.open_table(table(&day.to_string())) {
@@ -171,13 +175,13 @@ fn read(database: &Database, key: KeyId, today: u64) -> std::result::Result<Opti
         };
         if let Some(found) = found {
             let (first, last, time_ms, digest) = found.value();
-            return Ok(Some(Used { first, last, time_ms, digest }));
+            return Ok(Some(KeyRecord { first, last, time_ms, digest }));
         }
     }
     Ok(None)
 }
 
-fn write(mut change: WriteTransaction, notes: &[Note], day: u64) -> std::result::Result<(), redb::Error> {
+fn write(mut change: WriteTransaction, notes: &[PendingWrite], day: u64) -> std::result::Result<(), redb::Error> {
     let needs_sync = notes.iter().any(|note| note.needs_sync);
     if !needs_sync {
         change.set_durability(Durability::None)?;
@@ -190,7 +194,7 @@ fn write(mut change: WriteTransaction, notes: &[Note], day: u64) -> std::result:
         change.delete_table(table)?;
     }
     let mut today = change.open_table(table(&day.to_string()))?;
-    for Note { key, used, .. } in notes {
+    for PendingWrite { key, used, .. } in notes {
         today.insert(key, (used.first, used.last, used.time_ms, used.digest))?;
     }
     drop(today);
@@ -198,33 +202,35 @@ fn write(mut change: WriteTransaction, notes: &[Note], day: u64) -> std::result:
     Ok(())
 }
 
-/// A token bucket for the keys of one room.
-pub struct Allowance {
+/// A token bucket that limits the rate at which one room uses new idempotency keys in a particular way.
+pub struct TokenBucket {
     max: u32,
-    every: Duration,
-    /// The time of the last refill, and the keys that are left.
+    refill_interval: Duration,
+    /// The time of the last refill, and the number of tokens left.
     state: Mutex<(Instant, u32)>,
 }
 
-impl Allowance {
-    /// Producers that nodes remember for a day. With two gates, a third of a user's 10,000 is left for the others. It
-    /// begins with none, so that a gate that starts again and again does not use up what nodes can remember.
-    pub fn of_long_producers() -> Self {
-        Self { max: 1_000, every: Duration::from_secs(40), state: Mutex::new((Instant::now(), 0)) }
+impl TokenBucket {
+    /// Creates the bucket for keys that are sent as producer names, which the nodes remember for a day. With two gates,
+    /// it leaves a third of a user's 10,000 producers unused. It starts empty, so that a gate in a restart loop cannot
+    /// exhaust that limit.
+    pub fn for_producer_names() -> Self {
+        Self { max: 1_000, refill_interval: Duration::from_secs(40), state: Mutex::new((Instant::now(), 0)) }
     }
 
-    /// Message ids that the file remembers too: 100 a second, which is about 1 GB a day.
-    pub fn of_noted_ids() -> Self {
-        Self { max: 10_000, every: Duration::from_millis(10), state: Mutex::new((Instant::now(), 10_000)) }
+    /// Creates the bucket for message ids that the gate also records on disk. It allows 100 a second, which is about 1
+    /// GB a day.
+    pub fn for_recorded_ids() -> Self {
+        Self { max: 10_000, refill_interval: Duration::from_millis(10), state: Mutex::new((Instant::now(), 10_000)) }
     }
 
-    /// Returns whether a key is left, and counts it.
-    pub fn takes_one(&self, now: Instant) -> bool {
+    /// Takes a token from the bucket. Returns false if the bucket is empty.
+    pub fn try_take(&self, now: Instant) -> bool {
         let mut state = self.state.lock();
         let (since, left) = &mut *state;
-        let more = u32::try_from(now.saturating_duration_since(*since).as_millis() / self.every.as_millis());
+        let more = u32::try_from(now.saturating_duration_since(*since).as_millis() / self.refill_interval.as_millis());
         let more = more.unwrap_or(u32::MAX);
-        *since += self.every * more;
+        *since += self.refill_interval * more;
         *left = left.saturating_add(more).min(self.max);
         let takes = *left > 0;
         *left = left.saturating_sub(1);
@@ -242,21 +248,21 @@ mod tests {
     async fn a_key_is_known_for_a_day_and_its_file_does_not_grow_for_ever() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
-        let keys = Keys::open(&path).unwrap();
-        assert!(matches!(Keys::open(&path), Err(DatabaseError::DatabaseAlreadyOpen)));
-        let used = |sequence, time_ms| Used { first: sequence, last: sequence, time_ms, digest: 7 };
-        keys.note(1, used(0, NOON_MS), NOON_MS).await.unwrap();
+        let keys = IdempotencyKeys::open(&path).unwrap();
+        assert!(matches!(IdempotencyKeys::open(&path), Err(DatabaseError::DatabaseAlreadyOpen)));
+        let used = |sequence, time_ms| KeyRecord { first: sequence, last: sequence, time_ms, digest: 7 };
+        keys.record(1, used(0, NOON_MS), NOON_MS).await.unwrap();
         assert_eq!(keys.find(1, NOON_MS).unwrap(), Some(used(0, NOON_MS)));
         assert_eq!(used(0, NOON_MS).published(), None);
-        keys.note(1, used(9, NOON_MS), NOON_MS).await.unwrap();
-        keys.note(2, used(0, NOON_MS), NOON_MS).await.unwrap();
+        keys.record(1, used(9, NOON_MS), NOON_MS).await.unwrap();
+        keys.record(2, used(0, NOON_MS), NOON_MS).await.unwrap();
         drop(keys);
-        let keys = Keys::open(&path).unwrap();
+        let keys = IdempotencyKeys::open(&path).unwrap();
         assert_eq!(keys.find(1, NOON_MS + DAY_MS - 1).unwrap(), Some(used(9, NOON_MS)));
         assert_eq!(keys.find(1, NOON_MS + DAY_MS).unwrap(), None);
         assert_eq!(keys.find(3, NOON_MS).unwrap(), None);
         let later_ms = NOON_MS + 2 * DAY_MS;
-        keys.note(3, used(0, later_ms), later_ms).await.unwrap();
+        keys.record(3, used(0, later_ms), later_ms).await.unwrap();
         let names =
             |database: &Database| Ok(database.begin_read()?.list_tables()?.map(|it| it.name().to_owned()).collect());
         let tables: Vec<_> = keys.file.run(names).unwrap();
@@ -265,13 +271,13 @@ mod tests {
 
     #[test]
     fn few_keys_are_left_to_the_nodes_for_a_day() {
-        let long = Allowance::of_long_producers();
+        let long = TokenBucket::for_producer_names();
         let begun = Instant::now();
-        assert!(!long.takes_one(begun));
-        assert!(long.takes_one(begun + long.every * 2) && long.takes_one(begun + long.every * 2));
-        assert!(!long.takes_one(begun + long.every * 2));
+        assert!(!long.try_take(begun));
+        assert!(long.try_take(begun + long.refill_interval * 2) && long.try_take(begun + long.refill_interval * 2));
+        assert!(!long.try_take(begun + long.refill_interval * 2));
         let day = begun + Duration::from_secs(24 * 3_600);
-        assert_eq!((0..10_000).filter(|_| long.takes_one(day)).count(), long.max as usize);
+        assert_eq!((0..10_000).filter(|_| long.try_take(day)).count(), long.max as usize);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The rooms that a long-running server keeps open. The gate and the MCP server both use them.
 //!
-//! - [`room`] is the state of a room that all requests share;
-//! - [`writer`] publishes, [`tail`] follows, and [`entry`] renders messages;
-//! - [`once`] publishes under an idempotency key, which [`keys`] remembers in a [`key_file`];
+//! - [`room`] has the state of a room that all requests share.
+//! - [`writer`] publishes messages, [`tail`] subscribes to them, and [`entry`] renders them.
+//! - [`once`] publishes under an idempotency key, which [`keys`] records in a [`key_file`].
 //! - [`state`] has the keys, locks and schedules.
 
 pub mod entry;

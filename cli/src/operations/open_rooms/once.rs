@@ -1,7 +1,7 @@
 //! Publishing under an idempotency key: messages that are sent again are stored once.
 //!
-//! The key is the id of the message, the batch or the file, so the nodes decide. A room that overflows with ids forgets
-//! them within minutes, and the gate then answers from its file of [`Keys`].
+//! The key becomes the id of the message, batch or file, so the nodes detect duplicates. A room that gets too many ids
+//! forgets them within minutes, and the gate then answers from its own database, [`IdempotencyKeys`].
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,45 +12,47 @@ use unibus_proto::code::Outcome;
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::v1::Header;
 
-use super::keys::{KeyId, Keys, SENT_WITH_ID, Used, digest, key_id};
+use super::keys::{IdempotencyKeys, KeyId, KeyRecord, SENT_WITH_ID, digest, key_id};
 use super::room::Room;
 use super::writer::Published;
 use crate::base::exit::{Failure, Happened, Result};
 use crate::base::time::now_ms;
 use crate::session::During;
 
-/// Age from which on nodes may have forgotten a key that they remember for a minute.
-const DOUBTED_MS: u64 = 30_000;
+/// Safety margin in milliseconds for assuming that the nodes still remember an idempotency key. They keep each key for
+/// at least a minute.
+const KEY_MEMORY_MARGIN_MS: u64 = 30_000;
 
 /// An idempotency key.
-pub struct Key {
+pub struct IdempotencyKey {
     pub name: String,
-    /// A second name under which the room recognises the message; empty = none.
+    /// A second name under which the room also recognises the message. It is empty if there is none.
     pub alias: String,
 }
 
-impl From<String> for Key {
+impl From<String> for IdempotencyKey {
     fn from(name: String) -> Self {
         Self { name, alias: String::new() }
     }
 }
 
-impl Key {
+impl IdempotencyKey {
     fn id(&self, publisher: &RoomPublisher) -> MessageId {
         publisher.id_of_key(&self.name).alias(&self.alias)
     }
 }
 
-/// A key that is in the file.
-struct Noted {
-    used: Used,
+/// An idempotency key that was found in the gate's database.
+struct RecordedKey {
+    used: KeyRecord,
     /// True if the nodes would still remember the key.
-    is_within_reach: bool,
+    is_remembered_by_nodes: bool,
 }
 
 impl Published {
-    /// Adds the comparison that a duplicate lacks. The messages are duplicates even if that fails.
-    async fn compared(self, publisher: &RoomPublisher, key: &Key, messages: &[Message]) -> Self {
+    /// If the messages were duplicates, adds the result of comparing them with the originals, unless that is known. A
+    /// failed comparison is ignored.
+    async fn with_comparison(self, publisher: &RoomPublisher, key: &IdempotencyKey, messages: &[Message]) -> Self {
         if !self.first.duplicate || self.content.is_some() {
             return self;
         }
@@ -58,25 +60,25 @@ impl Published {
         Self { content: compared.ok().map(|compared| compared[0]), ..self }
     }
 
-    /// Returns whether these are the answers to the key's own content. An encrypted room answers other content with
-    /// duplicates too, even while the first batch is incomplete.
+    /// Returns whether these acknowledgements belong to the content that was first sent under the key. An encrypted
+    /// room also reports different content as duplicates, even while the first batch is incomplete.
     fn is_outcome_of_key(&self) -> bool {
         let is_dropped = self.first.duplicate && self.last.duplicate;
         !is_dropped || self.content.is_some_and(|content| content != Comparison::Different)
     }
 
-    /// Marks a duplicate that has no comparison.
+    /// Sets `content` to `Unknown` for a duplicate that has not been compared with its original.
     fn or_not_compared(self) -> Self {
         Self { content: self.content.or(self.first.duplicate.then_some(Comparison::Unknown)), ..self }
     }
 }
 
 impl Room {
-    /// Publishes one or more messages that may have been published under this key before; then it returns the earlier
-    /// answers.
+    /// Publishes messages under an idempotency key. If the key was used before, it returns the earlier acknowledgements
+    /// instead.
     pub(super) async fn publish_once(
         &self,
-        key: &Key,
+        key: &IdempotencyKey,
         messages: Vec<Message>,
         ttl: Option<Duration>,
     ) -> Result<Published> {
@@ -90,23 +92,23 @@ impl Room {
         let publisher = self.writer(ttl).await?.0;
         // The hash of a short secret would betray it.
         let digest = if publisher.is_encrypted() { 0 } else { digest(&messages) };
-        let compare = |published: Published| published.compared(&publisher, key, &messages).boxed();
+        let compare = |published: Published| published.with_comparison(&publisher, key, &messages).boxed();
         let send = |kept| {
             let sent = self.send_once(key, kept, messages.clone(), ttl);
             async move { Ok(compare(sent.await?).await) }
         };
-        let published = self.unless_noted(&publisher, key, digest, send).await?;
+        let published = self.send_unless_recorded(&publisher, key, digest, send).await?;
 
         // An outcome from the file is not compared yet.
         Ok(compare(published).await.or_not_compared())
     }
 
-    /// Begins an upload. It needs a publisher of its own, because a shared one may fail during a long upload.
+    /// Starts the upload of a file. Pass a dedicated `publisher`, because a shared one may fail during a long upload.
     pub async fn begin_file<'a>(
         &self,
         publisher: &'a RoomPublisher,
         name: &str,
-        key: Option<&Key>,
+        key: Option<&IdempotencyKey>,
         headers: &[Header],
     ) -> Result<FileWriter<'a>> {
         let writer = match key {
@@ -116,12 +118,13 @@ impl Room {
         Ok(headers.iter().fold(writer, |writer, header| writer.header(&header.name, &header.value)))
     }
 
-    /// Ends an upload that has begun with the same publisher and key.
+    /// Completes the upload of a file. `publisher` and `key` must be those that were passed to
+    /// [`begin_file`](Self::begin_file).
     pub async fn finish_file(
         &self,
         publisher: &RoomPublisher,
         writer: FileWriter<'_>,
-        key: Option<&Key>,
+        key: Option<&IdempotencyKey>,
     ) -> Result<Published> {
         let new_key = key.filter(|_| !writer.is_duplicate());
         let finish = async {
@@ -137,7 +140,7 @@ impl Room {
             has_finished = true;
             finish
         };
-        let published = self.unless_noted(publisher, key, 0, send).await;
+        let published = self.send_unless_recorded(publisher, key, 0, send).await;
         match published {
             // The gate has refused the key, but parts may be stored already.
             Err(failure) if !has_finished => Err(Failure { happened: Happened::Unknown, ..failure }),
@@ -147,7 +150,7 @@ impl Room {
 
     async fn send_once(
         &self,
-        key: &Key,
+        key: &IdempotencyKey,
         kept: Duration,
         messages: Vec<Message>,
         ttl: Option<Duration>,
@@ -175,8 +178,14 @@ impl Room {
         }
     }
 
-    /// Looks a key up in the file, and returns its place there.
-    async fn find_noted(&self, keys: &Keys, key: &str, now_ms: u64) -> Result<(KeyId, Option<Noted>)> {
+    /// Looks up an idempotency key in the gate's database. Returns the id under which it is stored, and its record if
+    /// it has one.
+    async fn find_recorded(
+        &self,
+        keys: &IdempotencyKeys,
+        key: &str,
+        now_ms: u64,
+    ) -> Result<(KeyId, Option<RecordedKey>)> {
         loop {
             let history = self.history.load(Ordering::Relaxed);
             let id = key_id(self.id, history, key);
@@ -184,26 +193,27 @@ impl Room {
             let room = self.bus.room_by_id(self.id).await.during(format!("publish to {}", self.subject))?;
             if room.history == history {
                 let age_ms = now_ms.saturating_sub(used.time_ms);
-                let is_within_reach = if used.last == SENT_WITH_ID {
-                    age_ms + DOUBTED_MS < room.ids_reach_ms
+                let is_remembered_by_nodes = if used.last == SENT_WITH_ID {
+                    age_ms + KEY_MEMORY_MARGIN_MS < room.ids_reach_ms
                 } else {
-                    age_ms <= DOUBTED_MS
+                    age_ms <= KEY_MEMORY_MARGIN_MS
                 };
-                return Ok((id, Some(Noted { used, is_within_reach })));
+                return Ok((id, Some(RecordedKey { used, is_remembered_by_nodes })));
             }
             self.history.store(room.history, Ordering::Relaxed);
         }
     }
 
-    /// Runs `send` and notes its outcome in the file, unless the file has the outcome already. `send` gets the time for
-    /// which a cluster that knows no ids is to remember the key. `digest` is 0 if there is none.
+    /// Returns the outcome that the gate's database has for `key`, or else runs `send` and records its outcome. `send`
+    /// gets the time for which a cluster without message ids should remember the key. `digest` is the hash of the
+    /// messages, or 0 if there is none.
     ///
-    /// The caller gets the outcome even if the file cannot take it. The key then stays noted without one, as after a
+    /// The outcome is returned even if it cannot be recorded. The key's record then stays pending, as it does after a
     /// crash.
-    async fn unless_noted<F: Future<Output = Result<Published>>>(
+    async fn send_unless_recorded<F: Future<Output = Result<Published>>>(
         &self,
         publisher: &RoomPublisher,
-        key: &Key,
+        key: &IdempotencyKey,
         digest: u64,
         send: impl FnOnce(Duration) -> F,
     ) -> Result<Published> {
@@ -211,28 +221,30 @@ impl Room {
         let step = format!("publish to {}", self.subject);
         let begun_ms = now_ms();
         let has_id = publisher.knows_ids().await.during(&step)?;
-        let (id, noted) = self.find_noted(keys, &key.name, begun_ms).await?;
+        let (id, noted) = self.find_recorded(keys, &key.name, begun_ms).await?;
         match &noted {
-            Some(Noted { used, .. }) if digest != 0 && used.digest != digest => {
+            Some(RecordedKey { used, .. }) if digest != 0 && used.digest != digest => {
                 let message = format!(
                     "{step}: the idempotency key was already used for another message; use a new key for each message"
                 );
                 return Err(Failure::of_code(ErrorCode::IdReused, message));
             }
-            Some(Noted { used, is_within_reach }) => match used.published() {
+            Some(RecordedKey { used, is_remembered_by_nodes }) => match used.published() {
                 Some(published) => return Ok(published),
-                None if !is_within_reach => return Err(self.forgotten()),
+                None if !is_remembered_by_nodes => return Err(self.forgotten_key_error()),
                 None => {}
             },
-            None if has_id && self.noted_ids.takes_one(Instant::now()) => {}
-            None if has_id || self.long_producers.takes_one(Instant::now()) => return send(PRODUCER_LIFETIME).await,
+            None if has_id && self.recorded_id_budget.try_take(Instant::now()) => {}
+            None if has_id || self.producer_name_budget.try_take(Instant::now()) => {
+                return send(PRODUCER_LIFETIME).await;
+            }
             None => {}
         }
 
         // A repeated request keeps the note of the first: that one may have stored the message.
-        let begun = Used { first: 0, last: if has_id { SENT_WITH_ID } else { 0 }, time_ms: begun_ms, digest };
+        let begun = KeyRecord { first: 0, last: if has_id { SENT_WITH_ID } else { 0 }, time_ms: begun_ms, digest };
         if noted.is_none() {
-            keys.note(id, begun, begun_ms).await?;
+            keys.record(id, begun, begun_ms).await?;
         }
         let sent = send(PRODUCER_OPENING + 2 * self.patience.min(Duration::from_secs(600))).await;
         let outcome = sent.as_ref().ok().filter(|published| published.is_outcome_of_key());
@@ -240,16 +252,16 @@ impl Room {
             .as_ref()
             .is_err_and(|failure| failure.happened != Happened::No && failure.code != ErrorCode::IdReused.as_str());
         let _ = match (outcome, noted) {
-            (Some(published), None) => keys.note(id, Used::of(published, digest), begun_ms).await,
-            (Some(published), Some(_)) => keys.note_durably(id, Used::of(published, digest), begun_ms).await,
-            // A note without a time is void.
-            (None, None) if !may_be_stored => keys.note(id, Used { time_ms: 0, ..begun }, begun_ms).await,
+            (Some(published), None) => keys.record(id, KeyRecord::of(published, digest), begun_ms).await,
+            (Some(published), Some(_)) => keys.record_durably(id, KeyRecord::of(published, digest), begun_ms).await,
+            // A record with time 0 counts as expired, which frees the key.
+            (None, None) if !may_be_stored => keys.record(id, KeyRecord { time_ms: 0, ..begun }, begun_ms).await,
             (None, _) => Ok(()),
         };
         sent
     }
 
-    fn forgotten(&self) -> Failure {
+    fn forgotten_key_error(&self) -> Failure {
         let message = format!(
             "publish to {}: the first request with this idempotency key was interrupted, and the nodes may have \
              forgotten the key since, so the gate cannot tell whether that message was stored",

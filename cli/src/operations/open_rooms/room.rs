@@ -14,69 +14,70 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 
 use super::entry::Entry;
-use super::followed::Followed;
-use super::keys::{Allowance, Keys};
-use super::once::Key;
+use super::followed::FollowedTimelines;
+use super::keys::{IdempotencyKeys, TokenBucket};
+use super::once::IdempotencyKey;
 use super::state::OpenState;
 use super::tail::Tail;
 use super::writer::{Published, Writers};
 use crate::base::exit::{Failure, Result};
 use crate::session::During;
 
-/// Rooms that are kept open; unused ones are closed first.
+/// Number of open rooms beyond which the least recently used idle room is closed.
 const ROOMS_MAX: usize = 1_000;
-/// Bytes of a rendered page; one message may be longer.
+/// Size in bytes at which a rendered page of messages ends. Its last message may exceed the limit.
 const PAGE_BYTES_MAX: usize = 4 << 20;
-/// Time for which a lookup of a subject is trusted. A subject can pass to a new room, but a busy room should not
-/// cost a lookup for each request.
+/// Time for which the lookup of a subject's room is cached. A subject can pass to a new room, but a busy room should
+/// not need a lookup for each request.
 const LOOKUP_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The rooms that requests have named.
+/// A cache of the rooms that a server's requests have used.
 pub struct Rooms {
     pub(super) bus: Unibus,
     patience: Duration,
-    keys: Option<Keys>,
-    open: Mutex<BTreeMap<RoomId, Open>>,
+    keys: Option<IdempotencyKeys>,
+    open: Mutex<BTreeMap<RoomId, CacheEntry>>,
 }
 
-/// A room that is kept open.
-struct Open {
+/// An entry in the cache of open rooms.
+struct CacheEntry {
     room: Arc<Room>,
-    used: Instant,
-    /// The last time that the room's subject was found to stand for it.
+    last_used: Instant,
+    /// The time of the last lookup that confirmed that the subject still names this room.
     looked_up: Instant,
 }
 
-/// A room.
+/// An open room, with the publishers, subscription and keys that a server's requests share.
 pub struct Room {
-    /// Its subject.
+    /// The room's subject.
     pub subject: Subject,
     /// True if messages are stored; otherwise they are sent to the current subscribers.
     pub is_stored: bool,
     /// The bus that has opened the room.
     pub bus: Unibus,
-    /// Its id.
+    /// The room's id.
     pub id: RoomId,
     pub(super) patience: Duration,
     reader: Reader,
     pub(super) writers: Mutex<Writers>,
-    /// The workers of earlier requests, which have the room's keys and members loaded.
+    /// The cached workers of earlier requests, by consumer name. They have already loaded the room's keys and members.
     pub workers: Mutex<BTreeMap<ConsumerName, Jobs>>,
-    /// The gate's memory of keys; `None` if only nodes remember them.
-    pub(super) keys: Option<Keys>,
-    pub(super) long_producers: Allowance,
-    pub(super) noted_ids: Allowance,
-    /// The room's history when it was last looked up; it changes with a restore of the cluster.
+    /// The gate's database of idempotency keys. `None` if only the nodes remember those keys.
+    pub(super) keys: Option<IdempotencyKeys>,
+    pub(super) producer_name_budget: TokenBucket,
+    pub(super) recorded_id_budget: TokenBucket,
+    /// The room's history number at its last lookup. The number changes when the cluster is restored.
     pub(super) history: AtomicU64,
-    /// Shared with the earlier rooms of the same subject.
-    pub(super) followed: Arc<Mutex<Followed>>,
+    /// How far followers have read under this subject. The record is shared with earlier rooms that had the same
+    /// subject.
+    pub(super) followed: Arc<Mutex<FollowedTimelines>>,
     pub(super) tail: tokio::sync::Mutex<Weak<Tail>>,
-    /// The room was encrypted when it was last looked up.
+    /// True if any lookup has found the room to be encrypted.
     pub(super) is_encrypted: AtomicBool,
     pub(super) state: Mutex<Option<OpenState>>,
 }
 
-/// Consecutive messages.
+/// A page of consecutive messages from one room.
 pub struct Page {
     /// The messages in order.
     pub entries: Vec<Arc<Entry>>,
@@ -85,28 +86,28 @@ pub struct Page {
 }
 
 impl Rooms {
-    /// Rooms of the cluster that `bus` signs in to.
+    /// Creates an empty cache of rooms on `bus`. `patience` is the time for which requests are retried.
     pub fn new(bus: Unibus, patience: Duration) -> Self {
         Self { bus, patience, keys: None, open: Mutex::default() }
     }
 
-    /// Remembers idempotency keys in a file as well, for rooms with more keys than nodes can remember.
-    pub fn remember(self, keys: Option<Keys>) -> Self {
+    /// Sets the database that also records idempotency keys, for rooms that get more keys than the nodes can remember.
+    pub fn with_idempotency_keys(self, keys: Option<IdempotencyKeys>) -> Self {
         Self { keys, ..self }
     }
 
-    /// Returns the room that a subject stands for.
+    /// Returns the open room with this subject. The lookup may be up to a second old.
     pub async fn get(&self, subject: &Subject) -> Result<Arc<Room>> {
         self.get_within(subject, LOOKUP_LIFETIME).await
     }
 
-    /// Like [`get`](Self::get), but always with a lookup.
-    pub async fn get_now(&self, subject: &Subject) -> Result<Arc<Room>> {
+    /// Returns the open room with this subject, after a fresh lookup in the cluster.
+    pub async fn get_fresh(&self, subject: &Subject) -> Result<Arc<Room>> {
         self.get_within(subject, Duration::ZERO).await
     }
 
-    /// Like [`get`](Self::get), without a lookup if the subject is known. Use it only for [`Room::publish`], which
-    /// finds a new room by itself.
+    /// Returns the open room with this subject, however old its lookup is. Use it only for [`Room::publish`], which
+    /// detects a recreated room by itself.
     pub async fn get_to_publish(&self, subject: &Subject) -> Result<Arc<Room>> {
         self.get_within(subject, Duration::MAX).await
     }
@@ -116,7 +117,7 @@ impl Rooms {
     pub async fn publish_once(
         &self,
         subject: &Subject,
-        key: &Key,
+        key: &IdempotencyKey,
         messages: Vec<Message>,
         ttl: Option<Duration>,
     ) -> Result<Published> {
@@ -128,7 +129,7 @@ impl Rooms {
         if !published.as_ref().map_or_else(is_gone, |published| published.first.duplicate) {
             return published;
         }
-        let current = self.get_now(subject).await?;
+        let current = self.get_fresh(subject).await?;
         if current.id == room.id { published } else { current.publish_once(key, messages, ttl).await }
     }
 
@@ -136,7 +137,7 @@ impl Rooms {
         if let Some(open) = self.open.lock().values_mut().find(|open| open.room.subject == *subject)
             && open.looked_up.elapsed() < lookup_lifetime
         {
-            open.used = Instant::now();
+            open.last_used = Instant::now();
             return Ok(open.room.clone());
         }
 
@@ -157,8 +158,8 @@ impl Rooms {
             writers: Mutex::default(),
             workers: Mutex::default(),
             keys: self.keys.clone(),
-            long_producers: Allowance::of_long_producers(),
-            noted_ids: Allowance::of_noted_ids(),
+            producer_name_budget: TokenBucket::for_producer_names(),
+            recorded_id_budget: TokenBucket::for_recorded_ids(),
             history: AtomicU64::new(found.history),
             followed: followed.unwrap_or_default(),
             tail: tokio::sync::Mutex::default(),
@@ -169,7 +170,7 @@ impl Rooms {
         open.retain(|known, open| *known == id || open.room.subject != *subject);
         if open.len() >= ROOMS_MAX && !open.contains_key(&id) {
             let idle = open.iter().filter(|(_, open)| Arc::strong_count(&open.room) == 1);
-            let oldest = idle.min_by_key(|(_, open)| open.used).map(|(id, _)| *id);
+            let oldest = idle.min_by_key(|(_, open)| open.last_used).map(|(id, _)| *id);
             oldest.map(|id| open.remove(&id));
         }
         // A room that is already open keeps its state.
@@ -177,14 +178,14 @@ impl Rooms {
         room.history.store(found.history, Ordering::Relaxed);
         room.is_encrypted.fetch_or(found.policy.is_some_and(|policy| policy.encrypt), Ordering::Relaxed);
         let now = Instant::now();
-        open.insert(id, Open { room: room.clone(), used: now, looked_up: now });
+        open.insert(id, CacheEntry { room: room.clone(), last_used: now, looked_up: now });
         Ok(room)
     }
 }
 
 impl Room {
-    /// The cluster's history when the room was last looked up. Entries that are read afterwards belong to it, or to a later
-    /// one.
+    /// Returns the cluster's history number at the room's last lookup. Entries that are read afterwards belong to that
+    /// history or to a later one.
     pub fn known_history(&self) -> u64 {
         self.history.load(Ordering::Relaxed)
     }
@@ -194,7 +195,7 @@ impl Room {
         Position::new(self.id, self.known_history(), Sequence(sequence))
     }
 
-    /// Up to `count` messages from a start on, as far as they are stored now.
+    /// Reads up to `count` stored messages from `start` on, without waiting for new ones.
     pub async fn page(&self, start: PageStart, count: usize) -> std::result::Result<Page, Error> {
         let page = self.reader.page(self.subject.as_str(), start, count).await?;
         let mut entries = Vec::with_capacity(page.messages.len());

@@ -10,15 +10,16 @@ use unibus_proto::subject::Subject;
 use super::room::{Room, Rooms};
 use crate::base::exit::Failure;
 
-/// The opened state of a room.
+/// The cached handle for a room's keys, locks and schedules.
 pub(super) struct OpenState {
     state: RoomState,
-    /// The room was encrypted when its state was opened.
+    /// True if the room was encrypted when the handle was opened.
     is_encrypted: bool,
 }
 
 impl Room {
-    /// Returns the room's state. It is opened again once the room has been encrypted, so that no value leaves unsealed.
+    /// Returns the handle for the room's keys, locks and schedules. The handle is reopened once the room has become
+    /// encrypted, so that no value is sent as plaintext.
     async fn state(&self) -> Result<RoomState, StateError> {
         let is_encrypted = self.is_encrypted.load(Ordering::Relaxed);
         if let Some(open) = self.state.lock().as_ref().filter(|open| open.is_encrypted == is_encrypted) {
@@ -31,8 +32,8 @@ impl Room {
 }
 
 impl Rooms {
-    /// Makes a call on the state of a room. The call is repeated if it had no effect because the room was replaced or
-    /// encrypted since its lookup. The outer error is that of the lookup.
+    /// Runs `call` on the keys, locks and schedules of a room. It is retried once if it had no effect because the room
+    /// was replaced or encrypted since its lookup. The outer error means that the lookup failed.
     pub async fn with_state<T, F>(
         &self,
         subject: &Subject,
@@ -46,7 +47,7 @@ impl Rooms {
             Err(error) if is_outdated(&error) => *room.state.lock() = None,
             called => return Ok(called),
         }
-        let room = self.get_now(subject).await?;
+        let room = self.get_fresh(subject).await?;
         Ok(async { call(room.state().await?).await }.await)
     }
 

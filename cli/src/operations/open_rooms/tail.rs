@@ -1,5 +1,5 @@
-//! The newest messages of a room, from one subscription for all followers. A follower that is too slow reads the
-//! stored messages instead.
+//! Shares one subscription to a room among all of its live readers, which are called followers. The newest messages are
+//! buffered, and a follower that falls behind the buffer reads stored messages instead.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,42 +17,43 @@ use super::room::{Page, Room};
 use crate::base::exit::{Failure, Result};
 use crate::session::During;
 
-/// Messages that are kept for followers, and their bytes.
-const KEPT_MAX: usize = 1_024;
-const KEPT_BYTES_MAX: usize = 2 << 20;
-/// Messages that a follower gets at a time.
-const TOGETHER_MAX: usize = 64;
-/// Stored messages that the followers of a room read at a time, in equal shares. Each page costs round trips to a node.
-const STORED_TOGETHER: usize = 1_024;
-/// Messages that arrived together after which followers are notified.
-const READY_MAX: usize = 256;
-/// Pause before a cluster that could not answer is asked again.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of a room's newest messages that are buffered for its followers.
+const BUFFERED_MESSAGES_MAX: usize = 1_024;
+const BUFFERED_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of buffered messages that a follower gets at a time.
+const BATCH_SIZE: usize = 64;
+/// Number of stored messages that all followers of a room together read at a time, in equal shares. Each page costs
+/// round trips to a node.
+const STORED_READ_BUDGET: usize = 1_024;
+/// Maximum number of messages in a burst that are buffered before the followers are notified.
+const NOTIFY_BATCH_SIZE: usize = 256;
+/// Pause before a subscription or a read is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The newest messages of a room.
+/// The subscription that a room's followers share, with a buffer of its newest messages.
 pub struct Tail {
     ring: Arc<Mutex<Ring>>,
     changed: watch::Receiver<()>,
     task: AbortHandle,
 }
 
-/// All messages with a place from `from` on and before `next`.
+/// A bounded buffer of a room's newest messages. It has every message whose sequence number is in `from..next`.
 #[derive(Default)]
 struct Ring {
     entries: VecDeque<Arc<Entry>>,
     bytes: usize,
     from: u64,
     next: u64,
-    /// Set if nothing follows.
+    /// The reason why the subscription has ended. `None` while it is running.
     ended: Option<Failure>,
-    /// The sequence from which on a restore has lost the entries, if that is why nothing follows.
+    /// The first sequence number that a restore has lost, if a restore ended the subscription.
     cut: Option<u64>,
 }
 
-/// The next step of a follower.
-enum Found {
+/// The result of looking up a follower's position in the buffer of newest messages.
+enum RingLookup {
     Entries(Vec<Arc<Entry>>),
-    /// The follower's position is no longer kept; the kept messages begin there.
+    /// The follower has fallen behind the buffer, which now begins at this sequence number.
     Behind(u64),
     Nothing,
 }
@@ -62,23 +63,23 @@ impl Ring {
         self.bytes += entry.size();
         self.next = self.next.max(entry.place + 1);
         self.entries.push_back(Arc::new(entry));
-        while self.entries.len() > KEPT_MAX || self.bytes > KEPT_BYTES_MAX && self.entries.len() > 1 {
+        while self.entries.len() > BUFFERED_MESSAGES_MAX || self.bytes > BUFFERED_BYTES_MAX && self.entries.len() > 1 {
             let Some(oldest) = self.entries.pop_front() else { break };
             self.bytes -= oldest.size();
             self.from = oldest.place + 1;
         }
     }
 
-    fn after(&self, next: u64) -> Result<Found> {
+    fn after(&self, next: u64) -> Result<RingLookup> {
         if next < self.from {
-            return Ok(Found::Behind(self.from));
+            return Ok(RingLookup::Behind(self.from));
         }
         let begin = self.entries.partition_point(|entry| entry.place < next);
-        let entries: Vec<_> = self.entries.range(begin..).take(TOGETHER_MAX).cloned().collect();
+        let entries: Vec<_> = self.entries.range(begin..).take(BATCH_SIZE).cloned().collect();
         match &self.ended {
-            _ if !entries.is_empty() => Ok(Found::Entries(entries)),
+            _ if !entries.is_empty() => Ok(RingLookup::Entries(entries)),
             Some(failure) => Err(failure.clone()),
-            None => Ok(Found::Nothing),
+            None => Ok(RingLookup::Nothing),
         }
     }
 }
@@ -94,8 +95,8 @@ fn locked(ring: &Mutex<Ring>) -> MutexGuard<'_, Ring> {
 }
 
 impl Room {
-    /// The newest messages from now on. The subscription ends when the last holder drops them.
-    async fn newest(self: &Arc<Self>) -> Result<Arc<Tail>> {
+    /// Returns the room's shared subscription, and starts it if needed. It ends when its last holder drops it.
+    async fn shared_tail(self: &Arc<Self>) -> Result<Arc<Tail>> {
         let mut shared = self.tail.lock().await;
         if let Some(tail) = shared.upgrade().filter(|tail| locked(&tail.ring).ended.is_none()) {
             return Ok(tail);
@@ -108,7 +109,7 @@ impl Room {
         let (change, changed) = watch::channel(());
         let (room, kept) = (self.clone(), ring.clone());
         let task = tokio::spawn(async move {
-            let failure = room.keep(messages, &kept, || change.send_replace(())).await;
+            let failure = room.fill_ring(messages, &kept, || change.send_replace(())).await;
             locked(&kept).ended = Some(failure.during(step));
             change.send_replace(());
         });
@@ -117,9 +118,10 @@ impl Room {
         Ok(tail)
     }
 
-    /// Keeps the messages of a subscription; returns the reason why it ended.
-    async fn keep(&self, mut messages: Messages, ring: &Mutex<Ring>, tell: impl Fn()) -> Failure {
-        let mut untold = 0;
+    /// Fills `ring` from the subscription `messages`, and calls `tell` to notify the followers. Returns the reason why
+    /// the subscription ended.
+    async fn fill_ring(&self, mut messages: Messages, ring: &Mutex<Ring>, notify_followers: impl Fn()) -> Failure {
+        let mut unnotified = 0;
         loop {
             match messages.next_item().await {
                 Some(Ok((Item::Message(message), refusal))) => {
@@ -130,8 +132,8 @@ impl Room {
                 Some(Ok(_)) => {}
                 // The next call tries the same message again.
                 Some(Err(error)) if error.is_transient() => {
-                    tell();
-                    tokio::time::sleep(PAUSE).await;
+                    notify_followers();
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Some(Err(error)) => {
                     locked(ring).cut = error.cut().map(|cut| cut.0);
@@ -139,8 +141,8 @@ impl Room {
                 }
                 None => return Failure::of_code(ErrorCode::Draining, "the subscription has ended"),
             }
-            untold += 1;
-            if untold < READY_MAX && messages.has_more() {
+            unnotified += 1;
+            if unnotified < NOTIFY_BATCH_SIZE && messages.has_more() {
                 continue;
             }
 
@@ -152,8 +154,8 @@ impl Room {
                 ring.next = ring.next.max(next.0);
                 self.note_followed(&messages, ring.next);
             }
-            untold = 0;
-            tell();
+            unnotified = 0;
+            notify_followers();
         }
     }
 
@@ -169,48 +171,49 @@ impl Room {
         self.followed.lock().earlier(current, next, Instant::now())
     }
 
-    /// Follows the room from a position on, or from now on. With `skips_deleted`, it is no error if retention passes that
-    /// position before the first message is read.
+    /// Returns a follower that reads the room from the position `from`, or only new messages if that is `None`. With
+    /// `skips_deleted`, it is not an error if retention deletes that position before the first message is read.
     pub async fn follow(self: &Arc<Self>, from: Option<Position>, skips_deleted: bool) -> Result<Follower> {
-        let tail = self.newest().await?;
+        let tail = self.shared_tail().await?;
         let next = from.filter(|_| self.is_stored).unwrap_or_else(|| self.position(locked(&tail.ring).next));
         let changed = tail.changed.clone();
         Ok(Follower { room: self.clone(), changed, tail, next, skips_deleted, reading: JoinSet::new() })
     }
 }
 
-/// A follower of a room, with a position of its own.
+/// A live reader of a room. It has its own position, and shares the room's subscription with the other followers.
 pub struct Follower {
     room: Arc<Room>,
     tail: Arc<Tail>,
     changed: watch::Receiver<()>,
-    /// In an ephemeral room, its sequence is the place of an entry.
+    /// The position of the next message to return. In an ephemeral room, its sequence is the counter [`Entry::place`].
     next: Position,
-    /// Applies until the first messages are returned.
+    /// True if the follower may skip messages that retention has deleted. It is cleared once the first messages are
+    /// returned.
     skips_deleted: bool,
-    /// The stored page at `next`, while it is being read.
+    /// The task that is reading the page of stored messages at `next`, if one is running.
     reading: JoinSet<Result<Page>>,
 }
 
 impl Follower {
-    /// The next messages; waits for one. Dropping the future loses nothing.
+    /// Waits for messages, and returns the next batch. This is cancel safe.
     pub async fn next(&mut self) -> Result<Vec<Arc<Entry>>> {
         loop {
             self.changed.borrow_and_update();
             let found = locked(&self.tail.ring).after(self.next.sequence.0)?;
             match found {
-                Found::Entries(entries) => {
+                RingLookup::Entries(entries) => {
                     if let Some(last) = entries.last() {
                         self.next = last.position.unwrap_or(self.next).at(Sequence(last.place + 1));
                     }
                     self.skips_deleted = false;
                     return Ok(entries);
                 }
-                Found::Behind(_) if self.room.is_stored => {
+                RingLookup::Behind(_) if self.room.is_stored => {
                     let Page { entries, next } = self.stored_page().await?;
                     if next.sequence <= self.next.sequence {
                         // The subscription has not learnt of a restore yet.
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_PAUSE).await;
                     }
                     self.next = next;
                     if !entries.is_empty() {
@@ -219,13 +222,14 @@ impl Follower {
                     }
                 }
                 // Missed messages are not stored.
-                Found::Behind(from) => self.next.sequence = Sequence(from),
-                Found::Nothing => drop(self.changed.changed().await),
+                RingLookup::Behind(from) => self.next.sequence = Sequence(from),
+                RingLookup::Nothing => drop(self.changed.changed().await),
             }
         }
     }
 
-    /// Reads in a task, so that a page also arrives if it takes longer than the caller waits at a time.
+    /// Reads the page of stored messages at the follower's position. The read runs in a task, so it makes progress even
+    /// if the caller keeps cancelling its wait.
     async fn stored_page(&mut self) -> Result<Page> {
         if self.reading.is_empty() {
             let room = self.room.clone();
@@ -234,7 +238,7 @@ impl Follower {
                 false => PageStart::FromPosition(self.next),
             };
             let followers = Arc::strong_count(&self.tail);
-            let count = TOGETHER_MAX.max(STORED_TOGETHER / followers);
+            let count = BATCH_SIZE.max(STORED_READ_BUDGET / followers);
             self.reading.spawn(async move { room.page(start, count).await.during(format!("read {}", room.subject)) });
         }
         let read = self.reading.join_next().await.expect("a page is being read");

@@ -14,12 +14,12 @@ use crate::session::publisher_on;
 /// Publishers that a room keeps open; beyond that, the one that was used longest ago is closed.
 const WRITERS_MAX: usize = 8;
 
-/// The open publishers of a room by the time to live of their messages; the last one was used last.
+/// The open publishers of a room, one for each message time to live. The most recently used one is last.
 #[derive(Default)]
 pub(super) struct Writers(Vec<(Option<Duration>, Arc<RoomPublisher>)>);
 
 impl Writers {
-    /// The writer for a time to live; if there is none, `new` becomes it.
+    /// Returns the cached publisher for `ttl`. If there is none, `new` is cached and returned.
     fn get(&mut self, ttl: Option<Duration>, new: Option<Arc<RoomPublisher>>) -> Option<Arc<RoomPublisher>> {
         let known = self.0.iter().position(|(known, _)| *known == ttl).map(|at| self.0.remove(at).1);
         let writer = known.or(new)?;
@@ -35,17 +35,17 @@ impl Writers {
     }
 }
 
-/// The answers to the first and the last of the messages that were published together.
+/// The acknowledgements of the first and the last message of a published batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Published {
     pub first: Ack,
     pub last: Ack,
-    /// For a repeated idempotency key: the comparison with the content of its first use.
+    /// If the idempotency key was used before, how this content compares with the content of that first use.
     pub content: Option<Comparison>,
 }
 
 impl Published {
-    /// Adds the comparison, if there is one, to a JSON answer.
+    /// Adds the field `content` to the JSON response `answer`, if a duplicate was compared with its original.
     pub fn with_content(&self, mut answer: Value) -> Value {
         if let Some(content) = self.content {
             answer["content"] = content.as_str().into();
@@ -53,25 +53,28 @@ impl Published {
         answer
     }
 
-    /// `None` if there is no message.
+    /// Takes the first and the last of `acks`. Returns `None` if the slice is empty.
     pub fn of(acks: &[Ack]) -> Option<Self> {
         Some(Self { first: *acks.first()?, last: *acks.last()?, content: None })
     }
 }
 
-/// Answers to a batch, and the first error.
-struct Sent {
+/// The acknowledgements that a batch of messages received, and the first error if any message failed.
+struct BatchOutcome {
     acks: Vec<Ack>,
     error: Option<Error>,
 }
 
 /// Publishes messages in order, and waits for all answers.
-async fn send(publisher: &RoomPublisher, messages: Vec<Message>) -> Sent {
-    let failed = |error| Sent { acks: Vec::new(), error: Some(error) };
+async fn send(publisher: &RoomPublisher, messages: Vec<Message>) -> BatchOutcome {
+    let failed = |error| BatchOutcome { acks: Vec::new(), error: Some(error) };
     // Concurrent calls of `send` share the work of encrypting.
     let messages = match <[Message; 1]>::try_from(messages) {
         Ok([message]) => {
-            return publisher.send(message).await.map_or_else(failed, |ack| Sent { acks: vec![ack], error: None });
+            return publisher
+                .send(message)
+                .await
+                .map_or_else(failed, |ack| BatchOutcome { acks: vec![ack], error: None });
         }
         Err(messages) => messages,
     };
@@ -79,7 +82,7 @@ async fn send(publisher: &RoomPublisher, messages: Vec<Message>) -> Sent {
         Ok(answers) => answers,
         Err(error) => return failed(error),
     };
-    let mut sent = Sent { acks: Vec::with_capacity(answers.len()), error: None };
+    let mut sent = BatchOutcome { acks: Vec::with_capacity(answers.len()), error: None };
     for answer in answers {
         match answer.await {
             Ok(ack) => sent.acks.push(ack),
@@ -90,25 +93,24 @@ async fn send(publisher: &RoomPublisher, messages: Vec<Message>) -> Sent {
 }
 
 impl Room {
-    /// Publishes one or more messages in order; nobody gets them after their time to live.
+    /// Publishes one or more messages in order. With `ttl`, they are not delivered once that time has passed.
     pub async fn publish(&self, messages: Vec<Message>, ttl: Option<Duration>) -> Result<Published> {
         let begun = Instant::now();
         loop {
             let (writer, is_new) = self.writer(ttl).await?;
-            let Sent { acks, error } = send(&writer, messages.clone()).await;
+            let BatchOutcome { acks, error } = send(&writer, messages.clone()).await;
             let Some(error) = error else { return Ok(Published::of(&acks).expect("there is a message")) };
             self.writers.lock().forget(&writer);
             // A publisher that failed with another request's message sends nothing more, so a new one is used.
             let is_unsent = acks.is_empty() && error.outcome == Outcome::None;
             if !(is_unsent && !is_new && begun.elapsed() < self.patience / 2) {
-                return Err(
-                    broken_off(error, acks.len(), messages.len()).during(format!("publish to {}", self.subject))
-                );
+                return Err(partial_publish_error(error, acks.len(), messages.len())
+                    .during(format!("publish to {}", self.subject)));
             }
         }
     }
 
-    /// The shared writer for a time to live, and whether it was opened for this request.
+    /// Returns the room's shared publisher for messages with this `ttl`, and whether this call had to open it.
     pub async fn writer(&self, ttl: Option<Duration>) -> Result<(Arc<RoomPublisher>, bool)> {
         if let Some(writer) = self.writers.lock().get(ttl, None) {
             return Ok((writer, false));
@@ -119,7 +121,7 @@ impl Room {
     }
 }
 
-fn broken_off(error: Error, stored: usize, all: usize) -> Failure {
+fn partial_publish_error(error: Error, stored: usize, all: usize) -> Failure {
     match stored {
         0 => error.into(),
         _ => {

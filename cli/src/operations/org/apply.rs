@@ -1,4 +1,4 @@
-//! Makes one change, and says it in words.
+//! Applies a single planned change to the cluster, and formats changes for display.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,32 +19,34 @@ use crate::operations::rooms::member;
 use crate::operations::state::state_of;
 use crate::session::{During, bus};
 
-/// Makes a change.
-pub async fn make(cx: &Context, change: &Change) -> Result<()> {
+/// Applies one planned change to the cluster.
+pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
     let client = &cx.client;
     let step = change.to_string();
     let done = match change {
         Change::AddUser { user, key, role } => {
-            let card = PublicCard { handle: of(user)?, user_key: *key };
+            let card = PublicCard { handle: parse_validated(user)?, user_key: *key };
             client.add_user(&card, (*role).into()).await.during(step)?;
             return pin_key(cx, &card).await;
         }
-        Change::SetRole { user, role } => client.set_user_role(&of(user)?, (*role).into()).await.map(drop),
-        Change::Reinstate { user } => client.reinstate_user(&of(user)?).await.map(drop),
-        Change::Revoke { user } => client.revoke_user(&of(user)?).await.map(drop),
+        Change::SetRole { user, role } => client.set_user_role(&parse_validated(user)?, (*role).into()).await.map(drop),
+        Change::Reinstate { user } => client.reinstate_user(&parse_validated(user)?).await.map(drop),
+        Change::Revoke { user } => client.revoke_user(&parse_validated(user)?).await.map(drop),
         Change::Grant { to, filter, rights } => {
-            client.add_grant(&of(to)?, &of(filter)?, &rights_of(rights)).await.map(drop)
+            client.add_grant(&parse_validated(to)?, &parse_validated(filter)?, &rights_of(rights)).await.map(drop)
         }
         Change::Withdraw { from, filter, rights } => {
-            client.remove_grant(&of(from)?, &of(filter)?, &rights_of(rights)).await.map(drop)
+            client.remove_grant(&parse_validated(from)?, &parse_validated(filter)?, &rights_of(rights)).await.map(drop)
         }
-        Change::RoomQuota { filter, size } => client.set_quota(QuotaChange::room(&of(filter)?, *size)).await,
+        Change::RoomQuota { filter, size } => {
+            client.set_quota(QuotaChange::room(&parse_validated(filter)?, *size)).await
+        }
         Change::UserQuota { rooms } => client.set_quota(QuotaChange::rooms_per_user(*rooms)).await,
         Change::PutFilter { filter, name, consumer, is_new } => {
             let update = ConsumerUpdate::default().settings(consumer.settings());
             let update = update.key(&consumer.key).earliest(consumer.from_earliest);
             let update = match consumer.rate {
-                Some(rate) => match client.check_consumer_rate(&of(name)?, rate).await {
+                Some(rate) => match client.check_consumer_rate(&parse_validated(name)?, rate).await {
                     // An older cluster has no rate to lift.
                     Err(error) if error.code == ErrorCode::VersionSkew && rate.count == 0 => update,
                     checked => checked.map(|()| update.rate(rate)).during(&step)?,
@@ -53,20 +55,26 @@ pub async fn make(cx: &Context, change: &Change) -> Result<()> {
             };
             // Putting it again would bring the consumer back to rooms from which it was removed.
             match is_new {
-                true => client.put_filter_consumer(&of(filter)?, &of(name)?, update).await,
-                false => client.update_filter_consumer(&of(filter)?, &of(name)?, update).await,
+                true => client.put_filter_consumer(&parse_validated(filter)?, &parse_validated(name)?, update).await,
+                false => {
+                    client.update_filter_consumer(&parse_validated(filter)?, &parse_validated(name)?, update).await
+                }
             }
         }
-        Change::RemoveFilter { filter, name } => client.remove_filter_consumer(&of(filter)?, &of(name)?).await,
-        Change::CreateRoom { subject, room } => client.create_room_with(&of(subject)?, room.settings()).await.map(drop),
+        Change::RemoveFilter { filter, name } => {
+            client.remove_filter_consumer(&parse_validated(filter)?, &parse_validated(name)?).await
+        }
+        Change::CreateRoom { subject, room } => {
+            client.create_room_with(&parse_validated(subject)?, room.settings()).await.map(drop)
+        }
         Change::UpdateRoom { subject, room, .. } => {
             let change = |known: RoomSettings| room.settings_over(known.policy);
-            client.update_room_with(&of::<Subject>(subject)?, change).await.map(drop)
+            client.update_room_with(&parse_validated::<Subject>(subject)?, change).await.map(drop)
         }
-        Change::RemoveRoom { subject } => client.remove_room(&of::<Subject>(subject)?).await,
+        Change::RemoveRoom { subject } => client.remove_room(&parse_validated::<Subject>(subject)?).await,
         Change::AddMember { subject, user, role } => {
-            let subject: Subject = of(subject)?;
-            let user: Handle = of(user)?;
+            let subject: Subject = parse_validated(subject)?;
+            let user: Handle = parse_validated(user)?;
             // The creation of a room adds its spare admin.
             if *role == MemberRole::Admin && client.spare_admin().await.during(&step)?.as_ref() == Some(&user) {
                 let bus = bus(client.clone())?;
@@ -77,16 +85,16 @@ pub async fn make(cx: &Context, change: &Change) -> Result<()> {
             return added.history.map(drop).during(member::sharing(&subject, &user));
         }
         Change::SetMember { subject, user, role } => {
-            let subject: Subject = of(subject)?;
-            client.set_member_role(&subject, &of(user)?, (*role).into()).await.map(drop)
+            let subject: Subject = parse_validated(subject)?;
+            client.set_member_role(&subject, &parse_validated(user)?, (*role).into()).await.map(drop)
         }
         Change::RemoveMember { subject, user } => {
-            client.remove_member(&of::<Subject>(subject)?, &of(user)?).await.map(drop)
+            client.remove_member(&parse_validated::<Subject>(subject)?, &parse_validated(user)?).await.map(drop)
         }
         Change::PutConsumer { subject, name, consumer, .. } => {
-            let subject: Subject = of(subject)?;
+            let subject: Subject = parse_validated(subject)?;
             let start = consumer.from_earliest.then_some(Start::Earliest);
-            let name = of(name)?;
+            let name = parse_validated(name)?;
             if let Some(rate) = consumer.rate.filter(|rate| rate.count > 0) {
                 client.check_consumer_rate(&name, rate).await.during(&step)?;
             }
@@ -103,20 +111,20 @@ pub async fn make(cx: &Context, change: &Change) -> Result<()> {
                 .map_err(Failure::partly);
         }
         Change::RemoveConsumer { subject, name } => {
-            client.remove_consumer(&of::<Subject>(subject)?, &of(name)?).await.map(drop)
+            client.remove_consumer(&parse_validated::<Subject>(subject)?, &parse_validated(name)?).await.map(drop)
         }
         Change::PutSchedule { subject, name, schedule, .. } => {
-            return schedule.put(client, &of(subject)?, name, &step).await;
+            return schedule.put(client, &parse_validated(subject)?, name, &step).await;
         }
         Change::RemoveSchedule { subject, name } => {
-            return state_of(client, &of(subject)?).await?.unschedule(name).await.map(drop).during(step);
+            return state_of(client, &parse_validated(subject)?).await?.unschedule(name).await.map(drop).during(step);
         }
     };
     done.during(step)
 }
 
-/// A value whose form was checked when the file was read.
-fn of<T: FromStr<Err: fmt::Display>>(text: &str) -> Result<T> {
+/// Parses a name or filter from the organisation file, which was already validated when the file was read.
+fn parse_validated<T: FromStr<Err: fmt::Display>>(text: &str) -> Result<T> {
     text.parse().map_err(|error| Failure::local(format!("{error}")))
 }
 
@@ -124,7 +132,7 @@ fn rights_of(rights: &[GrantedRight]) -> Vec<Right> {
     rights.iter().map(|right| (*right).into()).collect()
 }
 
-/// `+` adds, `~` changes, `-` removes.
+/// Formats a change as one line that starts with `+` for an addition, `~` for a modification or `-` for a removal.
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let lower = |value: &dyn fmt::Debug| format!("{value:?}").to_lowercase();

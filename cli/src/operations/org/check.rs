@@ -1,4 +1,4 @@
-//! The rules that a file must follow in any cluster. A file that breaks one changes nothing.
+//! Validates the organisation file for `apply`, without contacting the cluster. An invalid file changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -17,14 +17,14 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::RoomPolicy;
 
 use super::file::{Consumer, GrantedRight, Org, Room, User, entries, get};
-use super::filters::{self, Placed};
+use super::filters::{self, ScopedConsumer};
 use crate::base::time::age_words;
 
-/// An error names the place in the file, and the rule.
-type Checked = Result<(), String>;
+/// The result of a validation. The error names the place in the file and the rule that it breaks.
+type CheckResult = Result<(), String>;
 
-/// Checks a whole file.
-pub fn org(org: &Org) -> Checked {
+/// Validates a whole organisation file.
+pub fn org(org: &Org) -> CheckResult {
     for (handle, settings) in entries(&org.users) {
         user(handle, settings).map_err(|why| format!("users: {why}"))?;
     }
@@ -35,7 +35,7 @@ pub fn org(org: &Org) -> Checked {
     for placed in filters::all(org) {
         over_filter(placed).map_err(|why| format!("consumers.{:?}: {why}", placed.filter))?;
     }
-    at_most("consumers over filters", filters::all(org).count(), FILTERS_PER_USER_MAX)?;
+    check_count("consumers over filters", filters::all(org).count(), FILTERS_PER_USER_MAX)?;
     for (subject, settings) in entries(&org.rooms) {
         name::<Subject>(subject).map_err(|why| format!("rooms: {why}"))?;
         room(settings)
@@ -49,7 +49,7 @@ fn name<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
     text.parse::<T>().map_err(|error| error.to_string())
 }
 
-fn user(handle: &str, user: &User) -> Checked {
+fn user(handle: &str, user: &User) -> CheckResult {
     name::<Handle>(handle)?;
     if handle == LOCAL_ACTOR {
         return Err(format!("the handle {handle:?} is reserved; choose another"));
@@ -63,7 +63,7 @@ fn user(handle: &str, user: &User) -> Checked {
     Ok(())
 }
 
-fn grants(principal: &str, filters: &BTreeMap<String, BTreeSet<GrantedRight>>) -> Checked {
+fn grants(principal: &str, filters: &BTreeMap<String, BTreeSet<GrantedRight>>) -> CheckResult {
     let is_user = matches!(name(principal)?, Principal::User(_));
     for (filter, rights) in filters {
         name::<SubjectFilter>(filter)?;
@@ -74,22 +74,22 @@ fn grants(principal: &str, filters: &BTreeMap<String, BTreeSet<GrantedRight>>) -
             return Err("found `manage` for a role, expected it only for single users; name them one by one".into());
         }
     }
-    at_most("grants", filters.values().filter(|rights| !rights.is_empty()).count(), GRANTS_PER_PRINCIPAL_MAX)
+    check_count("grants", filters.values().filter(|rights| !rights.is_empty()).count(), GRANTS_PER_PRINCIPAL_MAX)
 }
 
-fn over_filter(placed: Placed<'_>) -> Checked {
+fn over_filter(placed: ScopedConsumer<'_>) -> CheckResult {
     name::<SubjectFilter>(placed.filter)?;
     name::<ConsumerName>(placed.name)?;
     consumer(placed.consumer).map_err(|why| format!("consumer {}: {why}", placed.name))
 }
 
 /// Checks that a room's consumer does not ask for an earlier start than the filter that creates it.
-fn fits_filters(org: &Org, subject: &str, room: &Room) -> Checked {
-    let is_later = |given: &Placed<'_>| {
+fn fits_filters(org: &Org, subject: &str, room: &Room) -> CheckResult {
+    let is_later = |given: &ScopedConsumer<'_>| {
         let wants_earliest = get(&room.consumers, given.name).is_some_and(|own| own.from_earliest);
         wants_earliest && !given.consumer.from_earliest && filters::covers(given.filter, subject)
     };
-    filters::all(org).find(is_later).map_or(Ok(()), |Placed { filter, name, .. }| {
+    filters::all(org).find(is_later).map_or(Ok(()), |ScopedConsumer { filter, name, .. }| {
         Err(format!(
             "consumer {name}: found `from_earliest` only here, but the filter {filter} creates this consumer and decides \
              where it begins; move the setting to [consumers.{filter:?}.{name:?}]"
@@ -97,7 +97,7 @@ fn fits_filters(org: &Org, subject: &str, room: &Room) -> Checked {
     })
 }
 
-fn room(room: &Room) -> Checked {
+fn room(room: &Room) -> CheckResult {
     for (user, _) in entries(&room.members) {
         name::<Handle>(user)?;
     }
@@ -106,12 +106,13 @@ fn room(room: &Room) -> Checked {
         consumer(settings).map_err(|why| format!("consumer {consumer_name}: {why}"))?;
     }
     entries(&room.schedules).try_for_each(|(name, schedule)| schedule.check(name))?;
-    at_most("consumers", entries(&room.consumers).count(), CONSUMERS_PER_USER_MAX)?;
+    check_count("consumers", entries(&room.consumers).count(), CONSUMERS_PER_USER_MAX)?;
     fits_kind(room, room.policy())
 }
 
-/// Checks that the settings which a room's table gives exist in a room of the kind that `policy` describes.
-pub fn fits_kind(room: &Room, policy: RoomPolicy) -> Checked {
+/// Checks that the settings in `room` are possible for the kind of room that `policy` describes, such as an ephemeral
+/// or a plaintext one.
+pub fn fits_kind(room: &Room, policy: RoomPolicy) -> CheckResult {
     let given = room.policy();
     let has_consumers = entries(&room.consumers).next().is_some();
     if !policy.persist && (room.is_work() || given.retention.is_some() || given.share_history || has_consumers) {
@@ -137,24 +138,25 @@ pub fn fits_kind(room: &Room, policy: RoomPolicy) -> Checked {
     Ok(())
 }
 
-fn consumer(consumer: &Consumer) -> Checked {
+fn consumer(consumer: &Consumer) -> CheckResult {
     let number = |number: u64| number.to_string();
-    within("ack_wait", consumer.ack_wait, ACK_WAIT_MS_MIN..=ACK_WAIT_MS_MAX, age_words)?;
-    within("retry", consumer.retry, 1..=RETRY_MS_MAX, age_words)?;
-    within("deliveries_max", consumer.deliveries_max.into(), 1..=DELIVERIES_MAX.into(), number)?;
-    within("unacked_max", consumer.unacked_max.into(), 1..=UNACKED_MAX.into(), number)?;
-    at_most("bytes in `key`", consumer.key.len(), HEADER_NAME_BYTES_MAX)
+    check_range("ack_wait", consumer.ack_wait, ACK_WAIT_MS_MIN..=ACK_WAIT_MS_MAX, age_words)?;
+    check_range("retry", consumer.retry, 1..=RETRY_MS_MAX, age_words)?;
+    check_range("deliveries_max", consumer.deliveries_max.into(), 1..=DELIVERIES_MAX.into(), number)?;
+    check_range("unacked_max", consumer.unacked_max.into(), 1..=UNACKED_MAX.into(), number)?;
+    check_count("bytes in `key`", consumer.key.len(), HEADER_NAME_BYTES_MAX)
 }
 
-/// Checks a setting of a consumer, where 0 means that it is not given.
-fn within(setting: &str, found: u64, range: RangeInclusive<u64>, words: impl Fn(u64) -> String) -> Checked {
+/// Checks that a consumer's setting is within `range`, unless it is 0, which means not given. `words` formats the
+/// values for the error.
+fn check_range(setting: &str, found: u64, range: RangeInclusive<u64>, words: impl Fn(u64) -> String) -> CheckResult {
     if found == 0 || range.contains(&found) {
         return Ok(());
     }
     Err(format!("{setting}: found {}, expected {} to {}", words(found), words(*range.start()), words(*range.end())))
 }
 
-/// Checks a number of things against its limit.
-pub fn at_most(things: &str, found: usize, limit: usize) -> Checked {
+/// Fails if the count `found` exceeds `limit`. `things` names what was counted, for the error.
+pub fn check_count(things: &str, found: usize, limit: usize) -> CheckResult {
     if found <= limit { Ok(()) } else { Err(format!("found {found} {things}, expected at most {limit}")) }
 }

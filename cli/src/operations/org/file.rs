@@ -1,4 +1,4 @@
-//! The file of `export` and `apply`.
+//! The organisation file, which is the TOML format that `export` writes and `apply` reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,24 +15,25 @@ use super::schedules::Schedule;
 /// Rights by user or role, then by filter.
 pub type Grants = BTreeMap<String, BTreeMap<String, BTreeSet<GrantedRight>>>;
 
-/// A table of objects by name. A missing table says nothing, whereas an empty one says that there are none.
+/// A TOML table of objects by name. `None` means that the file omits the table, whereas an empty map declares that
+/// there are no such objects.
 pub type Table<T> = Option<BTreeMap<String, T>>;
 
-/// The wanted state of a cluster, or the present one. What is not given stays as it is, or gets its default in a new
-/// object.
+/// The users, grants, quotas, consumers and rooms of a cluster, either as they are or as a file wants them. An omitted
+/// setting keeps its value, or gets its default in a new object.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Org {
     /// Users, by handle.
     #[serde(skip_serializing_if = "is_empty")]
     pub users: Table<User>,
-    /// Grants.
+    /// The grants, by user or role and then by filter.
     #[serde(skip_serializing_if = "is_empty")]
     pub grants: Option<Grants>,
-    /// Quotas.
+    /// The quotas on room sizes and on the number of rooms per user.
     #[serde(skip_serializing_if = "is_zero")]
     pub quotas: Quotas,
-    /// Consumers over filters of the user who runs the command, by filter, then by name.
+    /// The filter consumers of the user who runs the command, by filter and then by name.
     #[serde(skip_serializing_if = "is_empty")]
     pub consumers: Table<BTreeMap<String, Consumer>>,
     /// Rooms, by subject.
@@ -40,7 +41,7 @@ pub struct Org {
     pub rooms: Table<Room>,
 }
 
-/// A user.
+/// A user in the organisation file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
@@ -65,7 +66,7 @@ pub enum Role {
     Admin,
 }
 
-/// A right of a grant.
+/// A right that a grant in the organisation file can give.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[allow(missing_docs)]
@@ -87,23 +88,23 @@ pub enum MemberRole {
     Admin,
 }
 
-/// A room.
+/// A room in the organisation file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Room {
-    /// False if the nodes can read it.
+    /// True if the room is end-to-end encrypted, and false if the nodes can read it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
     /// True if the messages of a plaintext room are signed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signed: Option<bool>,
-    /// False if its messages go to the current subscribers only.
+    /// True if the room stores its messages, and false if they only reach the current subscribers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stored: Option<bool>,
     /// True if later members can read earlier messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share_history: Option<bool>,
-    /// True if keys travel only in letters, false for keyrings.
+    /// True if the room is forward-secret, and false if it uses keyrings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forward_secret: Option<bool>,
     /// True if users with a publish grant may write to the encrypted room.
@@ -112,19 +113,19 @@ pub struct Room {
     /// True if a new room gets no spare admin.
     #[serde(skip_serializing_if = "is_false")]
     pub private: bool,
-    /// True if messages go once every consumer has acknowledged them.
+    /// True if messages are deleted once every consumer has acknowledged them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retain_work: Option<bool>,
-    /// The time for which messages are kept, in milliseconds; 0: for ever.
+    /// Maximum age of the room's messages in milliseconds, or 0 for no limit.
     #[serde(with = "age_limit", skip_serializing_if = "Option::is_none")]
     pub retain_age: Option<u64>,
-    /// The bytes that are kept; 0: all.
+    /// Maximum size of the room in bytes, or 0 for no limit.
     #[serde(with = "size_limit", skip_serializing_if = "Option::is_none")]
     pub retain_bytes: Option<u64>,
-    /// The number of entries that are kept; 0: all.
+    /// Maximum number of entries in the room, or 0 for no limit.
     #[serde(deserialize_with = "count_limit", skip_serializing_if = "Option::is_none")]
     pub retain_messages: Option<u64>,
-    /// Roles, by handle.
+    /// The role of each member, by handle.
     #[serde(skip_serializing_if = "is_empty")]
     pub members: Table<MemberRole>,
     /// Consumers of the user who runs the command, by name.
@@ -135,29 +136,29 @@ pub struct Room {
     pub schedules: Table<Schedule>,
 }
 
-/// A consumer. What is not given stays as it is, or has its default.
+/// A consumer in the organisation file. An omitted setting keeps its value, or gets its default in a new consumer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Consumer {
     /// True if a new consumer begins with the oldest message, false for the next one.
     #[serde(skip_serializing_if = "is_false")]
     pub from_earliest: bool,
-    /// The header whose values keep messages in order.
+    /// The name of the header that is the ordering key. Messages with the same value in it are processed in order.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
     /// Time to acknowledge a message, in milliseconds.
     #[serde(with = "age", skip_serializing_if = "is_zero")]
     pub ack_wait: u64,
-    /// Number of deliveries after which a message is dead.
+    /// Number of deliveries after which a message becomes a dead letter.
     #[serde(skip_serializing_if = "is_zero")]
     pub deliveries_max: u32,
-    /// Messages with workers at a time.
+    /// Maximum number of messages that are delivered and not yet acknowledged.
     #[serde(skip_serializing_if = "is_zero")]
     pub unacked_max: u32,
     /// Pause before a failed message is delivered again, in milliseconds.
     #[serde(with = "age", skip_serializing_if = "is_zero")]
     pub retry: u64,
-    /// The limit on deliveries; a count of 0 lifts it.
+    /// The maximum rate of deliveries. A count of 0 removes the limit.
     #[serde(with = "rate", skip_serializing_if = "Option::is_none")]
     pub rate: Option<v1::Rate>,
 }
@@ -167,7 +168,7 @@ pub fn entries<T>(table: &Table<T>) -> impl Iterator<Item = (&String, &T)> {
     table.iter().flatten()
 }
 
-/// The object of a name.
+/// Returns the object with this name from a table.
 pub fn get<'a, T>(table: &'a Table<T>, name: &str) -> Option<&'a T> {
     table.as_ref()?.get(name)
 }
@@ -176,17 +177,17 @@ fn is_empty<T>(table: &Table<T>) -> bool {
     entries(table).next().is_none()
 }
 
-/// Returns whether a switch is off, and so left out of the file.
+/// Returns whether `value` is false. Serde uses this to omit a flag from the file.
 pub fn is_false(value: &bool) -> bool {
     !value
 }
 
-/// Returns whether a number is 0, and so left out of the file.
+/// Returns whether `value` is its type's default. Serde uses this to omit a setting from the file.
 pub fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Keys as hexadecimal digits.
+/// Serialises public keys as hexadecimal digits.
 mod key {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
@@ -202,7 +203,7 @@ mod key {
     }
 }
 
-/// Durations as `90m` or `7d`.
+/// Serialises milliseconds as a duration such as `90m` or `7d`.
 pub mod age {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -215,7 +216,7 @@ pub mod age {
     }
 }
 
-/// Limits on the age as `7d` or `none`.
+/// Serialises a maximum age as a duration such as `7d`, or as `none`.
 mod age_limit {
     use serde::{Deserializer, Serializer};
 
@@ -231,7 +232,7 @@ mod age_limit {
     }
 }
 
-/// Rates as `10/s` or `none`.
+/// Serialises a delivery rate such as `10/s`, or `none`.
 mod rate {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
@@ -246,7 +247,7 @@ mod rate {
     }
 }
 
-/// Limits on the size as `64MiB`, `1000000B` or `none`.
+/// Serialises a maximum size such as `64MiB` or `1000000B`, or `none`.
 pub mod size_limit {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -264,7 +265,7 @@ pub mod size_limit {
     }
 }
 
-/// Reads a limit on a count: a number, or `none` like the other limits.
+/// Deserialises a maximum count, which is a number or `none`. `none` gives 0, which means no limit.
 pub fn count_limit<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let found = toml::Value::deserialize(deserializer)?;
     match &found {
@@ -276,7 +277,8 @@ pub fn count_limit<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<u6
     }
 }
 
-/// Parses TOML, however an editor has saved it.
+/// Parses TOML, and tolerates the line endings and characters that editors may introduce. An error never quotes
+/// credentials.
 pub fn from_toml<T: DeserializeOwned>(written: &str) -> Result<T, String> {
     // A body of several lines must not depend on the line ends with which the file was saved.
     let parsed = text::parse(&Zeroizing::new(written.replace("\r\n", "\n")), |written| toml::from_str(written));
@@ -288,7 +290,7 @@ pub fn from_toml<T: DeserializeOwned>(written: &str) -> Result<T, String> {
 }
 
 impl Org {
-    /// Reads the text of a file, and refuses what no cluster would accept.
+    /// Parses and validates the text of an organisation file.
     pub fn parse(written: &str) -> Result<Self, String> {
         let org = from_toml(written)?;
         super::check::org(&org)?;
@@ -297,8 +299,8 @@ impl Org {
 }
 
 impl Room {
-    /// The settings of a room of the cluster. All that apply to its kind are given, except
-    /// `forward_secret = false`, which a cluster without keyrings would refuse.
+    /// Converts a room of the cluster to its form in the file. Every setting that applies to its kind of room is filled
+    /// in, except `forward_secret = false`, which a cluster without keyrings would refuse.
     pub fn of(room: &v1::Room) -> Self {
         let RoomPolicy { encrypt, persist, sign, share_history, retention } = room.policy.unwrap_or_default();
         let RoomRetention { max_age_ms, max_bytes, max_messages } = retention.unwrap_or_default();
@@ -330,7 +332,7 @@ impl Room {
         }
     }
 
-    /// The settings of this room as the nodes describe them.
+    /// Converts the room's settings to the API type in which the nodes describe a room.
     pub fn described(&self) -> v1::Room {
         let policy = self.policy();
         let keyrings = policy.encrypt && self.forward_secret != Some(true);
@@ -338,7 +340,7 @@ impl Room {
         v1::Room { policy: Some(policy), until_acked: self.is_work(), keyrings, guests, ..v1::Room::default() }
     }
 
-    /// The settings that are given, on top of the policy `base`.
+    /// Returns the settings from the file, with the values of `base` for the policy settings that the file omits.
     pub fn settings_over(&self, base: RoomPolicy) -> RoomSettings {
         let before = base.retention.unwrap_or_default();
         let retention = RoomRetention {
@@ -371,14 +373,14 @@ impl Room {
         self.settings().policy
     }
 
-    /// Returns whether messages go once every consumer has acknowledged them.
+    /// Returns whether the room is a work queue, which deletes messages once every consumer has acknowledged them.
     pub fn is_work(&self) -> bool {
         self.retain_work == Some(true)
     }
 }
 
 impl Consumer {
-    /// The settings, 0 for those that are not given.
+    /// Converts to the API's consumer settings, with 0 for each setting that the file omits.
     pub fn settings(&self) -> ConsumerSettings {
         ConsumerSettings {
             ack_wait_ms: self.ack_wait,
@@ -388,7 +390,8 @@ impl Consumer {
         }
     }
 
-    /// The settings that are given and differ from those of `known`; `None` if there are none.
+    /// Returns a consumer with only those settings that are given here and differ from `known`, or `None` if there are
+    /// none.
     pub fn changes_to(&self, known: &Self) -> Option<Self> {
         let changes = Self {
             ack_wait: if self.ack_wait == known.ack_wait { 0 } else { self.ack_wait },
@@ -401,7 +404,7 @@ impl Consumer {
         (changes != Self::default()).then_some(changes)
     }
 
-    /// Takes over the settings that are given in `changes`.
+    /// Overwrites this consumer's settings with those that `changes` gives.
     pub fn update(&mut self, changes: &Self) {
         self.ack_wait = if changes.ack_wait == 0 { self.ack_wait } else { changes.ack_wait };
         self.deliveries_max = if changes.deliveries_max == 0 { self.deliveries_max } else { changes.deliveries_max };
@@ -484,7 +487,7 @@ impl From<GrantedRight> for Right {
 }
 
 impl GrantedRight {
-    /// The right of a grant; `None` for one of a newer version.
+    /// Converts a right from the API. Returns `None` for a right that only a newer version knows.
     pub fn of(right: Right) -> Option<Self> {
         [Self::Publish, Self::Subscribe, Self::Create, Self::Manage, Self::Backup]
             .into_iter()

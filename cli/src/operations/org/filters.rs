@@ -1,5 +1,5 @@
-//! Consumers over filters, and the consumers that they give to rooms. The rules follow those of the nodes
-//! (`machine/src/consumer/filter.rs`), so that a plan knows the state of each room after a filter has changed.
+//! Models filter consumers, which create a consumer in every room that matches their filter. The rules follow those of
+//! the nodes (`machine/src/consumer/filter.rs`), so that a plan can predict each room's consumers after a change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,34 +7,34 @@ use unibus_proto::subject::SubjectFilter;
 
 use super::file::{Consumer, Org, entries, get};
 
-/// A consumer over a filter, or of the room whose subject is `filter`.
+/// A consumer together with its name and the filter or room subject that it belongs to.
 #[derive(Clone, Copy)]
-pub struct Placed<'a> {
-    /// The filter or the subject.
+pub struct ScopedConsumer<'a> {
+    /// The filter of a filter consumer, or the subject of a single room.
     pub filter: &'a str,
     /// The consumer's name.
     pub name: &'a str,
-    /// Its settings.
+    /// The consumer's settings.
     pub consumer: &'a Consumer,
 }
 
-/// The consumers over filters, by filter and name.
-pub fn all(org: &Org) -> impl Iterator<Item = Placed<'_>> {
+/// Iterates over all filter consumers, ordered by filter and name.
+pub fn all(org: &Org) -> impl Iterator<Item = ScopedConsumer<'_>> {
     entries(&org.consumers)
-        .flat_map(|(filter, named)| named.iter().map(move |(name, consumer)| Placed { filter, name, consumer }))
+        .flat_map(|(filter, named)| named.iter().map(move |(name, consumer)| ScopedConsumer { filter, name, consumer }))
 }
 
-/// Like [`all`], with each filter before those that it covers, whose settings it would overwrite.
-pub fn widest_first(org: &Org) -> Vec<Placed<'_>> {
+/// Returns all filter consumers, with each filter before the narrower ones whose settings it would overwrite.
+pub fn widest_first(org: &Org) -> Vec<ScopedConsumer<'_>> {
     let mut found: Vec<_> = all(org).collect();
     found.sort_by_cached_key(|one| all(org).filter(|other| covers(other.filter, one.filter)).count());
     found
 }
 
-/// The consumers of a name, over filters and in rooms.
-pub fn of_name<'a>(org: &'a Org, name: &'a str) -> impl Iterator<Item = Placed<'a>> {
+/// Iterates over all consumers named `name`, both filter consumers and those of single rooms.
+pub fn of_name<'a>(org: &'a Org, name: &'a str) -> impl Iterator<Item = ScopedConsumer<'a>> {
     let in_rooms = entries(&org.rooms)
-        .filter_map(move |(filter, room)| Some(Placed { filter, name, consumer: get(&room.consumers, name)? }));
+        .filter_map(move |(filter, room)| Some(ScopedConsumer { filter, name, consumer: get(&room.consumers, name)? }));
     all(org).filter(move |found| found.name == name).chain(in_rooms)
 }
 
@@ -43,7 +43,7 @@ pub fn find<'a>(org: &'a Org, filter: &str, name: &str) -> Option<&'a Consumer> 
     get(&org.consumers, filter)?.get(name)
 }
 
-/// Returns whether a filter selects a subject, or all that another filter selects.
+/// Returns whether `filter` matches every subject that `other` matches. `other` is a subject or another filter.
 pub fn covers(filter: &str, other: &str) -> bool {
     filter.parse().is_ok_and(|filter: SubjectFilter| other.parse().is_ok_and(|other| filter.covers(&other)))
 }
@@ -61,8 +61,9 @@ pub fn overlap(one: &str, other: &str) -> bool {
     one.split('.').count() == other.split('.').count()
 }
 
-/// The consumers that the filters give to a room, by name. Each has the settings of its narrowest filter.
-pub fn given_to(org: &Org, subject: &str) -> BTreeMap<String, Consumer> {
+/// Returns the consumers that filter consumers create in the room `subject`, by name. If several filters match, the
+/// narrowest one provides the settings.
+pub fn inherited_by(org: &Org, subject: &str) -> BTreeMap<String, Consumer> {
     let mut narrowest = BTreeMap::new();
     for found in all(org).filter(|found| covers(found.filter, subject)) {
         let best = narrowest.entry(found.name).or_insert(found);
@@ -73,9 +74,9 @@ pub fn given_to(org: &Org, subject: &str) -> BTreeMap<String, Consumer> {
     narrowest.into_iter().map(|(name, found)| (name.into(), found.consumer.clone())).collect()
 }
 
-/// Creates a consumer over a filter in `state`, or changes its settings, together with all consumers of its name that the
+/// Creates or updates a filter consumer in the model `state`, together with all consumers of the same name that its
 /// filter covers.
-pub fn put(state: &mut Org, Placed { filter, name, consumer }: Placed<'_>) {
+pub fn put(state: &mut Org, ScopedConsumer { filter, name, consumer }: ScopedConsumer<'_>) {
     let is_new = find(state, filter, name).is_none();
     let filters = state.consumers.get_or_insert_default();
     filters.entry(filter.into()).or_default().entry(name.into()).or_insert_with(|| consumer.clone());
@@ -89,18 +90,19 @@ pub fn put(state: &mut Org, Placed { filter, name, consumer }: Placed<'_>) {
         let named = room.consumers.get_or_insert_default();
         match named.get_mut(name) {
             Some(known) => known.update(consumer),
-            None if is_given => named.extend(given_to(state, subject).remove_entry(name)),
+            None if is_given => named.extend(inherited_by(state, subject).remove_entry(name)),
             None => {}
         }
     }
     state.rooms = rooms;
 }
 
-/// Leaves out the consumers of rooms that are just as a filter gives them, so that the file has each setting once.
-pub fn omit_given(org: &mut Org) {
+/// Removes each room's consumer that equals the one that a filter consumer creates, so that an export has each setting
+/// once.
+pub fn omit_inherited(org: &mut Org) {
     let mut rooms = org.rooms.take();
     for (subject, room) in rooms.iter_mut().flatten() {
-        let given = given_to(org, subject);
+        let given = inherited_by(org, subject);
         let is_given = |name: &str, own: &Consumer| {
             given.get(name).is_some_and(|given| {
                 given.key == own.key && given.settings() == own.settings() && given.rate == own.rate

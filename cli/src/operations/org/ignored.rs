@@ -1,4 +1,5 @@
-//! The fields of a valid file that have no effect. Released versions accept them, so they draw a warning and no refusal.
+//! Finds the fields of a valid organisation file that have no effect. Released versions accept such fields, so they
+//! cause a warning and not an error.
 
 use toml::{Table, Value};
 use unibus_proto::files::Root;
@@ -7,7 +8,8 @@ use unibus_proto::signed::sha256;
 use super::file::{Consumer, Org, entries, get};
 use super::filters;
 
-/// Names each such field outside of schedules, with the reason. `written` and `wanted` are the same file.
+/// Returns a warning for each field that has no effect, except in schedules. `written` is the file as raw TOML, and
+/// `wanted` is the same file after parsing.
 pub fn fields(written: &Table, wanted: &Org, present: &Org, root: Option<Root>) -> Vec<String> {
     let root = entries(&present.users).find(|(_, user)| root.is_some_and(|root| root.0 == sha256(&user.key)));
     let root = root.map(|(name, _)| name.as_str());
@@ -79,7 +81,7 @@ fn children(table: Option<&Value>) -> impl Iterator<Item = (&String, &Value)> {
     table.and_then(Value::as_table).into_iter().flatten()
 }
 
-/// Returns whether a table gives a switch the opposite of its `present` value.
+/// Returns whether `table` sets the boolean `field` to the opposite of its `present` value.
 fn differs(table: &Value, field: &str, present: bool) -> bool {
     table.get(field).and_then(Value::as_bool) == Some(!present)
 }

@@ -1,4 +1,5 @@
-//! `export` and `apply`: users, grants, quotas, rooms, members, schedules and consumers as a file.
+//! `export` and `apply`, which describe a cluster's users, grants, quotas, rooms, members, schedules and consumers in
+//! one TOML file, the organisation file.
 
 mod apply;
 mod check;
@@ -24,11 +25,11 @@ use crate::operations::people::root::former_root_warning;
 use crate::operations::{Context, Summary};
 use file::Org;
 use plan::Plan;
-use rehearsal::Rehearsal;
+use rehearsal::DryRun;
 
 pub use plan::Removal;
 
-/// The parts that an export leaves out by default.
+/// The options of `export`, which add parts that are omitted by default.
 #[derive(Clone, Copy, Default)]
 pub struct Export {
     /// Includes the settings that have their default.
@@ -39,13 +40,13 @@ pub struct Export {
 
 /// The state of a cluster, as one user sees it.
 pub struct Exported {
-    /// The state.
+    /// The exported users, grants, quotas, consumers and rooms.
     pub org: Org,
     user: Handle,
 }
 
 impl Exported {
-    /// The text of the file, without a final newline.
+    /// Formats the export as TOML, without a final newline.
     pub fn to_toml(&self) -> Result<String> {
         let Self { org, user } = self;
         let text = toml::to_string(org).map_err(|error| Failure::local(error.to_string()))?;
@@ -59,12 +60,12 @@ pub async fn export(cx: &Context, Export { all_settings, with_bodies }: Export) 
     root::warn_of_uncertified(cx).await;
     if !all_settings {
         org.rooms.iter_mut().flatten().for_each(|(_, room)| room.omit_defaults());
-        filters::omit_given(&mut org);
+        filters::omit_inherited(&mut org);
     }
     if !with_bodies {
         schedules::omit_secret_bodies(&mut org);
     }
-    if let omitted @ 1.. = schedules::without_body(&org) {
+    if let omitted @ 1.. = schedules::count_without_body(&org) {
         let reason = if with_bodies { "this device cannot read them" } else { "to include them, add --with-bodies" };
         cx.talk(format!(
             "note: the file omits the encrypted bodies of {}; {reason}",
@@ -74,17 +75,17 @@ pub async fn export(cx: &Context, Export { all_settings, with_bodies }: Export) 
     Ok(Exported { org, user: cx.client.identity().handle.clone() })
 }
 
-/// A valid file, and the revoked users in it who get their access back.
+/// A validated organisation file for `apply`, with the revoked users in it who should get their access back.
 pub struct Wanted {
     name: String,
     org: Org,
-    /// The file as it was written, which tells a field that is off from one that is missing.
+    /// The file as raw TOML, which distinguishes a field that is turned off from one that is omitted.
     written: toml::Table,
     reinstate: Vec<Handle>,
 }
 
 impl Wanted {
-    /// Checks the content of the file `name`, without asking the cluster.
+    /// Parses and validates `content`, without contacting the cluster. `name` is the file's name for error messages.
     pub fn parse(name: &str, content: &[u8], reinstate: Vec<Handle>) -> Result<Self> {
         let text = text::decode(content).map_err(|error| unreadable(name, error.into()))?;
         let invalid = |why: String| {
@@ -108,20 +109,20 @@ pub fn unreadable(name: &str, error: io::Error) -> Failure {
     Failure::local(format!("read {name}: {error}; nothing was changed"))
 }
 
-/// An update of the cluster from a file.
+/// The input of `apply`, which updates the cluster to match an organisation file.
 pub struct Apply {
-    /// The file.
+    /// The file that describes the wanted state.
     pub wanted: Wanted,
     /// The kinds of object that are removed if the file does not list them.
     pub remove: Vec<Removal>,
-    /// Only finds the changes and the refusals.
+    /// If true, nothing is changed, and the result lists what would be changed or refused.
     pub dry_run: bool,
-    /// The id of a dry run whose changes must be the same.
+    /// The plan id from a dry run. If it is set, `apply` fails unless it would make exactly the same changes.
     pub plan: Option<String>,
 }
 
-/// Updates the cluster to match a file. `on_change` gets each change in words as soon as it is made, so the caller knows
-/// of it even if a later one fails.
+/// Updates the cluster to match an organisation file. `on_change` gets a description of each change as soon as it is
+/// made, so the caller learns of it even if a later change fails.
 pub async fn apply(cx: &Context, input: Apply, mut on_change: impl FnMut(&str) -> Result<()>) -> Result<Applied> {
     let client = &cx.client;
     let Wanted { name, org: mut wanted, written, reinstate } = input.wanted;
@@ -137,11 +138,11 @@ pub async fn apply(cx: &Context, input: Apply, mut on_change: impl FnMut(&str) -
     }
     let ignored = ignored::fields(&written, &wanted, &present, client.root());
     let me = client.identity().handle.as_str();
-    let contradictions = root::keep(client, &present, &mut wanted).await?;
+    let contradictions = root::keep_root_user(client, &present, &mut wanted).await?;
     let mut plan = Plan::of(&present, &wanted, &input.remove, &reinstate, me);
     plan.notes.extend(ignored.iter().map(|field| format!("warning: {field}")));
     plan.cannot.extend(contradictions);
-    root::keep_unverified(client, &mut plan).await?;
+    root::block_root_removals(client, &mut plan).await?;
     let id = origins.id_of(&plan.changes, &present, client.cluster_id());
     if let Some(expected) = input.plan.as_ref().filter(|expected| **expected != id) {
         let message = format!(
@@ -153,7 +154,7 @@ pub async fn apply(cx: &Context, input: Apply, mut on_change: impl FnMut(&str) -
     let mut rehearsal = match input.dry_run {
         true => {
             let policy = client.status(None).await?.policy.unwrap_or_default();
-            Some(Rehearsal::new(read::with_admin_grants(client, present.clone()).await?, policy, me))
+            Some(DryRun::new(read::with_admin_grants(client, present.clone()).await?, policy, me))
         }
         false => None,
     };
@@ -161,7 +162,7 @@ pub async fn apply(cx: &Context, input: Apply, mut on_change: impl FnMut(&str) -
     for change in &plan.changes {
         let made = match &mut rehearsal {
             Some(rehearsal) => rehearsal.make(change).map_err(Failure::local),
-            None => apply::make(cx, change).await,
+            None => apply::apply_change(cx, change).await,
         };
         if let Err(failure) = made {
             if matches!(failure.exit, Exit::Unavailable | Exit::Unknown) {
@@ -189,7 +190,7 @@ pub async fn apply(cx: &Context, input: Apply, mut on_change: impl FnMut(&str) -
 pub struct Applied {
     /// The changes that were made, or that a dry run would make.
     pub done: Vec<String>,
-    /// All differences, including those that remain.
+    /// All differences between the file and the cluster, including those that were not resolved.
     pub plan: Plan,
     /// The id of the planned changes.
     pub id: String,
@@ -197,7 +198,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// The result in words, without the changes, which the caller has got one by one.
+    /// Summarises the result for the user. It omits the individual changes, which `on_change` has already reported.
     pub fn summary(&self) -> Summary {
         let Plan { cannot, kept, missing_tables, notes, .. } = &self.plan;
         let exit = if cannot.is_empty() { Exit::Done } else { Exit::Partly }.number();

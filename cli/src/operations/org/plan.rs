@@ -1,4 +1,4 @@
-//! The difference between the state of a cluster and the wanted one.
+//! Computes the changes that turn a cluster's present state into the state that an organisation file describes.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,7 +8,7 @@ use unibus_proto::id::Handle;
 
 use super::check;
 use super::file::{Consumer, GrantedRight, Grants, MemberRole, Org, Role, Room, Table, User, entries, get};
-use super::filters::{self, Placed};
+use super::filters::{self, ScopedConsumer};
 use super::schedules::Schedule;
 use crate::operations::rooms::retention_words;
 
@@ -37,7 +37,7 @@ impl fmt::Display for Removal {
     }
 }
 
-/// A change of one thing.
+/// One change that `apply` makes to the cluster.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "each says what it does")]
 pub enum Change {
@@ -63,16 +63,17 @@ pub enum Change {
     RemoveSchedule { subject: String, name: String },
 }
 
-/// Everything that differs.
+/// The differences between a cluster and an organisation file: the changes to make, and the differences that will
+/// remain.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// The changes, in the order in which they are possible.
+    /// The changes to make, ordered so that each comes after those that it depends on.
     pub changes: Vec<Change>,
-    /// Differences that only a person can resolve, each with the reason or the command.
+    /// The differences that `apply` cannot resolve, each with the reason or with the command that a person must run.
     pub cannot: Vec<String>,
-    /// Differences that stay unless their removal is asked for.
+    /// The objects that the file would remove, but that are kept because `--remove` does not name their kind.
     pub kept: Vec<(Removal, String)>,
-    /// Tables that the file lacks, so that their objects stay although their removal is asked for.
+    /// The tables that the file omits. Their objects are kept even though `--remove` names their kind.
     pub missing_tables: Vec<String>,
     /// Notes on the meaning of changes, and warnings of settings that have no effect.
     pub notes: Vec<String>,
@@ -113,7 +114,8 @@ impl Differ<'_> {
         }
     }
 
-    /// Returns whether the file has the table at `path`, without which no objects of this kind are removed.
+    /// Returns whether the file has the table `wanted`. If it is missing although removals of this `kind` were
+    /// requested, its `path` is recorded for a note.
     fn has_table<T>(&mut self, wanted: &Table<T>, kind: Removal, path: &str) -> bool {
         if wanted.is_none()
             && self.removes.contains(&kind)
@@ -176,10 +178,10 @@ impl Differ<'_> {
     }
 
     fn grants(&mut self, present: &Option<Grants>, wanted: &Option<Grants>) {
-        for (to, filter, rights) in grants_beyond(wanted, present) {
+        for (to, filter, rights) in grant_difference(wanted, present) {
             self.plan.changes.push(Change::Grant { to, filter, rights });
         }
-        for (from, filter, rights) in grants_beyond(present, wanted) {
+        for (from, filter, rights) in grant_difference(present, wanted) {
             if self.has_table(wanted, Removal::Grants, "grants") {
                 let what = format!("a grant to {from} on {filter}");
                 self.remove(Removal::Grants, what, Change::Withdraw { from, filter, rights });
@@ -187,12 +189,13 @@ impl Differ<'_> {
         }
     }
 
-    /// Plans the consumers over filters, and changes `present` as putting them changes the cluster.
+    /// Plans the changes to filter consumers, and updates `present` with the effect that creating or changing them will
+    /// have on the rooms.
     fn filters(&mut self, present: &mut Org, wanted: &Org) {
         for placed in filters::widest_first(wanted) {
             self.put_filter(present, placed);
         }
-        for Placed { filter, name, .. } in filters::all(present) {
+        for ScopedConsumer { filter, name, .. } in filters::all(present) {
             let is_listed = filters::find(wanted, filter, name).is_some();
             if !is_listed && self.has_table(&wanted.consumers, Removal::Consumers, "consumers") {
                 self.remove_filter(wanted, filter, name);
@@ -200,11 +203,11 @@ impl Differ<'_> {
         }
     }
 
-    fn put_filter(&mut self, present: &mut Org, Placed { filter, name, consumer }: Placed<'_>) {
+    fn put_filter(&mut self, present: &mut Org, ScopedConsumer { filter, name, consumer }: ScopedConsumer<'_>) {
         let known = filters::find(present, filter, name);
         let is_new = known.is_none();
         let other_key = match known {
-            Some(known) => Some(Placed { filter, name, consumer: known }).filter(|_| known.key != consumer.key),
+            Some(known) => Some(ScopedConsumer { filter, name, consumer: known }).filter(|_| known.key != consumer.key),
             None => filters::of_name(present, name)
                 .find(|other| filters::covers(filter, other.filter) && other.consumer.key != consumer.key),
         };
@@ -221,7 +224,7 @@ impl Differ<'_> {
         let Some(consumer) = known.map_or_else(|| Some(consumer.clone()), |known| consumer.changes_to(known)) else {
             return;
         };
-        filters::put(present, Placed { filter, name, consumer: &consumer });
+        filters::put(present, ScopedConsumer { filter, name, consumer: &consumer });
         self.plan.changes.push(Change::PutFilter { filter: filter.into(), name: name.into(), consumer, is_new });
     }
 
@@ -258,7 +261,7 @@ impl Differ<'_> {
                     self.plan.changes.push(Change::CreateRoom { subject: subject.clone(), room: room.clone() });
                     let creator = Some([(self.me.to_owned(), MemberRole::Admin)].into());
                     self.members(subject, &creator, &room.members);
-                    let given = room.policy().persist.then(|| filters::given_to(present, subject));
+                    let given = room.policy().persist.then(|| filters::inherited_by(present, subject));
                     self.consumers(subject, &given, &room.consumers, wanted);
                     self.schedules(subject, &None, &room.schedules);
                 }
@@ -365,7 +368,7 @@ impl Differ<'_> {
                 });
             }
         }
-        let by_filter = filters::given_to(file, subject);
+        let by_filter = filters::inherited_by(file, subject);
         for (name, _) in unlisted(known, wanted).filter(|(name, _)| !by_filter.contains_key(*name)) {
             if self.has_table(wanted, Removal::Consumers, &format!("rooms.{subject:?}.consumers")) {
                 let change = Change::RemoveConsumer { subject: subject.into(), name: name.clone() };
@@ -403,8 +406,8 @@ fn unlisted<'a, T>(present: &'a Table<T>, wanted: &'a Table<T>) -> impl Iterator
     entries(present).filter(|(name, _)| get(wanted, name).is_none())
 }
 
-/// The rights that `these` grants have and `those` lack, each with its user or role and its filter.
-fn grants_beyond(these: &Option<Grants>, those: &Option<Grants>) -> Vec<(String, String, Vec<GrantedRight>)> {
+/// Returns the rights that are in `these` grants but not in `those`, as tuples of user or role, filter and rights.
+fn grant_difference(these: &Option<Grants>, those: &Option<Grants>) -> Vec<(String, String, Vec<GrantedRight>)> {
     let none = BTreeSet::new();
     let mut beyond = Vec::new();
     for (principal, filters) in entries(these) {

@@ -10,16 +10,17 @@ use super::file::{Org, get};
 use super::plan::Change;
 use crate::base::output::hex;
 
-/// Tells rooms and consumers from later ones of the same name, which the file cannot.
+/// The ids and creation times of rooms and consumers. They distinguish an object from a later one with the same name,
+/// which the organisation file cannot do.
 #[derive(Default)]
-pub struct Origins {
+pub struct ObjectIdentities {
     /// The id and the history of each room, by subject.
     rooms: BTreeMap<String, (String, u64)>,
     /// The time at which each consumer was created, by its subject or filter and its name.
     consumers: BTreeMap<(String, String), u64>,
 }
 
-impl Origins {
+impl ObjectIdentities {
     /// Records a room with its consumers.
     pub fn add_room(&mut self, room: &Room, consumers: &[Consumer]) {
         self.rooms.insert(room.subject.clone(), (hex(&room.room_id), room.history));
@@ -31,8 +32,8 @@ impl Origins {
         self.consumers.insert((consumer.filter.clone(), consumer.name.clone()), consumer.created_ms);
     }
 
-    /// Identifies the changes, and the objects that they would change. The cluster's id keeps those who see the result
-    /// from trying out the bodies of schedules.
+    /// Returns the plan id, a hash of the `changes` and of the objects that they affect. The cluster's id is included
+    /// as a salt, so that somebody who sees the plan id cannot use it to guess the bodies of schedules.
     pub fn id_of(&self, changes: &[Change], present: &Org, cluster: ClusterId) -> String {
         let changes: Vec<_> = changes.iter().map(|change| (change, self.object_of(change, present))).collect();
         hex(&sha256(format!("{:?}", (cluster.0, changes)).as_bytes())[..8])

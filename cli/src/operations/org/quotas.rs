@@ -1,4 +1,4 @@
-//! The table `[quotas]`. A quota that it does not name stays as it is, and `"none"` removes one.
+//! The table `[quotas]` of the organisation file. An omitted quota is left unchanged, and `"none"` removes a quota.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use unibus_proto::limits::ROOM_QUOTAS_MAX;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 
-use super::check::at_most;
+use super::check::check_count;
 use super::file::{count_limit, size_limit};
 use super::plan::Change;
 
@@ -17,7 +17,7 @@ use super::plan::Change;
 pub struct Quotas {
     #[serde(deserialize_with = "count_limit", skip_serializing_if = "Option::is_none")]
     rooms_per_user: Option<u64>,
-    /// Sizes by filter.
+    /// The maximum size of each room that matches a filter, by filter.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     room_bytes: BTreeMap<String, Size>,
 }
@@ -32,16 +32,17 @@ impl Quotas {
         self.room_bytes.get(filter).and_then(|size| size.0).unwrap_or(0)
     }
 
-    /// Refuses what no cluster would accept.
+    /// Checks that the filters are valid, and that there are not too many of them.
     pub fn check(&self) -> Result<(), String> {
         for filter in self.room_bytes.keys() {
             filter.parse::<SubjectFilter>().map_err(|error| error.to_string())?;
         }
         let count = self.room_bytes.keys().filter(|filter| self.size(filter) > 0).count();
-        at_most("filters with a quota", count, ROOM_QUOTAS_MAX)
+        check_count("filters with a quota", count, ROOM_QUOTAS_MAX)
     }
 
-    /// Sets the quota of a filter, unless the cluster would refuse it.
+    /// Sets the quota of `filter` to `size` bytes for a dry run. Fails, without a change, if the cluster would refuse
+    /// that.
     pub fn rehearse(&mut self, filter: &str, size: u64) -> Result<(), String> {
         let mut changed = self.clone();
         changed.room_bytes.insert(filter.into(), Size(Some(size)));
@@ -50,7 +51,7 @@ impl Quotas {
         Ok(())
     }
 
-    /// The changes that give a cluster with the `present` quotas these ones.
+    /// Returns the changes that turn the `present` quotas into these quotas.
     pub fn changes_to(&self, present: &Self) -> Vec<Change> {
         let filters = self.room_bytes.keys().filter(|filter| self.size(filter) != present.size(filter));
         let sizes = filters.map(|filter| Change::RoomQuota { filter: filter.clone(), size: self.size(filter) });

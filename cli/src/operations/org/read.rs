@@ -1,4 +1,4 @@
-//! The present state of a cluster, in the form of the file.
+//! Reads a cluster's present state in the form of the organisation file.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +11,19 @@ use unibus_proto::v1::{self, UserRole, UserStatus};
 
 use super::file::{GrantedRight, Grants, Org, Room, Table, User, entries, get};
 use super::filters;
-use super::plan_id::Origins;
+use super::plan_id::ObjectIdentities;
 use super::schedules::{self, Schedule};
 use crate::base::exit::{Exit, Failure, Result};
 use crate::operations::Context;
 use crate::operations::rooms::own_rooms::is_own;
 use crate::session::{During, sealer};
 
-/// Rooms that are read at the same time.
-const READERS: usize = 16;
+/// Maximum number of rooms that are read concurrently.
+const CONCURRENT_ROOM_READS: usize = 16;
 
 /// Reads users, grants, consumers over filters and rooms. With a `wanted` state, members and consumers are read only in the
 /// rooms that its plan depends on.
-pub async fn present(cx: &Context, wanted: Option<&Org>) -> Result<(Org, Origins)> {
+pub async fn present(cx: &Context, wanted: Option<&Org>) -> Result<(Org, ObjectIdentities)> {
     let client = &cx.client;
     let users = client.list_users().await.during("list users")?;
     let users = users.iter().map(|user| Ok((user.handle.clone(), user_of(user)?))).collect::<Result<_>>()?;
@@ -36,7 +36,7 @@ pub async fn present(cx: &Context, wanted: Option<&Org>) -> Result<(Org, Origins
         }
     }
 
-    let mut origins = Origins::default();
+    let mut origins = ObjectIdentities::default();
     let mut consumers = BTreeMap::<_, BTreeMap<_, _>>::new();
     for found in client.filter_consumers().await.during("list the consumers over filters")? {
         // The filter of a gate's forward has no wildcard, and its consumer is listed with the room.
@@ -71,7 +71,7 @@ pub async fn present(cx: &Context, wanted: Option<&Org>) -> Result<(Org, Origins
             Ok::<_, Failure>((room, found, consumers))
         }
     });
-    let read = stream::iter(read).buffered(READERS).map_ok(|(room, found, consumers)| {
+    let read = stream::iter(read).buffered(CONCURRENT_ROOM_READS).map_ok(|(room, found, consumers)| {
         origins.add_room(&room, &consumers);
         (room.subject, found)
     });
@@ -85,8 +85,8 @@ pub async fn with_admin_grants(client: &Client, mut present: Org) -> Result<Org>
     Ok(present)
 }
 
-/// Adds the table of a role, even if it is empty. The list of all grants omits a role's default grants until somebody
-/// changes them.
+/// Adds the grants of `role` to `grants`, with an empty table if it has none. They are fetched separately, because the
+/// list of all grants omits a role's default grants until somebody changes them.
 async fn add_role(client: &Client, role: UserRole, grants: &mut Grants) -> Result<()> {
     let role = Principal::Role(role);
     let found = client.list_grants(Some(&role)).await.during("list grants")?;
@@ -112,7 +112,8 @@ fn user_of(user: &v1::User) -> Result<User> {
     Ok(User { key, role: Some(user.role().into()), revoked: user.status() == UserStatus::Revoked })
 }
 
-/// A room in the form of the file, and its consumers as the nodes have listed them.
+/// Reads a room in the form of the organisation file, and also returns its consumers as the nodes list them. Members
+/// and consumers are read only if `is_read` is true.
 async fn room_of(
     cx: &Context,
     room: &v1::Room,
@@ -129,7 +130,7 @@ async fn room_of(
 
     let subject: Subject = room.subject.parse().map_err(|error| Failure::local(format!("{error}")))?;
     let lists_members = wanted.and_then(|it| get(&it.rooms, &room.subject)).is_some_and(|it| it.members.is_some());
-    let found = match verified(client, &subject).await {
+    let found = match read_verified_room(client, &subject).await {
         Err(failure) if !lists_members && !matches!(failure.exit, Exit::Unavailable | Exit::Unknown) => {
             cx.talk(format!("warning: left out the {}", failure.message));
             unread
@@ -145,7 +146,7 @@ async fn room_of(
 }
 
 /// The policy and the members of a room, from its verified roster if it is encrypted or signed.
-async fn verified(client: &Client, subject: &Subject) -> Result<Room> {
+async fn read_verified_room(client: &Client, subject: &Subject) -> Result<Room> {
     let step = format!("members of room {subject}");
     let (room, members) = sealer(client.clone())?.room_with_members(subject).await.during(&step)?;
     let mut found = Room::of(&room);
@@ -159,7 +160,8 @@ async fn verified(client: &Client, subject: &Subject) -> Result<Room> {
     Ok(found)
 }
 
-/// The schedules of a room. Unless a file lists some, a room that this device cannot verify does not stop the command.
+/// Reads the repeating schedules of a room. If this device cannot verify the room, it warns and returns `None`, unless
+/// `is_listed` says that the file lists schedules for the room.
 async fn schedules_of(cx: &Context, room: &v1::Room, is_listed: bool) -> Result<Table<Schedule>> {
     let client = &cx.client;
     match Box::pin(schedules::present(client, room)).await {

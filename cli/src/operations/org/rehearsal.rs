@@ -1,4 +1,5 @@
-//! The dry run: it makes each change in a copy of the cluster's state, and refuses those that the nodes would refuse.
+//! The dry run of `apply`. It makes each change in a copy of the cluster's state, and rejects those that the nodes
+//! would.
 
 use unibus_machine::{AccessTarget, Standing, decide};
 use unibus_proto::limits::{CONSUMERS_PER_USER_MAX, FILTERS_PER_USER_MAX, GRANTS_PER_PRINCIPAL_MAX, ROOM_MEMBERS_MAX};
@@ -7,20 +8,21 @@ use unibus_proto::reason::phrase::PLAINTEXT_FORBIDDEN;
 use unibus_proto::row::AccessRow;
 use unibus_proto::v1::{ClusterPolicy, Grant, Right};
 
-use super::check::at_most;
+use super::check::check_count;
 use super::file::{MemberRole, Org, Role, Room, User, get};
-use super::filters::{self, Placed};
+use super::filters::{self, ScopedConsumer};
 use super::plan::Change;
 
-/// The state of the cluster after the changes so far, as far as refusals depend on it.
-pub struct Rehearsal<'a> {
+/// A model of the cluster on which a dry run makes its changes. It tracks only what determines whether the nodes would
+/// refuse a change.
+pub struct DryRun<'a> {
     state: Org,
     policy: ClusterPolicy,
     me: &'a str,
 }
 
-impl<'a> Rehearsal<'a> {
-    /// Begins with the `present` state, as the user `me` sees it.
+impl<'a> DryRun<'a> {
+    /// Starts a dry run from the `present` state, as the user `me` sees it.
     pub fn new(present: Org, policy: ClusterPolicy, me: &'a str) -> Self {
         Self { state: present, policy, me }
     }
@@ -45,15 +47,15 @@ impl<'a> Rehearsal<'a> {
                 }
                 let filters = self.state.grants.get_or_insert_default().entry(to.clone()).or_default();
                 let count = filters.len() + usize::from(!filters.contains_key(filter));
-                at_most("grants", count, GRANTS_PER_PRINCIPAL_MAX)?;
+                check_count("grants", count, GRANTS_PER_PRINCIPAL_MAX)?;
                 filters.entry(filter.clone()).or_default().extend(rights);
             }
             Change::RoomQuota { filter, size } => self.state.quotas.rehearse(filter, *size)?,
             Change::UserQuota { .. } => {}
             Change::PutFilter { filter, name, consumer, is_new } => {
                 let count = filters::all(&self.state).count() + usize::from(*is_new);
-                at_most("consumers over filters", count, FILTERS_PER_USER_MAX)?;
-                filters::put(&mut self.state, Placed { filter, name, consumer });
+                check_count("consumers over filters", count, FILTERS_PER_USER_MAX)?;
+                filters::put(&mut self.state, ScopedConsumer { filter, name, consumer });
             }
             Change::CreateRoom { subject, room } => {
                 room.settings().check(None).map_err(|error| error.message)?;
@@ -81,7 +83,7 @@ impl<'a> Rehearsal<'a> {
             Change::PutConsumer { subject, name, consumer, .. } => {
                 let consumers = self.room(Right::Subscribe, subject)?.consumers.get_or_insert_default();
                 let count = consumers.len() + usize::from(!consumers.contains_key(name));
-                at_most("consumers", count, CONSUMERS_PER_USER_MAX)?;
+                check_count("consumers", count, CONSUMERS_PER_USER_MAX)?;
                 consumers.insert(name.clone(), consumer.clone());
             }
             Change::PutSchedule { subject, .. } => {
@@ -101,7 +103,7 @@ impl<'a> Rehearsal<'a> {
         user.ok_or_else(|| format!("user {handle} is not in the cluster, and a revoked user is not added"))
     }
 
-    /// Returns a room in which the user has this right.
+    /// Returns the room `subject` from the model. Fails unless the user has `right` in that room.
     fn room(&mut self, right: Right, subject: &str) -> Result<&mut Room, String> {
         let room = get(&self.state.rooms, subject).ok_or_else(|| format!("room {subject} cannot be created"))?;
         self.require(right, subject, room)?;
@@ -119,7 +121,7 @@ impl<'a> Rehearsal<'a> {
             members.remove(user);
             return Ok(());
         };
-        at_most("members", members.len() + usize::from(!members.contains_key(user)), ROOM_MEMBERS_MAX as usize)?;
+        check_count("members", members.len() + usize::from(!members.contains_key(user)), ROOM_MEMBERS_MAX as usize)?;
         members.insert(user.into(), role);
         Ok(())
     }

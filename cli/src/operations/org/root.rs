@@ -1,4 +1,5 @@
-//! The root in `export` and `apply`: it stays a user and a spare admin, whether or not the file lists it.
+//! Protects the root of trust's user during `apply`. It stays a user and a spare admin, whether or not the file lists
+//! it.
 
 use unibus_client::Client;
 use unibus_proto::subject::Subject;
@@ -13,8 +14,9 @@ use crate::session::During;
 
 const STEP: &str = "look up the root";
 
-/// Writes the caller's root into the `wanted` state. Returns the wishes of the file that contradict this.
-pub async fn keep(client: &Client, present: &Org, wanted: &mut Org) -> Result<Vec<String>> {
+/// Adds the root of trust's user to the `wanted` state, as a user and as a room member, so that `apply` keeps it.
+/// Returns a message for each part of the file that contradicts this.
+pub async fn keep_root_user(client: &Client, present: &Org, wanted: &mut Org) -> Result<Vec<String>> {
     let mut cannot = Vec::new();
     let Some(root) = client.root_certificate().await.during(STEP)? else { return Ok(cannot) };
     let name = root.user.as_str();
@@ -51,8 +53,9 @@ pub async fn keep(client: &Client, present: &Org, wanted: &mut Org) -> Result<Ve
     Ok(cannot)
 }
 
-/// Refuses to remove a root that the caller's credentials lack. Only a node names it, so it is not kept silently.
-pub async fn keep_unverified(client: &Client, plan: &mut Plan) -> Result<()> {
+/// Blocks the planned removals of the user whom the nodes report as the root of trust, for a caller whose credentials
+/// lack that root. Each is reported to the user, because only a node vouches for that name.
+pub async fn block_root_removals(client: &Client, plan: &mut Plan) -> Result<()> {
     let Some(root) = client.cluster_root().await.during(STEP)? else { return Ok(()) };
     let removes_root = |change: &mut Change| matches!(change, Change::Revoke { user } | Change::RemoveMember { user, .. } if *user == root.user);
     for change in plan.changes.extract_if(.., removes_root) {
@@ -79,8 +82,8 @@ pub async fn complete_rooms(cx: &Context, present: &Org, wanted: &Org) -> Result
     Ok(())
 }
 
-/// Names the users who lack a certificate. `apply` certifies only its own changes, because the rest of a file may be an
-/// export, and so a node's word.
+/// Warns about the users who lack a certificate. `apply` certifies only its own changes, because the rest of a file may
+/// come from an export, for which only a node vouches.
 pub async fn warn_of_uncertified(cx: &Context) {
     let client = &cx.client;
     warn_if_missing(cx).await;

@@ -1,5 +1,5 @@
-//! The repeating schedules of rooms in the file of `export` and `apply`. A schedule of one message is a message that has
-//! not been published yet, so the file neither lists nor removes it.
+//! Repeating schedules in the organisation file. A one-time schedule is just a message that has not been published yet,
+//! so `export` does not list it and `apply` does not remove it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,37 +19,38 @@ use crate::base::exit::{Failure, Result};
 use crate::base::time::now_ms;
 use crate::operations::state::schedules::{ZONE_RULES_REPLACED, has_other_zone_rules};
 use crate::operations::state::state_of;
-use crate::operations::state::times::{ZONE_DEFAULT, times_in_words, upcoming_in_words};
+use crate::operations::state::times::{ZONE_DEFAULT, describe_upcoming, times_in_words};
 use crate::session::During;
 
-/// A repeating schedule. If it has no body, that of the schedule in the cluster stays.
+/// A repeating schedule in the organisation file. If the file gives no body, the schedule keeps its body in the
+/// cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Schedule {
-    /// The period in milliseconds; 0 with a cron expression.
+    /// The period in milliseconds, or 0 if the schedule has a cron expression.
     #[serde(with = "age", skip_serializing_if = "is_zero")]
     every: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     cron: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     zone: Option<String>,
-    /// Pairs of name and value.
+    /// The headers of the scheduled messages, as pairs of name and value.
     #[serde(deserialize_with = "pairs", skip_serializing_if = "Vec::is_empty")]
     headers: Vec<(String, String)>,
     #[serde(skip_serializing_if = "Option::is_none")]
     body: Option<String>,
-    /// A body that is not UTF-8.
+    /// The body in base64, for a body that is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     body_base64: Option<String>,
-    /// True if it has stopped firing. `apply` then leaves it alone, because its author may have been revoked.
+    /// True if the schedule has stopped firing. `apply` then skips it, because its author may have been revoked.
     #[serde(skip_serializing_if = "is_false")]
     suspended: bool,
-    /// True for a schedule of the cluster that has stored other rules for its zone than this machine has.
+    /// True if this schedule was read from the cluster, and its stored time zone rules differ from this machine's.
     #[serde(skip)]
     has_other_zone_rules: bool,
 }
 
-/// Reads headers. TOML's own reader of tuples would drop everything after the second text.
+/// Deserialises headers as pairs of strings. TOML's own tuple deserialiser would silently drop any third element.
 fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Vec<(String, String)>, D::Error> {
     let pair = |texts: Vec<String>| match <[String; 2]>::try_from(texts) {
         Ok([name, value]) => Ok((name, value)),
@@ -62,7 +63,7 @@ fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Vec<
 }
 
 impl Schedule {
-    /// A schedule of the cluster; `None` if it does not repeat.
+    /// Converts a schedule of the cluster to its form in the file. Returns `None` if the schedule does not repeat.
     fn of(entry: &Entry) -> Option<Self> {
         let mut schedule = match entry.when()?.timetable().times.clone()? {
             Times::EveryMs(every) => Self { every, ..Self::default() },
@@ -129,7 +130,8 @@ impl Schedule {
         self.has_times_of(known) && has_body && self.headers == known.headers
     }
 
-    /// The notes and warnings about this schedule of the file, which they call `what`.
+    /// Returns the notes and warnings about applying this schedule over `known`, its present state. `what` names the
+    /// schedule in those messages.
     pub fn notes(&self, known: Option<&Self>, what: &str) -> Vec<String> {
         let warning = |text: &str| format!("warning: {what}: {text}");
         if self.suspended {
@@ -144,13 +146,14 @@ impl Schedule {
         if let Some(before) = known.and_then(|known| known.when().ok()) {
             times = format!("{times} instead of {}", times_in_words(&before));
         }
-        let upcoming = upcoming_in_words(&when, when.timetable().next_after(now_ms()));
+        let upcoming = describe_upcoming(&when, when.timetable().next_after(now_ms()));
         let mut notes = vec![format!("note: {what}: {times}; upcoming: {upcoming}")];
         notes.extend(when.warnings().iter().map(|text| warning(text)));
         notes
     }
 
-    /// The way in which the cluster stays different from a table with `suspended = true`.
+    /// For a schedule with `suspended = true` in the file, explains how the cluster will keep differing from the file.
+    /// `None` if they agree.
     fn ignored_while_suspended(&self, known: Option<&Self>) -> Option<&'static str> {
         Some(match known {
             None => "it is not created, because it has `suspended = true`; to create it, delete that line",
@@ -165,8 +168,8 @@ impl Schedule {
         })
     }
 
-    /// The schedule to put so that `known` becomes this one, with its body; `None` if there is nothing to do. The error
-    /// is the reason why that is impossible.
+    /// Returns the schedule to put, including its body, so that `known` matches this one. Returns `None` if no change
+    /// is needed, and an error with the reason if the change is impossible.
     pub fn change_from(&self, known: Option<&Self>) -> std::result::Result<Option<Self>, &'static str> {
         let is_same = |known: &Self| self.has_fields_of(known) && !known.suspended && !known.has_other_zone_rules;
         if self.suspended || known.is_some_and(is_same) {
@@ -215,7 +218,7 @@ pub fn omit_secret_bodies(org: &mut Org) {
 }
 
 /// The number of schedules that have no body in the file.
-pub fn without_body(org: &Org) -> usize {
+pub fn count_without_body(org: &Org) -> usize {
     let schedules = org.rooms.iter().flatten().flat_map(|(_, room)| room.schedules.iter().flatten());
     schedules.filter(|(_, schedule)| schedule.bytes().is_none()).count()
 }

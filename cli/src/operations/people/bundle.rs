@@ -1,4 +1,4 @@
-//! The parts of a credential bundle around its secret.
+//! Builds and renews credential bundles, by adding node addresses, certificates and pins to an identity.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,8 @@ use crate::base::exit::{Failure, Result};
 use crate::operations::Context;
 use crate::session::During;
 
-/// Time for a TLS handshake with an address that the cluster does not list; enough for a lost packet on a distant line.
+/// Timeout for the TLS handshake that tests an address that the cluster does not list. It allows for a lost packet on a
+/// slow link.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The failure for a file that cannot be read or written.
@@ -23,7 +24,8 @@ pub fn local(error: FileError) -> Failure {
     Failure::local(error.to_string())
 }
 
-/// The file that `--out` stands for; `None` for standard output.
+/// Returns the path to which the bundle is written: `out`, or `NAME.credentials` by default. `None` means standard
+/// output.
 pub fn output_file(name: &Handle, out: Option<&Path>) -> Option<PathBuf> {
     match out {
         Some(path) if path == Path::new("-") => None,
@@ -57,30 +59,30 @@ pub fn load_keeper(name: &Handle, path: &Path, output: Option<&Path>) -> Result<
     Ok(Some(keeper))
 }
 
-/// A client of another identity, which reaches the nodes as the caller does.
+/// Returns a client that signs in with `identity`, and uses the same node addresses as `caller`.
 pub fn client_of(caller: &Client, identity: &Identity) -> Client {
     let client = caller.as_user(identity.clone());
     client.add_nodes(&caller.node_addresses());
     client
 }
 
-/// Acts as a keeper.
+/// Returns a [`Keeper`] that signs in with the `keeper` bundle and reaches the nodes as `caller` does.
 pub fn keeper(caller: &Client, keeper: &CredentialBundle) -> Result<Keeper> {
     Ok(Keeper::new(Unibus::from_client(client_of(caller, &keeper.identity)).keys_in_memory())?)
 }
 
-/// Acts as the service that has a bundle.
+/// Returns a [`Unibus`] that signs in with a service's `bundle` and uses that bundle's trust file.
 pub fn bus_of(caller: &Client, bundle: &CredentialBundle) -> Result<Unibus> {
     Ok(Unibus::from_client(client_of(caller, &bundle.identity)).keys_in_memory().trusting(trust_of(bundle)?))
 }
 
-/// The trust file of a bundle.
+/// Parses the trust file in a bundle. A bundle without one gives an empty [`Trust`].
 pub fn trust_of(bundle: &CredentialBundle) -> Result<Trust> {
     Ok(bundle.trust.as_deref().map(Trust::parse).transpose()?.unwrap_or_default())
 }
 
-/// The addresses to give to another client. The caller's addresses come first, as they are known to work from outside
-/// the cluster, except for those that neither are a node's nor answer.
+/// Returns the node addresses for a new bundle or invitation. The caller's own addresses come first, because they work
+/// from outside the cluster. Any of those that the cluster does not list and that does not answer is dropped.
 pub async fn addresses(cx: &Context, step: &str) -> Result<Vec<String>> {
     let Context { client, credentials, .. } = cx;
     let topology = client.topology().await.during(step)?;
@@ -102,7 +104,8 @@ pub async fn addresses(cx: &Context, step: &str) -> Result<Vec<String>> {
     Ok(nodes)
 }
 
-/// A bundle without pins, with the caller's addresses, authorities and root.
+/// Builds a bundle for `identity` with the caller's node addresses, certificate authorities and root of trust, but
+/// without pins.
 pub async fn around(cx: &Context, identity: Identity) -> Result<CredentialBundle> {
     let Context { client, credentials, .. } = cx;
     let nodes = addresses(cx, "list the nodes").await?;
@@ -110,7 +113,8 @@ pub async fn around(cx: &Context, identity: Identity) -> Result<CredentialBundle
     Ok(CredentialBundle::new(identity.with_root(root), credentials.ca().into(), nodes))
 }
 
-/// A bundle with current addresses, authorities, root and pins.
+/// Builds a bundle for `identity` with the current node addresses, certificate authorities and root of trust, and with
+/// a renewed copy of the `earlier` trust file.
 pub async fn renewed(cx: &Context, identity: Identity, earlier: Trust) -> Result<CredentialBundle> {
     let mut bundle = around(cx, identity).await?;
     let name = &bundle.identity.handle;
@@ -129,7 +133,8 @@ pub async fn renewed(cx: &Context, identity: Identity, earlier: Trust) -> Result
     Ok(bundle)
 }
 
-/// Warns of each of these rooms that the bundle's trust file or root makes the service refuse.
+/// Warns about each of `rooms` that the service would refuse to use because of its bundle's trust file or root of
+/// trust.
 pub async fn warn_of_refusals(cx: &Context, bundle: &CredentialBundle, rooms: &[Subject]) {
     let Ok(bus) = bus_of(&cx.client, bundle) else { return };
     for subject in rooms {
@@ -146,7 +151,8 @@ pub async fn warn_of_refusals(cx: &Context, bundle: &CredentialBundle, rooms: &[
     }
 }
 
-/// Returns whether the command that has created a keeper was interrupted. Its last step adds the trust file.
+/// Returns whether the command that created this keeper was interrupted before its last step, which adds the trust
+/// file.
 pub fn is_unfinished(keeper: &CredentialBundle) -> bool {
     is_keeper(&keeper.identity) && keeper.trust.is_none()
 }

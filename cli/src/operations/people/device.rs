@@ -1,4 +1,4 @@
-//! The devices of a user, and the trust in the user's key.
+//! Lists, verifies, retires and revokes devices, and explains why a user's key is trusted.
 
 use unibus_client::e2e::{Acquaintance, ReplacedKey};
 use unibus_client::{Client, ErrorCode};
@@ -13,7 +13,7 @@ use crate::base::time::{now_ms, rfc3339};
 use crate::operations::{Context, Summary};
 use crate::session::{During, sealer};
 
-/// The devices of a user, and this device's trust in the user's key.
+/// Returns the devices of `user`, and what this device knows about that user's key.
 pub async fn look_up<'a>(client: &Client, user: &'a Handle) -> Result<(Vec<Device>, Trust<'a>)> {
     let step = format!("list the devices of {user}");
     let sealer = sealer(client.clone())?;
@@ -25,38 +25,38 @@ pub async fn look_up<'a>(client: &Client, user: &'a Handle) -> Result<(Vec<Devic
     Ok((found, Trust { user, fingerprint, is_own, is_certified, known, replaced }))
 }
 
-/// A device, live or ended.
+/// A device of a user, which may be live, expired, retired or revoked.
 pub struct Device {
-    /// Its id.
+    /// The device's id.
     pub id: DeviceId,
-    /// `live`, `expired`, `retired` or `revoked`.
+    /// The device's state: `live`, `expired`, `retired` or `revoked`.
     pub state: &'static str,
-    /// Its description; an ended device has none.
+    /// The device's signed description. `None` for a retired or revoked device.
     pub bundle: Option<DeviceBundle>,
 }
 
 impl Device {
-    /// Returns whether the device has neither expired nor been ended.
+    /// Returns whether the device can still sign in, because it is not expired, retired or revoked.
     pub fn is_live(&self) -> bool {
         self.state == "live"
     }
 }
 
-/// The trust in a user's key, and its reasons.
+/// The evidence that this device has for or against a user's key.
 pub struct Trust<'a> {
-    /// The user.
+    /// The user whose key is assessed.
     pub user: &'a Handle,
     /// SHA-256 of the key that a node reports.
     pub fingerprint: [u8; 32],
     is_own: bool,
     is_certified: bool,
     known: Option<Acquaintance>,
-    /// An admin has signed that the key replaces an earlier one.
+    /// The key change that an admin has signed, if the user's key replaces an earlier one.
     replaced: Option<ReplacedKey>,
 }
 
 impl Trust<'_> {
-    /// The kind of trust, and its history in words.
+    /// Returns the trust status of the key, such as `verified` or `contradicted`, and a sentence that explains it.
     pub fn reason(&self) -> (&'static str, String) {
         let known = self.known.as_ref();
         match known.map(|known| (known.fingerprint == self.fingerprint, known.since_ms, known.verified_ms)) {
@@ -64,8 +64,8 @@ impl Trust<'_> {
             Some((false, ..)) if let Some(key) = &self.replaced => (
                 "replaced",
                 format!(
-                    "the user has a new key, which replaced the key that this device knew before ({}); {COMPARE}",
-                    signed(key)
+                    "the user has a new key, which replaced the key that this device knew before ({}); {VERIFY_ADVICE}",
+                    describe_key_change(key)
                 ),
             ),
             Some((false, 0, _)) => (
@@ -77,9 +77,10 @@ impl Trust<'_> {
             }
             Some((true, _, Some(at))) => ("verified", format!("verified: you compared a device id on {}", rfc3339(at))),
             _ if self.is_certified => ("certified", "trusted because its certificate leads to your root".into()),
-            Some((true, _, None)) if let Some(key) = &self.replaced => {
-                ("seen", format!("trusted because it replaced an earlier key ({}); {COMPARE}", signed(key)))
-            }
+            Some((true, _, None)) if let Some(key) = &self.replaced => (
+                "seen",
+                format!("trusted because it replaced an earlier key ({}); {VERIFY_ADVICE}", describe_key_change(key)),
+            ),
             Some((true, 0, None)) => {
                 ("seen", "trusted because a trust file, an invitation or a key file names this key".into())
             }
@@ -98,11 +99,11 @@ impl Trust<'_> {
     }
 }
 
-/// The next step for a key that was not compared.
-const COMPARE: &str = "to verify it, run `unibusctl device verify ID USER` with the id that `unibusctl whoami` \
+/// The advice on how to verify a user's key that has not been verified yet.
+const VERIFY_ADVICE: &str = "to verify it, run `unibusctl device verify ID USER` with the id that `unibusctl whoami` \
                        prints on that user's machine";
 
-fn signed(key: &ReplacedKey) -> String {
+fn describe_key_change(key: &ReplacedKey) -> String {
     format!("{} signed the change on {}", key.by, rfc3339(key.at_ms))
 }
 
@@ -143,18 +144,18 @@ pub async fn own_device(client: &Client, prefix: &str, step: &str) -> Result<Dev
     find(&own, prefix, step)
 }
 
-/// A device whose id was compared.
-pub struct Verified {
-    /// The device.
+/// The result of verifying a user's key through the id of one of their devices.
+pub struct VerifiedDevice {
+    /// The id of the verified device.
     pub device: DeviceId,
-    /// Its user.
+    /// The user to whom the device belongs.
     pub user: Handle,
     /// SHA-256 of the user's key, in hexadecimal.
     pub fingerprint: String,
 }
 
-impl Verified {
-    /// The result in words.
+impl VerifiedDevice {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let Self { device, user, fingerprint } = self;
         Summary::line(format!("{device} is {user}'s"))
@@ -162,8 +163,8 @@ impl Verified {
     }
 }
 
-/// Accepts only the key that has signed this device as its user's key.
-pub async fn verify(cx: &Context, device: DeviceId, user: Option<&Handle>) -> Result<Verified> {
+/// Marks the user key that signed `device` as verified. From then on, this device accepts no other key for that user.
+pub async fn verify(cx: &Context, device: DeviceId, user: Option<&Handle>) -> Result<VerifiedDevice> {
     let step = format!("verify device {device}");
     let verified = sealer(cx.client.clone())?.verify(device, user).await.during(&step);
     let (user, known) = verified.map_err(|failure| {
@@ -177,28 +178,28 @@ pub async fn verify(cx: &Context, device: DeviceId, user: Option<&Handle>) -> Re
             failure
         }
     })?;
-    Ok(Verified { device, user, fingerprint: hex(&known.fingerprint) })
+    Ok(VerifiedDevice { device, user, fingerprint: hex(&known.fingerprint) })
 }
 
-/// A device that can no longer sign in.
-pub struct Ended {
-    /// The device.
+/// The result of retiring or revoking a device.
+pub struct DisabledDevice {
+    /// The id of the device, which can no longer sign in.
     pub device: DeviceId,
-    /// `retired` or `revoked`.
+    /// The device's new state: `retired` or `revoked`.
     pub state: String,
     /// The nodes that have not confirmed the change.
     pub missing: Vec<String>,
 }
 
-impl Ended {
-    /// The result in words.
+impl DisabledDevice {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         with_reach(Summary::line(format!("{} is {}", self.device, self.state)), &self.missing, "unibusctl device list")
     }
 }
 
 /// Retires or revokes the caller's device whose id begins with `prefix`, after a confirmation.
-pub async fn end(cx: &Context, prefix: &str, reason: DeviceEnd) -> Result<Ended> {
+pub async fn end(cx: &Context, prefix: &str, reason: DeviceEnd) -> Result<DisabledDevice> {
     let client = &cx.client;
     let step = if reason == DeviceEnd::Retired { "retire" } else { "revoke" };
     let identity = client.identity();
@@ -216,10 +217,10 @@ pub async fn end(cx: &Context, prefix: &str, reason: DeviceEnd) -> Result<Ended>
     }
     cx.confirm(&format!("device {device} will never sign in again"), &device.to_string()[..4])?;
     let missing = client.end_device(device, reason).await.during(format!("{step} device {device}"))?.missing;
-    Ok(Ended { device, state: format!("{step}d"), missing })
+    Ok(DisabledDevice { device, state: format!("{step}d"), missing })
 }
 
-/// The only device whose id begins with `prefix`.
+/// Returns the id of the one device whose id begins with `prefix`. Fails if there is none, or more than one.
 fn find(devices: &[Device], prefix: &str, step: &str) -> Result<DeviceId> {
     let mut found = devices.iter().map(|device| device.id).filter(|id| id.to_string().starts_with(prefix));
     let problem = match (found.next(), found.next()) {

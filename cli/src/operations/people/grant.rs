@@ -1,4 +1,4 @@
-//! Grants, and the check of one right.
+//! Adds and removes grants, and checks whether a user has a right in a room.
 
 use clap::ValueEnum;
 use unibus_client::Client;
@@ -39,13 +39,13 @@ impl From<RightArg> for Right {
     }
 }
 
-/// Rights to give or to take away.
+/// The rights to grant to, or withdraw from, a user or a role.
 pub struct Change {
-    /// The user or the role.
+    /// The user or role whose grants are changed.
     pub principal: Principal,
-    /// The rights.
+    /// The rights to grant or withdraw.
     pub rights: Vec<RightArg>,
-    /// The rooms to which they apply.
+    /// The rooms to which the rights apply.
     pub filter: SubjectFilter,
 }
 
@@ -56,17 +56,17 @@ impl Change {
 }
 
 /// The grants of a user or a role after a change.
-pub struct Changed {
-    /// The user or the role.
+pub struct ChangedGrants {
+    /// The user or role whose grants were changed.
     pub principal: Principal,
-    /// All its grants.
+    /// All grants that the user or role has now.
     pub grants: Vec<Grant>,
     /// The nodes that have not confirmed the change.
     pub missing: Vec<String>,
 }
 
-impl Changed {
-    /// The result in words.
+impl ChangedGrants {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let who = self.principal.to_string();
         let lines = match &self.grants[..] {
@@ -77,8 +77,8 @@ impl Changed {
     }
 }
 
-/// Gives rights.
-pub async fn add(cx: &Context, change: Change) -> Result<Changed> {
+/// Grants rights to a user or a role.
+pub async fn add(cx: &Context, change: Change) -> Result<ChangedGrants> {
     let Change { principal, rights, filter } = &change;
     let step = format!("grant {filter} to {principal}");
     let answer = cx.client.add_grant(principal, filter, &change.rights()).await.during(step)?;
@@ -88,11 +88,11 @@ pub async fn add(cx: &Context, change: Change) -> Result<Changed> {
             cx.hint("note: services accept the rooms only of admins, and of users who have this grant by name");
         }
     }
-    Ok(Changed { principal: change.principal, grants: answer.grants, missing: answer.missing })
+    Ok(ChangedGrants { principal: change.principal, grants: answer.grants, missing: answer.missing })
 }
 
-/// Takes rights away.
-pub async fn remove(cx: &Context, change: Change) -> Result<Changed> {
+/// Withdraws rights from a user or a role.
+pub async fn remove(cx: &Context, change: Change) -> Result<ChangedGrants> {
     let Change { principal, rights, filter } = &change;
     let step = format!("take {filter} from {principal}");
     let answer = cx.client.remove_grant(principal, filter, &change.rights()).await.during(step)?;
@@ -102,21 +102,21 @@ pub async fn remove(cx: &Context, change: Change) -> Result<Changed> {
     {
         cx.hint(note);
     }
-    Ok(Changed { principal: change.principal, grants: answer.grants, missing: answer.missing })
+    Ok(ChangedGrants { principal: change.principal, grants: answer.grants, missing: answer.missing })
 }
 
-/// The holder, the rights and the filter of each grant.
+/// Returns a table row for each grant, with its holder `who`, its rights and its filter.
 pub fn rows(who: &str, grants: &[Grant]) -> Vec<Vec<String>> {
     let line = |grant: &Grant| vec![who.to_owned(), names(grant).join(","), grant.filter.clone()];
     grants.iter().map(line).collect()
 }
 
-/// The words for the rights of a grant.
+/// Returns the display names of a grant's rights.
 pub fn names(grant: &Grant) -> Vec<&'static str> {
     grant.rights().map(name).collect()
 }
 
-/// The word for a right.
+/// Returns the display name of a right.
 pub fn name(right: Right) -> &'static str {
     match right {
         Right::Publish => "publish",
@@ -128,7 +128,8 @@ pub fn name(right: Right) -> &'static str {
     }
 }
 
-/// Checks a right of a user, by default the caller. A refusal comes with the way to get the right, if there is one.
+/// Checks whether `user`, by default the caller, has `right` in a room. Returns the answer and, after a refusal, any
+/// advice on how to get the right.
 pub async fn check(
     client: &Client,
     user: Option<&Handle>,
@@ -153,7 +154,7 @@ pub async fn check(
     Ok((answer, Some(next)))
 }
 
-/// Returns whether only the members of a room can have a right there.
+/// Returns whether `right` in this room requires membership, so that a grant cannot give it.
 fn ignores_grants(room: &Room, right: RightArg) -> bool {
     let policy = room.policy.unwrap_or_default();
     match right {

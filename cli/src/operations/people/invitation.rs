@@ -1,4 +1,4 @@
-//! Invitations.
+//! Creates, withdraws and lists the invitations with which people become users.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::base::time::rfc3339;
 use crate::operations::{Context, Summary};
 use crate::session::{During, sealer};
 
-/// The time for which a token works by default.
+/// The default lifetime of an invitation token.
 pub const EXPIRES_DEFAULT: &str = "24h";
 
 /// The terms of a new invitation.
@@ -25,22 +25,22 @@ pub struct Invite {
     pub handle: Handle,
     /// The rooms that the user joins.
     pub rooms: Vec<Membership>,
-    /// The time for which the token works.
+    /// The lifetime of the invitation token.
     pub expires: Duration,
-    /// Accepts that clients of version 0.1 will refuse these rooms.
+    /// If true, the invitation is created even though clients of version 0.1 will then refuse its rooms.
     pub new_clients_only: bool,
 }
 
 /// A new invitation.
-pub struct Invited {
+pub struct IssuedInvitation {
     /// The secret with which the user joins.
     pub token: InvitationToken,
-    /// The end of its validity, in milliseconds since the Unix epoch.
+    /// The time at which the token expires, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
 }
 
-impl Invited {
-    /// The result in words, with the token.
+impl IssuedInvitation {
+    /// Summarises the invitation for the user. The summary contains the secret token.
     pub fn summary(&self) -> Summary {
         let handle = &self.token.user;
         let expires = rfc3339(self.expires_ms);
@@ -52,7 +52,7 @@ impl Invited {
 }
 
 /// Invites a new user.
-pub async fn invite(cx: &Context, input: Invite) -> Result<Invited> {
+pub async fn invite(cx: &Context, input: Invite) -> Result<IssuedInvitation> {
     let handle = &input.handle;
     let step = format!("invite {handle}");
     let Context { client, credentials, .. } = cx;
@@ -77,10 +77,10 @@ pub async fn invite(cx: &Context, input: Invite) -> Result<Invited> {
     })?;
 
     root::warn_if_missing(cx).await;
-    Ok(Invited { token, expires_ms })
+    Ok(IssuedInvitation { token, expires_ms })
 }
 
-/// Makes the token of an invitation useless.
+/// Withdraws the invitation for `handle`, so that its token no longer works.
 pub async fn withdraw(cx: &Context, handle: &Handle) -> Result<Summary> {
     let step = format!("withdraw the invitation of {handle}");
     let withdrawn = sealer(cx.client.clone())?.withdraw_invitation(handle).await.during(step);
@@ -91,13 +91,13 @@ pub async fn withdraw(cx: &Context, handle: &Handle) -> Result<Summary> {
 
 /// An invitation as the nodes report it.
 pub struct Listed {
-    /// The terms.
+    /// The terms of the invitation.
     pub invitation: Invitation,
     /// The rooms that the user joins.
     pub rooms: Vec<RoomInvitation>,
-    /// `open`, `expired` or `used`.
+    /// The invitation's state: `open`, `expired` or `used`.
     pub state: &'static str,
-    /// The time at which it was used, in milliseconds since the Unix epoch.
+    /// The time at which the invitation was accepted, in milliseconds since the Unix epoch.
     pub accepted_ms: Option<u64>,
 }
 

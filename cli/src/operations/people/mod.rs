@@ -26,7 +26,7 @@ pub struct Membership {
     pub role: RoomRole,
 }
 
-/// Parses `SUBJECT[:ROLE]`.
+/// Parses a room membership in the form `SUBJECT[:ROLE]`. The default role is `member`.
 pub fn membership(text: &str) -> Result<Membership, String> {
     let (subject, word) = text.split_once(':').unwrap_or((text, "member"));
     let role = [RoomRole::Reader, RoomRole::Member, RoomRole::Admin].into_iter().find(|role| role_name(*role) == word);
@@ -34,7 +34,8 @@ pub fn membership(text: &str) -> Result<Membership, String> {
     Ok(Membership { subject: subject.parse().map_err(|why| format!("{why}"))?, role })
 }
 
-/// Ends the summary of a change of access: with the next step, or as partly done if some nodes are `missing`.
+/// Adds to `summary` whether a change of access has reached every node. If so, it suggests the command `next`. If some
+/// nodes are `missing`, it lists them and marks the result as partly done.
 pub fn with_reach(summary: Summary, missing: &[String], next: &str) -> Summary {
     if missing.is_empty() {
         return summary.hint(format!("the change is in effect on every node\nnext: {next}"));

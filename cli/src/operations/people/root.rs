@@ -1,4 +1,4 @@
-//! Advice about the root of trust, and the root's file beside an identity.
+//! Warnings about the root of trust, and the file that stores the root beside an identity.
 
 use std::path::Path;
 
@@ -12,7 +12,8 @@ use unibus_proto::v1::UserRole;
 use crate::base::exit::{Failure, Result};
 use crate::operations::Context;
 
-/// The way to get the root. No message offers the fingerprint that a node reports.
+/// The advice on how to add the root of trust to a user's credentials. It deliberately omits the fingerprint that a
+/// node reports.
 pub const ADOPT: &str =
     "ask an admin for the fingerprint that `unibusctl trust root` prints, and run: unibusctl trust root FINGERPRINT";
 
@@ -32,8 +33,9 @@ pub async fn warn_if_missing(cx: &Context) {
     }
 }
 
-/// Explains that a user who has lost a certified right cannot create the rooms that it covered: those under `filter`, or
-/// all of them for a former admin. This is only advice, so a failure is ignored.
+/// Returns a note for a user whose certificate still has a withdrawn right: they can now create the affected rooms only
+/// with a grant by name. These are the rooms under `filter`, or all rooms for a former admin. Errors give `None`,
+/// because this is only advice.
 pub async fn withdrawal_note(client: &Client, user: &Handle, filter: Option<&SubjectFilter>) -> Option<String> {
     client.cluster_root().await.ok()??;
     let found = client.user(user).await.ok()?;
@@ -49,7 +51,7 @@ pub async fn withdrawal_note(client: &Client, user: &Handle, filter: Option<&Sub
     })
 }
 
-/// The warning for a user who has the key of a replaced root. This is only advice, so a failure is ignored.
+/// Returns a warning if `user` has the key of a former root of trust. Errors give `None`, because this is only advice.
 pub async fn former_root_warning(client: &Client, user: &Handle) -> Option<String> {
     let found = client.user(user).await.ok()?;
     let is_former = client.is_former_root(sha256(&found.user_key)).await.unwrap_or(false);

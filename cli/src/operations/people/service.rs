@@ -1,4 +1,4 @@
-//! The creation of a user for a program, with its credential bundle.
+//! Creates a service, which is the user of a program, together with its credential bundle.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,32 +22,33 @@ use crate::session::{During, bus};
 
 /// A service to create.
 pub struct NewService {
-    /// The name of its user.
+    /// The name of the service's user.
     pub name: Handle,
-    /// The rooms that it joins.
+    /// The rooms that the service joins, each with its role.
     pub rooms: Vec<Membership>,
-    /// The file for its bundle. Without one, the result has the only copy.
+    /// The file to which the credential bundle is written. If it is `None`, the result has the only copy of the bundle.
     pub file: Option<PathBuf>,
-    /// The file for its keeper, if it gets one.
+    /// The file for the service's keeper, the secret that can rotate its bundle. `None` if the service gets no keeper.
     pub keeper: Option<PathBuf>,
-    /// The rooms that it may create.
+    /// Filters for the rooms that the service may create.
     pub creates: Vec<SubjectFilter>,
 }
 
-/// A service that exists now.
+/// The result of creating a service.
 pub struct Created<'a> {
     input: &'a NewService,
-    /// Its secret credentials.
+    /// The service's secret credentials.
     pub bundle: CredentialBundle,
-    /// Its role in each of the requested rooms.
+    /// The service's role in each of the requested rooms.
     pub roles: Vec<RoomRole>,
-    /// An earlier run has added the user.
+    /// True if an earlier run had already added the service's user.
     pub user_existed: bool,
     forward_secret: Vec<&'a Subject>,
 }
 
 impl Created<'_> {
-    /// The result in words, with the bundle unless it was saved in a file.
+    /// Summarises the new service for the user. The summary contains the secret bundle, unless that was saved to a
+    /// file.
     pub fn summary(&self) -> Summary {
         let NewService { name, rooms, file, keeper, .. } = self.input;
         let file = file.as_ref().map(|path| path.display().to_string());
@@ -82,7 +83,8 @@ impl Created<'_> {
         })
     }
 
-    /// Warns if the service cannot work with its bundle. This asks the nodes, so a terminal prints the bundle first.
+    /// Warns about anything that would keep the service from working with its bundle. This contacts the nodes, so print
+    /// the bundle first.
     pub async fn warn_of_obstacles(&self, cx: &Context) {
         let rooms: Vec<_> = self.input.rooms.iter().map(|room| room.subject.clone()).collect();
         Box::pin(bundle::warn_of_refusals(cx, &self.bundle, &rooms)).await;
@@ -100,8 +102,8 @@ impl Created<'_> {
     }
 }
 
-/// Creates a service, or completes one whose creation was interrupted. If it fails midway and has no file, it calls
-/// `rescue` with the bundle, which the caller must show because it has the user's only keys.
+/// Creates a service, or finishes an interrupted creation. If it fails midway and has no output file, it passes the
+/// bundle to `rescue`. The caller must then show the bundle, which has the only copy of the user's keys.
 pub async fn create<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str)) -> Result<Created<'a>> {
     let created = Box::pin(run_steps(cx, input, rescue)).await;
     created.map_err(|failure| failure.during(format!("create the service {}", input.name)))
@@ -133,7 +135,7 @@ async fn run_steps<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str
     }
     if let Err(failure) = client.add_user(&bundle.identity.public_card(), UserRole::Member).await.during("add user") {
         if failure.happened != Happened::No {
-            return Err(interrupted(failure, &bundle, file, rescue));
+            return Err(with_resume_remedy(failure, &bundle, file, rescue));
         }
         if let Some(path) = file.filter(|_| is_new_bundle) {
             fs::remove_file(path).ok();
@@ -143,13 +145,13 @@ async fn run_steps<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str
 
     user::pin_key(cx, &bundle.identity.public_card()).await?;
     let joined = join(client, input, &mut bundle, file).await;
-    let roles = joined.map_err(|failure| interrupted(failure.partly(), &bundle, file, rescue))?;
+    let roles = joined.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
     if input.keeper.is_some() {
         bundle = match deployed {
             Some(deployed) => deployed,
             None => Box::pin(issue(cx, &bundle, output))
                 .await
-                .map_err(|failure| interrupted(failure.partly(), &bundle, file, rescue))?,
+                .map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?,
         };
     }
 
@@ -173,7 +175,8 @@ fn earlier_bundle(cx: &Context, input: &NewService, path: &Path) -> Result<Optio
     Err(Failure::local(message).remedy("choose another file with --out, or move the existing file away"))
 }
 
-/// The keeper that an earlier run wrote. An existing bundle must be one of that keeper.
+/// Loads the keeper that an earlier run wrote to `path`, if any. Fails if the `deployed` bundle does not belong to that
+/// keeper.
 fn earlier_keeper(
     input: &NewService,
     path: &Path,
@@ -191,7 +194,7 @@ fn earlier_keeper(
     Ok(keeper)
 }
 
-/// Makes the bundle that is deployed in place of the keeper.
+/// Uses the `keeper` to issue the bundle that is deployed with the service, and saves it to `output` if that is given.
 async fn issue(cx: &Context, keeper: &CredentialBundle, output: Option<&Path>) -> Result<CredentialBundle> {
     let identity = bundle::keeper(&cx.client, keeper)?.current().await.during("add the service's device")?;
     let bundle = bundle::renewed(cx, identity, bundle::trust_of(keeper)?).await?;
@@ -199,7 +202,8 @@ async fn issue(cx: &Context, keeper: &CredentialBundle, output: Option<&Path>) -
     Ok(bundle)
 }
 
-/// Asks before a room without an entitled creator is pinned, because the pin exempts it from the root's check.
+/// Asks the user to confirm each room whose creator is not entitled to create it. Pinning such a room exempts it from
+/// the check against the root of trust.
 async fn confirm_pins(cx: &Context, input: &NewService) -> Result<()> {
     let client = &cx.client;
     for Membership { subject, .. } in &input.rooms {
@@ -217,7 +221,8 @@ async fn confirm_pins(cx: &Context, input: &NewService) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether two PEM files have a certificate in common. One has more of them after an authority is renewed.
+/// Returns whether two PEM texts have a certificate in common. They can differ after a certificate authority is
+/// renewed.
 pub fn shares_certificate(ours: &str, theirs: &str) -> bool {
     let theirs = text::pem(theirs);
     let ours = text::pem(ours);
@@ -269,7 +274,8 @@ async fn check_user(client: &Client, input: &NewService, earlier: Option<&Creden
     Ok(true)
 }
 
-/// The identity that has the new user's key.
+/// Generates the identity that holds the new user's key: a keeper if one was requested, and otherwise the service's own
+/// device.
 fn generate(input: &NewService) -> Identity {
     match input.keeper {
         Some(_) => keeper_identity(input.name.clone(), DeviceKind::Service, now_ms(), fill),
@@ -319,8 +325,14 @@ async fn join(
     Ok(roles)
 }
 
-/// The failure after the user may have been added.
-fn interrupted(failure: Failure, bundle: &CredentialBundle, file: Option<&Path>, rescue: &dyn Fn(&str)) -> Failure {
+/// Adds the remedy to a failure that occurred after the user may have been added. If no `file` has the bundle, it is
+/// passed to `rescue`.
+fn with_resume_remedy(
+    failure: Failure,
+    bundle: &CredentialBundle,
+    file: Option<&Path>,
+    rescue: &dyn Fn(&str),
+) -> Failure {
     if let Some(path) = file {
         return failure.remedy(format!("keep {}, and run the same command again to finish", path.display()));
     }

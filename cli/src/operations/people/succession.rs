@@ -1,4 +1,4 @@
-//! The end and the return of a user's access, and the rooms that depend on the user.
+//! Revokes and reinstates users, and lists the rooms that depend on a user.
 
 use std::time::Duration;
 
@@ -16,11 +16,12 @@ use crate::operations::rooms::role_name;
 use crate::operations::{Context, Summary};
 use crate::session::{During, sealer};
 
-/// Longest wait for a list that only accompanies a change. It needs all shards, and must not hold up a revocation.
+/// Timeout for listing a user's rooms after a change of access. The list needs all shards, and must not hold up a
+/// revocation.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A user who has lost access.
-pub struct Revoked {
+pub struct RevokedUser {
     /// The user.
     pub user: User,
     /// The nodes that have not confirmed the change.
@@ -29,8 +30,8 @@ pub struct Revoked {
     pub rooms: Option<Vec<Dependency>>,
 }
 
-impl Revoked {
-    /// The result in words.
+impl RevokedUser {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let user = &self.user.handle;
         let mut summary = Summary::line(record(&self.user)).hint(format!("{user} has no access any more"));
@@ -47,27 +48,27 @@ impl Revoked {
 }
 
 /// Ends the access of all devices of a user, after a confirmation.
-pub async fn revoke(cx: &Context, user: &Handle) -> Result<Revoked> {
+pub async fn revoke(cx: &Context, user: &Handle) -> Result<RevokedUser> {
     cx.confirm(&format!("{user} will lose all access, and their open streams will be closed"), user.as_str())?;
     let answer = cx.client.revoke_user(user).await.during(format!("revoke user {user}"))?;
     let rooms = try_list(cx, user).await;
-    Ok(Revoked { user: answer.user.unwrap_or_default(), missing: answer.missing, rooms })
+    Ok(RevokedUser { user: answer.user.unwrap_or_default(), missing: answer.missing, rooms })
 }
 
 /// A user who has access again.
-pub struct Reinstated {
+pub struct ReinstatedUser {
     /// The user.
     pub user: User,
     /// The nodes that have not confirmed the change.
     pub missing: Vec<String>,
     /// The rooms whose missed keys the user was given.
     pub shared: Vec<String>,
-    /// The rooms in which a step is left, each with that step.
+    /// The rooms in which a manual step remains, as pairs of subject and a description of that step.
     pub left: Vec<(String, String)>,
 }
 
-impl Reinstated {
-    /// The result in words.
+impl ReinstatedUser {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let rooms = count(self.shared.len() as u64, "room");
         let mut summary = Summary::line(record(&self.user))
@@ -80,7 +81,7 @@ impl Reinstated {
 }
 
 /// Lets a revoked user sign in again, and shares the keys that the user has missed.
-pub async fn reinstate(cx: &Context, user: &Handle) -> Result<Reinstated> {
+pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
     let client = &cx.client;
     if let Some(warning) = root::former_root_warning(client, user).await {
         cx.talk(warning);
@@ -112,10 +113,10 @@ pub async fn reinstate(cx: &Context, user: &Handle) -> Result<Reinstated> {
         }
     }
 
-    Ok(Reinstated { user: answer.user.unwrap_or_default(), missing: answer.missing, shared: keys.shared, left })
+    Ok(ReinstatedUser { user: answer.user.unwrap_or_default(), missing: answer.missing, shared: keys.shared, left })
 }
 
-/// Names the rooms in which the caller's role belongs to a replaced key.
+/// Warns about each room in which the caller's role still belongs to a user key that has been replaced.
 pub async fn warn_of_earlier_key(cx: &Context) {
     let client = &cx.client;
     let user = &client.identity().handle;
@@ -128,7 +129,8 @@ pub async fn warn_of_earlier_key(cx: &Context) {
     }
 }
 
-/// The rooms of a user, without those that programs create again by themselves: for `check`, `bench` and agents' answers.
+/// Lists the rooms that depend on `user`. It omits rooms that programs recreate by themselves: those of `check` and
+/// `bench`, and agents' answer rooms.
 pub async fn list(client: &Client, user: &Handle) -> Result<Vec<Dependency>> {
     let mut rooms = client.dependencies(user).await.during(format!("list the rooms of {user}"))?;
     let allows_successor = |subject: Subject| RoomSettings::new(RoomPolicy::default()).takes_spare_admin(&subject);
@@ -136,7 +138,7 @@ pub async fn list(client: &Client, user: &Handle) -> Result<Vec<Dependency>> {
     Ok(rooms)
 }
 
-/// Like [`list`], for a change that holds in any case.
+/// Lists the rooms that depend on `user`, as [`list`] does. After an error or a timeout, it warns and returns `None`.
 pub async fn try_list(cx: &Context, user: &Handle) -> Option<Vec<Dependency>> {
     let why = match tokio::time::timeout(LIST_TIMEOUT, list(&cx.client, user)).await {
         Ok(Ok(rooms)) => return Some(rooms),
@@ -159,7 +161,8 @@ pub fn needs_successor(room: &Dependency) -> bool {
     room.role() == RoomRole::Admin || has_work(room)
 }
 
-/// The remedy for a room that the caller cannot change.
+/// Returns advice for a room that the caller cannot change: which admins to ask to run `command`, or what to do if
+/// there are none.
 pub fn ask_admins(room: &Dependency, user: &Handle, command: &str) -> String {
     if !room.other_admins.is_empty() {
         return format!("ask {} to run: {command}", room.other_admins.join(" or "));
@@ -179,7 +182,8 @@ pub fn schedule_names(room: &Dependency) -> String {
     names.join(", ")
 }
 
-/// An indented line for each room.
+/// Formats one indented line for each room, with the user's role, the other admins, and the user's schedules and
+/// consumers.
 pub fn in_lines(rooms: &[Dependency]) -> String {
     let line = |room: &Dependency| {
         let mut parts = vec![format!("role {}", role_name(room.role()))];
@@ -210,7 +214,7 @@ pub fn handover_summary(done: &Handover) -> Summary {
     })
 }
 
-/// Fails as partly done if a hand-over has left rooms.
+/// Fails, as partly done, if a hand-over could not complete some rooms.
 pub fn check_none_left(done: &Handover) -> Result<()> {
     if done.left.is_empty() {
         return Ok(());

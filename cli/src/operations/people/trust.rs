@@ -1,4 +1,4 @@
-//! The trust files of new identities.
+//! Builds and writes the trust files of new identities.
 
 use std::path::Path;
 
@@ -12,19 +12,20 @@ use crate::base::exit::{Failure, Result};
 use crate::operations::Context;
 use crate::session::{During, sealer};
 
-/// The step that failures name.
+/// The step with which error messages about trust files begin.
 pub const STEP: &str = "export the trust file";
 
-/// The trust of a user whom `creator` has just added, as the client `user` of that user.
+/// Builds the trust file for a user whom `creator` has just added. `user` is a client that is signed in as the new
+/// user.
 ///
-/// The new user's rooms are checked against the pins of `creator`, so that a node cannot use the first contact of the
-/// new identity to show it other rooms. It pins the named `rooms`, and those of the user's other rooms that `creator` has
-/// pinned: anybody can put a room into the user's listing.
+/// The new user's rooms are checked against the pins of `creator`, so that a node cannot show the new identity false
+/// rooms at its first contact. The file pins the named `rooms`. Of the user's other rooms, it pins only those that
+/// `creator` has pinned, because anybody can add a room to the user's list.
 pub async fn of_new_user(creator: &Client, user: Client, rooms: Vec<Subject>) -> Result<Trust> {
     of_user(creator, user, rooms, &Trust::default()).await
 }
 
-/// Like [`of_new_user`], and keeps the rules and the renewed pins of an earlier trust file.
+/// Builds a trust file like [`of_new_user`], but keeps the rules of the `earlier` trust file and renews its pins.
 pub async fn renewed(author: &Client, user: Client, earlier: Trust) -> Result<Trust> {
     let as_before = Unibus::from_client(user.clone()).keys_in_memory().trusting(earlier.clone()).keys();
     let mut trust = as_before.export_trust_of(&earlier.pinned_subjects()).await.during(STEP)?;
@@ -34,7 +35,8 @@ pub async fn renewed(author: &Client, user: Client, earlier: Trust) -> Result<Tr
     Ok(trust)
 }
 
-/// The creator of a room, if the caller has a root that does not entitle that user to create it for services.
+/// Returns the room's creator if the caller's root of trust does not entitle that user to create it. Returns `None` if
+/// the creator is entitled, or the caller has no root.
 pub async fn unentitled_creator(client: &Client, subject: &Subject) -> Result<Option<Handle>> {
     if client.root().is_none() {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! The role and the key of a user.
+//! Changes a user's cluster role, pins user keys, and formats users for display.
 
 use clap::ValueEnum;
 use unibus_proto::files::PublicCard;
@@ -41,7 +41,7 @@ pub struct RoleChanged {
 }
 
 impl RoleChanged {
-    /// The result in words.
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let user = &self.user;
         let summary =
@@ -93,7 +93,7 @@ pub fn fingerprint(user: &User) -> String {
     hex(&sha256(&user.user_key))
 }
 
-/// The word for a role in the cluster.
+/// Returns the display name of a cluster role.
 pub fn role_name(role: UserRole) -> &'static str {
     match role {
         UserRole::Unspecified => "none",
@@ -102,7 +102,7 @@ pub fn role_name(role: UserRole) -> &'static str {
     }
 }
 
-/// The word for the state of a user's access.
+/// Returns the display name of a user's status, such as `active` or `revoked`.
 pub fn status_name(status: UserStatus) -> &'static str {
     match status {
         UserStatus::Unspecified => "unknown",

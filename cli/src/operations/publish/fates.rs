@@ -1,4 +1,4 @@
-//! The state of messages that were sent and are not known to be stored, and the command that continues after them.
+//! Tracks the messages of a publish run that are not known to be stored, and builds the command that resumes the run.
 
 use unibus_client::ResumePoint;
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
@@ -6,20 +6,20 @@ use unibus_proto::code::{ErrorCode, Outcome, Retry};
 use super::{Publish, Source};
 use crate::base::again::Again;
 
-/// The lines of a failed run that are in doubt, or not stored.
+/// Tracks which input lines of a publish run have failed, and whether they may be stored anyway.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Fates {
-    /// The first line that is not known to be stored, and the last one that was sent.
+pub struct FailedLines {
+    /// The numbers of the first and the last input line whose message failed.
     missing: Option<(u64, u64)>,
-    /// One of them may be stored.
+    /// True if one of the failed messages may be stored anyway.
     is_doubtful: bool,
-    /// The first one was refused for good: a retry gets the same refusal, and continues after it.
+    /// True if the first failed message was refused permanently. A retry gets the same refusal, and continues after it.
     is_refused: bool,
-    /// A message failed for another reason than an id that stands for other content.
+    /// True if any message failed for a reason other than reusing an id with different content.
     has_other_failure: bool,
 }
 
-impl Fates {
+impl FailedLines {
     /// Records that the message of this line failed.
     pub fn failed(&mut self, line: u64, code: ErrorCode, outcome: Outcome) {
         // Messages after one with an unknown outcome were never sent.
@@ -30,29 +30,30 @@ impl Fates {
         self.has_other_failure |= code != ErrorCode::IdReused;
     }
 
-    /// The first line whose id stands for other content, if no line failed for another reason. Each line has an id of
-    /// its own, so the lines around it are stored or known as usual.
+    /// Returns the first line whose id was already used for different content, if no line failed for another reason.
+    /// Each line has its own id, so the other lines are unaffected.
     pub fn changed_line(&self, input: &Publish) -> Option<u64> {
         let (first, _) = self.missing.filter(|_| input.lines && input.id.is_some() && !self.has_other_failure)?;
         Some(first)
     }
 
-    /// Records that a message was stored after a failed one: only the nodes know which ones are stored.
+    /// Records that a message was stored. If an earlier one has failed, only the nodes know which messages are stored.
     pub fn stored(&mut self) {
         self.is_doubtful |= self.missing.is_some();
     }
 
-    /// Returns whether it is unknown here if some message is stored.
+    /// Returns whether any failed message may be stored anyway.
     pub fn is_doubtful(&self) -> bool {
         self.is_doubtful
     }
 
-    /// Returns whether a message was refused for good.
+    /// Returns whether the first failed message was refused permanently.
     pub fn is_refused(&self) -> bool {
         self.is_refused
     }
 
-    /// The known state, in words.
+    /// Returns a clause for the error message that says which lines are not stored, or may not be. It is empty if none
+    /// failed.
     pub fn words(&self, input: &Publish) -> String {
         match self.missing {
             None => String::new(),
@@ -73,7 +74,7 @@ impl Fates {
         let redirection = input.source.redirection();
         let may_be_live = input.lines && input.source == Source::Pipe;
         let from = if input.source == Source::Argument { "" } else { ", with the same input from its beginning" };
-        let if_live = if may_be_live { self.if_live(input) } else { String::new() };
+        let if_live = if may_be_live { self.live_input_advice(input) } else { String::new() };
         let repeat =
             |again: Again| format!("{}{redirection}   continues{from}: nothing is stored twice{if_live}", again.line());
         match self.missing {
@@ -85,8 +86,8 @@ impl Fates {
                      publish again with --from-line set to the number of the first missing line ({first} or later)"
                 )
             }
-            // The refused message has used up its number, and the producer stores nothing after it: another one
-            // continues.
+            // The refused message has used up its number, and this producer stores nothing after it. A new producer
+            // must therefore continue the run.
             Some((first, _)) if self.is_refused => {
                 let again = again.without("--resume");
                 let again = match &input.producer {
@@ -103,8 +104,8 @@ impl Fates {
         }
     }
 
-    /// The advice for an input that cannot be repeated.
-    fn if_live(&self, input: &Publish) -> String {
+    /// Returns the advice on how to continue if the input came from a pipe and cannot be replayed.
+    fn live_input_advice(&self, input: &Publish) -> String {
         let new_run = match (&input.id, &input.producer) {
             (Some(_), _) => "with another --id",
             (_, Some(_)) => "with another --producer name",

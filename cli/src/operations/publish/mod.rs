@@ -21,7 +21,7 @@ use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, BODY_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_WINDOW};
 use unibus_proto::subject::Subject;
 
-use self::repeat::Repeat;
+use self::repeat::ReplayProgress;
 pub use self::report::{Report, Tally};
 use crate::base::again::Again;
 use crate::base::exit::{Failure, Result};
@@ -31,31 +31,31 @@ use crate::base::stop::interrupted;
 use crate::operations::Context;
 use crate::session::{During, publisher};
 
-/// Time to tell the nodes that a run has ended. They would otherwise remember it for a day, which is no reason to
-/// keep the user waiting.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for telling the nodes that a run's producer is finished. It is short, because the only cost of a failure is
+/// that the nodes remember the producer for a day.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The settings of a run.
+/// The options of one run of `unibusctl pub`.
 #[derive(Clone)]
 pub struct Publish {
     pub subject: Subject,
     pub source: Source,
-    /// Each line of the input is a message.
+    /// If true, each line of the input is published as a separate message.
     pub lines: bool,
     pub headers: Vec<(String, String)>,
     pub ttl: Option<Duration>,
-    /// The id of the message; each line gets its number appended.
+    /// The message id for deduplication. With `lines`, each line's number is appended to it.
     pub id: Option<String>,
-    /// All users of the room share the id.
+    /// If true, the id is shared by all users of the room instead of belonging to this user.
     pub is_id_room_wide: bool,
-    /// The name under which the run can be repeated.
+    /// The producer name, under which the run can be repeated without storing duplicates.
     pub producer: Option<String>,
-    /// The failed run that this one continues.
+    /// The resume point of the failed run that this run continues.
     pub resume: Option<ResumePoint>,
 }
 
 impl Publish {
-    /// The settings for one message without options.
+    /// Returns the default options for publishing a single message to `subject`.
     pub fn to(subject: Subject) -> Self {
         Self {
             subject,
@@ -77,7 +77,7 @@ impl Publish {
     }
 }
 
-/// The origin of the input, which decides how a remedy repeats it.
+/// Where the input of a publish run comes from. It determines how a suggested command can replay that input.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Source {
     Argument,
@@ -94,7 +94,7 @@ impl Source {
     }
 }
 
-/// The refusal of a line that is longer than a message may be. `stored` is appended to its text.
+/// Returns the error for an input line that exceeds the message size limit. `stored` is appended to its message.
 pub fn too_long(line: u64, size: u64, stored: &str, again: Again, source: &Source) -> Failure {
     let message = format!(
         "line {line} has {size} bytes ({}), but a message may have at most {BODY_BYTES_MAX}{stored}",
@@ -105,8 +105,8 @@ pub fn too_long(line: u64, size: u64, stored: &str, again: Again, source: &Sourc
     Failure::of_code(ErrorCode::Invalid, message).remedy(format!("{command}{input}   skips lines that are too long"))
 }
 
-/// Continues the earlier run that the settings name, or begins one that can be continued.
-fn of_run(publisher: PublisherBuilder<TokioPlatform>, input: &Publish) -> PublisherBuilder<TokioPlatform> {
+/// Configures `publisher` to continue the earlier run that `input` names, or to start a run that can be resumed.
+fn configure_producer(publisher: PublisherBuilder<TokioPlatform>, input: &Publish) -> PublisherBuilder<TokioPlatform> {
     let publisher = if let Some(ttl) = input.ttl { publisher.ttl(ttl) } else { publisher };
     match (input.resume, &input.producer) {
         (Some(point), _) => publisher.resume(point),
@@ -117,27 +117,28 @@ fn of_run(publisher: PublisherBuilder<TokioPlatform>, input: &Publish) -> Publis
     }
 }
 
-/// Messages in flight, and the task that collects their answers in order.
+/// A publish run in progress. It sends messages, while a task collects their acknowledgements in order.
 pub struct Flow {
     pub publisher: Arc<RoomPublisher>,
     pub tally: Arc<Mutex<Tally>>,
     cx: Context,
     input: Publish,
-    repeat: Repeat,
-    receipts: mpsc::Sender<Sent>,
+    repeat: ReplayProgress,
+    receipts: mpsc::Sender<InFlightMessage>,
     collector: JoinHandle<Option<Failure>>,
     started: Instant,
 }
 
-/// A message in flight.
-struct Sent {
+/// A message that has been sent, and whose acknowledgement is pending.
+struct InFlightMessage {
     line: u64,
     bytes: u64,
     at: Instant,
     receipt: AckFuture,
-    /// The message, if it has an id in an encrypted room, where a duplicate may have other content.
+    /// A copy of the message with its id, kept in encrypted rooms so that a duplicate can be compared with its
+    /// original.
     comparable: Option<(MessageId, Message)>,
-    /// Dropped once the answer is counted.
+    /// Dropping this sender signals that the message's result has been counted.
     counted: Option<oneshot::Sender<()>>,
 }
 
@@ -145,7 +146,7 @@ struct Sent {
 pub enum Ended {
     /// All input was read.
     Input,
-    /// Ctrl-C.
+    /// The user pressed Ctrl-C.
     Interrupted,
     /// A message failed; the collector has the reason.
     Refused,
@@ -156,10 +157,10 @@ pub enum Ended {
 }
 
 impl Flow {
-    /// Begins a run. `progress` is called after each answer.
+    /// Starts a publish run. `progress` is called after each message is acknowledged or has failed.
     pub async fn open(cx: &Context, input: &Publish, progress: impl FnMut(&Tally) + Send + 'static) -> Result<Self> {
-        let publisher = publisher(&cx.client, &input.subject, |publisher| of_run(publisher, input)).await?;
-        let repeat = Repeat::of(&publisher, input).await.during(format!("publish to {}", input.subject))?;
+        let publisher = publisher(&cx.client, &input.subject, |publisher| configure_producer(publisher, input)).await?;
+        let repeat = ReplayProgress::of(&publisher, input).await.during(format!("publish to {}", input.subject))?;
 
         // The capacity is the publisher's window, so that the SDK bounds the memory of this program.
         let (receipts, receiver) = mpsc::channel(PRODUCER_WINDOW as usize);
@@ -181,7 +182,7 @@ impl Flow {
         })
     }
 
-    /// Completes once a message has failed, after which no more are accepted.
+    /// Waits until a message has failed. The run accepts no more messages after that.
     pub async fn failed(&self) {
         self.receipts.closed().await;
     }
@@ -205,7 +206,8 @@ impl Flow {
         self.input.headers.iter().fold(Message::new(body), |message, (name, value)| message.header(name, value))
     }
 
-    /// Compares the last of `count` skipped messages with what an earlier run has stored. `Some` if the input differs.
+    /// Checks that `body`, the last of `count` skipped messages, equals what the earlier run stored. Returns `Some` if
+    /// the run must end because the input differs or the check failed.
     pub async fn check_earlier(&self, count: u64, body: Vec<u8>) -> Option<Ended> {
         let compared = self.publisher.check_earlier(count, &self.message(body)).await;
         if compared == Ok(false) && self.publisher.room().policy.is_some_and(|policy| policy.encrypt) {
@@ -219,7 +221,7 @@ impl Flow {
         Some(Ended::Bad(error.into()))
     }
 
-    /// Sends consecutive lines; `first` is the number of the first. `Some` if there is nothing more to send.
+    /// Sends consecutive input lines, starting with the line number `first`. Returns `Some` if the run must end.
     pub async fn send(&mut self, first: u64, bodies: Vec<Vec<u8>>) -> Option<Ended> {
         let sizes: Vec<u64> = bodies.iter().map(|body| body.len() as u64).collect();
         let at = Instant::now();
@@ -247,15 +249,15 @@ impl Flow {
                 };
                 let mut tally = self.tally.lock();
                 tally.unanswered -= sizes.len() as u64;
-                (first..).zip(&sizes).for_each(|(line, _)| tally.fates.failed(line, error.code, outcome));
+                (first..).zip(&sizes).for_each(|(line, _)| tally.failed_lines.failed(line, error.code, outcome));
                 return Some(Ended::Bad(error.into()));
             }
         };
         for ((line, bytes), receipt) in (first..).zip(sizes).zip(receipts) {
-            let (counted, verdict) = self.repeat.ends_with_next().then(oneshot::channel).unzip();
+            let (counted, verdict) = self.repeat.count_and_is_last().then(oneshot::channel).unzip();
             if self
                 .receipts
-                .send(Sent { line, bytes, at, receipt, comparable: comparable.next(), counted })
+                .send(InFlightMessage { line, bytes, at, receipt, comparable: comparable.next(), counted })
                 .await
                 .is_err()
             {
@@ -269,7 +271,7 @@ impl Flow {
         None
     }
 
-    /// Waits for the answers to all sent messages, or for Ctrl-C.
+    /// Waits for the results of all sent messages, or for Ctrl-C, and returns the run's report.
     pub async fn finish(self, ended: Ended) -> Report {
         let Self { publisher, receipts, mut collector, tally, started, repeat, input, .. } = self;
         drop(receipts);
@@ -277,14 +279,14 @@ impl Flow {
             joined = &mut collector => (flatten(joined), ended),
             () = interrupted() => (None, Ended::Interrupted),
         };
-        let failure = failure.or_else(|| repeat.too_short().filter(|_| matches!(ended, Ended::Input)));
+        let failure = failure.or_else(|| repeat.short_input_error().filter(|_| matches!(ended, Ended::Input)));
         let tally = tally.lock().clone();
         let report = Report { tally, failure, ended, resume: publisher.resume_point(), took: started.elapsed() };
 
         // A command that continues an earlier run may be typed again, and then needs the state of this one.
         let is_done = report.is_done() && input.producer.is_none() && input.resume.is_none();
         if is_done && publisher.room().policy.is_some_and(|policy| policy.persist) {
-            let _ = tokio::time::timeout(RELEASE_PATIENCE, publisher.release_unconfirmed()).await;
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, publisher.release_unconfirmed()).await;
         }
         report
     }
@@ -294,7 +296,7 @@ fn flatten(joined: std::result::Result<Option<Failure>, JoinError>) -> Option<Fa
     joined.unwrap_or_else(|error| Some(Failure::of_code(ErrorCode::Internal, format!("collecting answers: {error}"))))
 }
 
-/// Duplicates that wait to be compared together.
+/// Duplicate messages that wait to be compared with their originals in one batch.
 #[derive(Default)]
 struct Duplicates {
     lines: Vec<u64>,
@@ -302,7 +304,8 @@ struct Duplicates {
 }
 
 impl Duplicates {
-    /// Counts those that differ from the first message under their id. If the comparison fails, none was compared.
+    /// Compares the duplicates with the messages first stored under their ids, and counts the differences in `tally`.
+    /// If the comparison fails, all count as not compared.
     async fn compare(self, publisher: &RoomPublisher, tally: &Mutex<Tally>) {
         if self.lines.is_empty() {
             return;
@@ -319,10 +322,10 @@ impl Duplicates {
     }
 }
 
-/// Collects the answers in order. After the first failure no more messages are accepted, but those in flight are
-/// still answered.
+/// Collects the acknowledgements in order, and returns the first failure. After a failure, no more messages are
+/// accepted, but the results of those in flight are still collected.
 async fn collect(
-    mut receipts: mpsc::Receiver<Sent>,
+    mut receipts: mpsc::Receiver<InFlightMessage>,
     publisher: Arc<RoomPublisher>,
     tally: Arc<Mutex<Tally>>,
     mut progress: impl FnMut(&Tally),
@@ -330,7 +333,7 @@ async fn collect(
     let mut heard = None;
     let mut failure = None;
     let mut duplicates = Duplicates::default();
-    while let Some(Sent { line, bytes, at, receipt, comparable, counted }) = receipts.recv().await {
+    while let Some(InFlightMessage { line, bytes, at, receipt, comparable, counted }) = receipts.recv().await {
         let answer = receipt.await;
         let now = Instant::now();
         tally.lock().unanswered -= 1;
@@ -345,7 +348,7 @@ async fn collect(
                 }
             }
             Err(error) => {
-                tally.lock().fates.failed(line, internal::last_code(&error), error.outcome);
+                tally.lock().failed_lines.failed(line, internal::last_code(&error), error.outcome);
                 receipts.close();
                 failure.get_or_insert(Failure::from(error));
             }

@@ -1,6 +1,7 @@
-//! The part of the input that an earlier run with the same `--producer` has sent to a plaintext room.
+//! Tracks the part of the input that an earlier run with the same `--producer` has already sent to a plaintext room.
 //!
-//! The nodes compare its last messages. New ones must wait for that verdict, as they would be stored in any case.
+//! The nodes compare the last messages of that part with what they have stored. New messages must wait for the result,
+//! because the nodes would store them even if the input differs.
 
 use unibus_client::{Error, RoomPublisher};
 use unibus_proto::code::ErrorCode;
@@ -10,14 +11,14 @@ use super::Publish;
 use crate::base::exit::Failure;
 use crate::base::output::count;
 
-/// The progress of this run through the messages of earlier ones.
+/// Counts how many of an earlier run's messages this run has sent again.
 #[derive(Default)]
-pub(super) struct Repeat {
+pub(super) struct ReplayProgress {
     earlier: u64,
     sent: u64,
 }
 
-impl Repeat {
+impl ReplayProgress {
     pub async fn of(publisher: &RoomPublisher, input: &Publish) -> Result<Self, Error> {
         if input.producer.is_none() || publisher.room().policy.is_some_and(|policy| policy.encrypt) {
             return Ok(Self::default());
@@ -25,14 +26,15 @@ impl Repeat {
         Ok(Self { earlier: publisher.answered().await?, sent: 0 })
     }
 
-    /// Counts a message, and returns whether it is the last one that was sent before.
-    pub fn ends_with_next(&mut self) -> bool {
+    /// Counts a message as sent, and returns whether it is the last one that the earlier run had sent.
+    pub fn count_and_is_last(&mut self) -> bool {
         self.sent += 1;
         self.sent == self.earlier
     }
 
-    /// The refusal of an input that has ended before the first message that the nodes can compare.
-    pub fn too_short(&self) -> Option<Failure> {
+    /// Returns an error if the input was so much shorter than the earlier run's that the nodes could not compare any of
+    /// it.
+    pub fn short_input_error(&self) -> Option<Failure> {
         (self.sent > 0 && self.sent + PRODUCER_WINDOW <= self.earlier).then(|| {
             let message = format!(
                 "the input has {}, expected the {} of the earlier run of this producer; nothing was stored",

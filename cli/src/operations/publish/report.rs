@@ -5,7 +5,7 @@ use std::time::Duration;
 use unibus_client::{Ack, Comparison, ResumePoint};
 use unibus_proto::code::ErrorCode;
 
-use super::fates::Fates;
+use super::fates::FailedLines;
 use super::{Ended, Publish, Source, too_long};
 use crate::base::again::Again;
 use crate::base::exit::{Exit, Failure, Happened, Result};
@@ -13,10 +13,11 @@ use crate::base::output::{bytes, count, thousands};
 use crate::base::time::human;
 use crate::operations::Summary;
 
-/// Counts of the stored messages.
+/// The counters and statistics of a publish run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Duplicates may come from an earlier run. Otherwise they come from this run, whose first answer was lost.
+    /// True if this run may repeat an earlier one. If false, a duplicate is this run's own resend after a lost
+    /// acknowledgement.
     pub is_repeated: bool,
     pub first: Option<u64>,
     pub last: u64,
@@ -30,17 +31,17 @@ pub struct Tally {
     pub longest_gap: Duration,
     /// Messages that were handed to the publisher, and have no answer yet.
     pub unanswered: u64,
-    /// Lines that were skipped because they are too long.
+    /// The numbers of the input lines that were skipped because they are too long.
     pub left_out: Vec<u64>,
-    /// The state of failed messages.
-    pub fates: Fates,
+    /// Which messages have failed, and whether they may be stored anyway.
+    pub failed_lines: FailedLines,
     /// Duplicates that differ from the first message under their id.
     pub different: LineCount,
-    /// Duplicates that could not be compared with that message.
+    /// Duplicates that could not be compared with the first message under their id.
     pub not_compared: LineCount,
 }
 
-/// A number of lines, and the first of them.
+/// A count of input lines, with the line number of the first one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LineCount {
     first: Option<u64>,
@@ -65,9 +66,9 @@ impl LineCount {
 }
 
 impl Tally {
-    /// Adds an answer.
+    /// Counts the acknowledgement of a message of `size` bytes.
     pub fn add(&mut self, ack: &Ack, size: u64) {
-        self.fates.stored();
+        self.failed_lines.stored();
         if let Some(nodes) = ack.sent_to {
             let (count, most) = self.sent.unwrap_or_default();
             self.sent = Some((count + 1, most.max(nodes)));
@@ -91,17 +92,18 @@ impl Tally {
         }
     }
 
-    /// Records the time that passed without an answer.
+    /// Records a wait for an acknowledgement, and keeps the longest one.
     pub fn note_gap(&mut self, gap: Duration) {
         self.longest_gap = self.longest_gap.max(gap);
     }
 
-    /// Messages that are stored, by this run or an earlier one, or sent.
+    /// Returns the number of messages that this run or an earlier one has stored, or that were sent to an ephemeral
+    /// room.
     pub fn total(&self) -> u64 {
         self.stored + self.known + self.sent.map_or(0, |(count, _)| count)
     }
 
-    /// The result line.
+    /// Describes in one line which messages were stored or sent.
     pub fn words(&self) -> String {
         if self.total() == 0 {
             return "stored: nothing".into();
@@ -129,7 +131,7 @@ impl Tally {
     }
 }
 
-/// The result of a run.
+/// The final result of a publish run.
 pub struct Report {
     pub tally: Tally,
     pub failure: Option<Failure>,
@@ -153,8 +155,8 @@ impl Report {
         }
     }
 
-    /// Returns whether a named run was repeated with other input. Lines that the nodes took for known may differ as
-    /// well, so such a run cannot be continued.
+    /// Returns whether a producer name was reused with different input. Such a run cannot be resumed, because lines
+    /// that the nodes treated as duplicates may differ too.
     fn has_other_input(&self, input: &Publish) -> bool {
         let is_reused = self.refusal().is_some_and(|failure| failure.code == ErrorCode::IdReused.as_str());
         is_reused && input.producer.is_some() && self.tally.stored == 0
@@ -172,10 +174,10 @@ impl Report {
             (Some(failure), _) if self.has_other_input(input) => {
                 failure.remedy("publish different input under another --producer name")
             }
-            (Some(failure), _) => self.judge(failure, input, again),
+            (Some(failure), _) => self.with_resume_advice(failure, input, again),
             (None, Ended::TooLong { line, bytes }) => {
                 let stored = if self.tally.total() == 0 { "; nothing was stored" } else { "" };
-                self.judge(too_long(*line, *bytes, stored, again.clone(), &input.source), input, again)
+                self.with_resume_advice(too_long(*line, *bytes, stored, again.clone(), &input.source), input, again)
             }
             (None, Ended::Interrupted) => Failure::interrupted(),
             (None, _) => return Ok(()),
@@ -183,12 +185,12 @@ impl Report {
         Err(failure.during(format!("publish to {}", input.subject)))
     }
 
-    /// The number of messages whose answers Ctrl-C has cut off.
+    /// Returns the number of messages that were still unacknowledged when Ctrl-C ended the run.
     pub fn in_doubt(&self) -> u64 {
         if matches!(self.ended, Ended::Interrupted) { self.tally.unanswered } else { 0 }
     }
 
-    /// The counts in words.
+    /// Summarises the run for the user, with its counts, its rate and any warnings.
     pub fn summary(&self, input: &Publish, again: Again) -> Summary {
         let tally = &self.tally;
         let mut summary = Summary::default();
@@ -224,15 +226,16 @@ impl Report {
         // Ctrl-C is the normal end of a stream, but a file was to be published completely.
         let is_interrupted = self.failure.is_none() && matches!(self.ended, Ended::Interrupted);
         if is_interrupted && input.lines && tally.sent.is_none() && matches!(input.source, Source::File(_)) {
-            summary = summary.hint(format!("interrupted\nnext: {}", tally.fates.remedy(input, again, self.resume)));
+            summary =
+                summary.hint(format!("interrupted\nnext: {}", tally.failed_lines.remedy(input, again, self.resume)));
         }
         summary
     }
 
-    /// Adds to a failure which messages are stored, and the command that continues from there.
-    pub(super) fn judge(&self, failure: Failure, input: &Publish, again: Again) -> Failure {
-        let (before, fates) = (self.tally.total(), &self.tally.fates);
-        if let Some(line) = fates.changed_line(input) {
+    /// Extends `failure` with a note on which messages are stored, and with the command that resumes the run.
+    pub(super) fn with_resume_advice(&self, failure: Failure, input: &Publish, again: Again) -> Failure {
+        let (before, failed_lines) = (self.tally.total(), &self.tally.failed_lines);
+        if let Some(line) = failed_lines.changed_line(input) {
             let message = format!(
                 "{}; line {line} differs from the line that was published under this --id, and is not stored; {} of this \
                  run stored or known already",
@@ -242,29 +245,29 @@ impl Report {
             let failure = Failure { message, ..failure }.remedy("publish new or changed lines with another --id");
             return if self.tally.stored > 0 { failure.partly() } else { failure };
         }
-        if before == 0 && !fates.is_doubtful() {
+        if before == 0 && !failed_lines.is_doubtful() {
             // The nodes would give a named producer the same refusal again.
-            return match (fates.is_refused() && input.producer.is_some(), &failure.remedy) {
+            return match (failed_lines.is_refused() && input.producer.is_some(), &failure.remedy) {
                 (false, _) => failure,
-                (true, None) => Failure { remedy: Some(fates.remedy(input, again, self.resume)), ..failure },
+                (true, None) => Failure { remedy: Some(failed_lines.remedy(input, again, self.resume)), ..failure },
                 (true, Some(first)) => {
-                    let remedy = format!("{first}; then: {}", fates.remedy(input, again, self.resume));
+                    let remedy = format!("{first}; then: {}", failed_lines.remedy(input, again, self.resume));
                     Failure { remedy: Some(remedy), ..failure }
                 }
             };
         }
-        let mut failure = match fates.is_doubtful() {
+        let mut failure = match failed_lines.is_doubtful() {
             true => Failure { exit: Exit::Unknown, happened: Happened::Unknown, retry: "same_id", ..failure },
             false => failure.partly(),
         };
         let what = if self.tally.sent.is_some() { "sent" } else { "stored" };
         failure.message =
-            format!("{}{}; {what} before it: {}", failure.message, fates.words(input), count(before, "message"));
+            format!("{}{}; {what} before it: {}", failure.message, failed_lines.words(input), count(before, "message"));
         let again = if matches!(self.ended, Ended::TooLong { .. }) { again.with_flag("--skip-long") } else { again };
         match self.tally.sent {
             // The state of messages to an ephemeral room is unknown, and sending them again would deliver them again.
             Some(_) => Failure { remedy: None, ..failure },
-            None => failure.remedy(fates.remedy(input, again, self.resume)),
+            None => failure.remedy(failed_lines.remedy(input, again, self.resume)),
         }
     }
 }

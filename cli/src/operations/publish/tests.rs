@@ -94,11 +94,11 @@ fn failure_after_some_were_stored_is_partly_done() {
 fn advice_names_what_is_in_doubt_and_goes_on_there() {
     let doubt = |lines: std::ops::RangeInclusive<u64>| {
         let mut tally = tally([ack(1, false), ack(2, false)]);
-        lines.clone().for_each(|line| tally.fates.failed(line, ErrorCode::NoLeader, Outcome::Unknown));
-        tally.fates.failed(*lines.end(), ErrorCode::Invalid, Outcome::None);
+        lines.clone().for_each(|line| tally.failed_lines.failed(line, ErrorCode::NoLeader, Outcome::Unknown));
+        tally.failed_lines.failed(*lines.end(), ErrorCode::Invalid, Outcome::None);
         tally
     };
-    let lost = failed(doubt(3..=9), ErrorCode::NoLeader).judge(
+    let lost = failed(doubt(3..=9), ErrorCode::NoLeader).with_resume_advice(
         Failure::of_code(ErrorCode::NoLeader, "no quorum"),
         &input(),
         again("unibusctl pub ops.dpkg --lines"),
@@ -113,14 +113,15 @@ fn advice_names_what_is_in_doubt_and_goes_on_there() {
     let named = Publish { producer: Some("imp".into()), ..input() };
     let line = "unibusctl pub ops.dpkg --lines --producer imp";
     let lost = failed(doubt(3..=3), ErrorCode::NoLeader);
-    let remedy = lost.judge(lost.failure.clone().unwrap(), &named, again(line)).remedy.unwrap();
+    let remedy = lost.with_resume_advice(lost.failure.clone().unwrap(), &named, again(line)).remedy.unwrap();
     assert!(remedy.starts_with(line) && !remedy.contains("--resume"), "{remedy}");
 
     // The refused message has used up its number, so another producer continues from there.
     let mut refused = tally([ack(1, false), ack(2, false)]);
-    refused.fates.failed(3, ErrorCode::Forbidden, Outcome::None);
+    refused.failed_lines.failed(3, ErrorCode::Forbidden, Outcome::None);
     let refused = failed(refused, ErrorCode::Forbidden);
-    let judged = |input: &Publish, line| refused.judge(refused.failure.clone().unwrap(), input, again(line));
+    let judged =
+        |input: &Publish, line| refused.with_resume_advice(refused.failure.clone().unwrap(), input, again(line));
     let remedy = judged(&input(), "unibusctl pub ops.dpkg --lines").remedy.unwrap();
     assert!(remedy.starts_with("unibusctl pub ops.dpkg --lines --from-line 3"), "{remedy}");
     let remedy = judged(&named, line).remedy.unwrap();
@@ -150,7 +151,7 @@ fn interrupt_ends_with_130_after_the_summary() {
 fn a_pipe_gets_advice_for_input_that_cannot_be_repeated() {
     let remedy = |code, input: &Publish| {
         let mut tally = tally([ack(1, false)]);
-        tally.fates.failed(2, code, Outcome::None);
+        tally.failed_lines.failed(2, code, Outcome::None);
         failed(tally, code).verdict(input, again(COMMAND)).unwrap_err().remedy.unwrap()
     };
     assert!(remedy(ErrorCode::NoLeader, &input()).contains("start a new run without --resume; a longer --timeout"));

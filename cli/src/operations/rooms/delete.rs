@@ -15,7 +15,8 @@ use crate::operations::place::{self, Place};
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
-/// A deletion. Nobody can read the deleted part, but its bytes may still be in the nodes' files.
+/// The result of removing a room, purging entries or erasing a message. Nobody can read the deleted data, but its bytes
+/// may still be in the nodes' files.
 pub struct Deleted {
     pub subject: Subject,
     pub room_id: RoomId,
@@ -24,21 +25,21 @@ pub struct Deleted {
 
 /// The deleted part of a room.
 pub enum Part {
-    /// The whole room, as it was before.
+    /// The whole room was removed. The value describes the room before its removal.
     Room(Room),
-    /// The oldest entries, with the room as it is now.
+    /// The oldest `count` entries were purged. `room` describes the room after the purge.
     Entries { room: Room, count: u64 },
-    /// One message, whose wipe has begun.
+    /// One message was erased, and the nodes have begun to wipe its bytes.
     Message { sequence: u64, wipe: Wipe },
 }
 
 impl Deleted {
-    /// The result in words.
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         Summary::line(self.line()).hint(self.hint(false))
     }
 
-    /// The result as a line of data.
+    /// Formats the result as a tab-separated line.
     pub fn line(&self) -> String {
         let subject = &self.subject;
         match &self.part {
@@ -48,7 +49,8 @@ impl Deleted {
         }
     }
 
-    /// The state of the deleted bytes, and the next step.
+    /// Returns a note on when the deleted bytes leave the nodes' files, with the next step. `is_wiped` says that they
+    /// already have.
     pub fn hint(&self, is_wiped: bool) -> String {
         let bytes = match self.part {
             _ if is_wiped => "the deleted bytes are gone from the files of every node",
@@ -57,7 +59,7 @@ impl Deleted {
         };
         match &self.part {
             Part::Room(room) => {
-                let bytes = kept_values(room, is_wiped).unwrap_or_else(|| bytes.to_owned());
+                let bytes = unwiped_values_note(room, is_wiped).unwrap_or_else(|| bytes.to_owned());
                 format!("{bytes}; the subject is free for a new room\nnext: unibusctl room list")
             }
             Part::Entries { count, .. } => {
@@ -71,7 +73,8 @@ impl Deleted {
     }
 }
 
-/// Removes a room. With `force`, an admin of the cluster removes one that has no admin left who could.
+/// Removes a room, after a confirmation. With `force`, a cluster admin can remove a room that has no working admin
+/// left.
 pub async fn remove(cx: &Context, subject: &Subject, force: bool) -> Result<Deleted> {
     let client = &cx.client;
     let step = format!("remove room {subject}");
@@ -87,8 +90,8 @@ pub async fn remove(cx: &Context, subject: &Subject, force: bool) -> Result<Dele
         "room {subject}, which has {}, will be permanently deleted, together with {} of messages, {}, {} and all its consumers",
         count(room.members.into(), "member"),
         bytes(room.size_bytes),
-        counted(client, &room, StateKind::Key).await,
-        counted(client, &room, StateKind::Schedule).await,
+        describe_count(client, &room, StateKind::Key).await,
+        describe_count(client, &room, StateKind::Schedule).await,
     );
     cx.confirm_loss(&consequence, subject.as_str())?;
     // By its id: another room may have got the subject meanwhile.
@@ -107,16 +110,17 @@ pub async fn remove(cx: &Context, subject: &Subject, force: bool) -> Result<Dele
     Ok(Deleted { subject: subject.clone(), room_id: id, part: Part::Room(room) })
 }
 
-/// The keys or schedules of a room in words, with their number if the caller may read them.
-async fn counted(client: &Client, room: &Room, kind: StateKind) -> String {
+/// Returns a phrase such as "3 keys" for a room's keys or schedules, or "all its keys" if they cannot be counted.
+async fn describe_count(client: &Client, room: &Room, kind: StateKind) -> String {
     match client.count_state(room, kind).await {
         Ok((number, false)) => count(number as u64, kind.noun()),
         _ => format!("all its {}s", kind.noun()),
     }
 }
 
-/// Describes the removal of a room whose values the nodes are too old to wipe.
-fn kept_values(room: &Room, is_wiped: bool) -> Option<String> {
+/// Returns a note that a removed room's values may stay on disk, if the cluster's feature level is too low to wipe
+/// them.
+fn unwiped_values_note(room: &Room, is_wiped: bool) -> Option<String> {
     let level = room.feature_level;
     let is_stored = room.policy.is_some_and(|policy| policy.persist);
     let messages = if is_wiped { "have left the nodes' files" } else { "leave the nodes' files within an hour" };
@@ -128,7 +132,7 @@ fn kept_values(room: &Room, is_wiped: bool) -> Option<String> {
     })
 }
 
-/// Deletes the entries before a place.
+/// Deletes a room's entries that precede `before`, after a confirmation.
 pub async fn purge(cx: &Context, subject: &Subject, before: Place) -> Result<Deleted> {
     let client = &cx.client;
     let step = format!("purge room {subject}");
@@ -189,7 +193,7 @@ mod tests {
     #[test]
     fn a_removal_names_the_values_that_older_nodes_keep() {
         let policy = Some(RoomPolicy { persist: true, ..RoomPolicy::default() });
-        let said = |feature_level| kept_values(&Room { feature_level, policy, ..Room::default() }, true);
+        let said = |feature_level| unwiped_values_note(&Room { feature_level, policy, ..Room::default() }, true);
         assert!(said(VALUE_WIPES_LEVEL - 1).is_some_and(|said| said.contains("may stay there")));
         assert_eq!(said(VALUE_WIPES_LEVEL), None);
         assert_eq!(said(STATE_LEVEL - 1), None);

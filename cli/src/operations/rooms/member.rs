@@ -21,18 +21,19 @@ pub struct Member {
     pub user: Handle,
 }
 
-/// A change of the roster that is in effect.
+/// The result of adding or removing a room's member, or of changing a member's role.
 pub struct Changed {
     pub member: Member,
     /// The new role; unspecified after a removal.
     pub role: RoomRole,
     pub sequence: u64,
-    /// The keys of earlier messages that a new member was given. After a failure, the user is a member all the same.
+    /// The result of sharing the keys of earlier messages with a new member. The user is a member even if this is an
+    /// error.
     pub history: Result<Option<GivenHistory>>,
 }
 
 impl Changed {
-    /// The result in words, without a failure of `history`.
+    /// Summarises the change for the user. The caller must report an error in `history` separately.
     pub fn summary(&self) -> Summary {
         let Self { member: Member { subject, user }, role, sequence, history } = self;
         let summary = Summary::line(format!("{user}\t{}", role_name(*role))).hint(format!(
@@ -60,7 +61,7 @@ pub async fn add(cx: &Context, member: Member, role: RoomRole) -> Result<Changed
 /// Adds a member, who also gets the keys of earlier messages if the room shares its history.
 pub async fn admit(client: &Client, subject: &Subject, user: &Handle, role: RoomRole) -> Result<AddedMember> {
     let added = bus(client.clone())?.add_member(subject.as_str(), user.as_str(), role).await;
-    added.during(format!("add {user} to room {subject}")).map_err(|failure| unknown_user(failure, user))
+    added.during(format!("add {user} to room {subject}")).map_err(|failure| with_unknown_user_remedy(failure, user))
 }
 
 /// Changes the role of a member.
@@ -94,16 +95,16 @@ pub async fn remove(cx: &Context, member: Member) -> Result<Changed> {
     Ok(Changed { member, role: RoomRole::Unspecified, sequence: done.sequence, history: Ok(None) })
 }
 
-/// The keys that a member was given.
-pub struct Shared {
+/// The result of sharing the keys of earlier messages with a member.
+pub struct SharedHistory {
     pub given: GivenHistory,
     member: Member,
     shares_history: bool,
 }
 
-/// Gives a member the keys of the earlier messages that the member may read; with `earlier_key`, also of a membership
-/// under the user's earlier key.
-pub async fn share(cx: &Context, member: Member, earlier_key: bool) -> Result<Shared> {
+/// Gives a member the keys of the earlier messages that the member may read. With `earlier_key`, this includes the time
+/// in which the user was a member under a former user key.
+pub async fn share(cx: &Context, member: Member, earlier_key: bool) -> Result<SharedHistory> {
     let Member { subject, user } = &member;
     let client = &cx.client;
     let given = bus(client.clone())?.keys().share_with_member(subject, user, earlier_key).await;
@@ -121,11 +122,11 @@ pub async fn share(cx: &Context, member: Member, earlier_key: bool) -> Result<Sh
         ))
     })?;
     let room = client.room(subject).await.during(sharing(subject, user))?;
-    Ok(Shared { given, member, shares_history: room.policy.is_some_and(|policy| policy.share_history) })
+    Ok(SharedHistory { given, member, shares_history: room.policy.is_some_and(|policy| policy.share_history) })
 }
 
-impl Shared {
-    /// The result in words.
+impl SharedHistory {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let Self { given, member: Member { subject, user }, shares_history } = self;
         Summary::line(format!("{user}\t{}", given.keys)).hint(match shares_history {
@@ -139,7 +140,7 @@ impl Shared {
     }
 }
 
-/// Names the keys of an encrypted room whose values a removed member may know.
+/// Warns that a removed member may still know the values of the keys in an encrypted room, and lists those keys.
 async fn warn_of_known_values(cx: &Context, subject: &Subject, user: &Handle) {
     let keys = match entries(&cx.client, subject, StateKind::Key).await {
         Ok(keys) if keys.is_empty() => return,
@@ -154,7 +155,7 @@ async fn warn_of_known_values(cx: &Context, subject: &Subject, user: &Handle) {
     ));
 }
 
-/// Names the schedules of a member that cannot fire after a change of the membership.
+/// Warns about the member's schedules that are still suspended after a change of membership.
 async fn warn_of_suspended(cx: &Context, subject: &Subject, user: &Handle) {
     let mut schedules = entries(&cx.client, subject, StateKind::Schedule).await.unwrap_or_default();
     schedules.retain(|schedule| schedule.user == user.as_str() && schedule.suspended().is_some());
@@ -166,7 +167,7 @@ async fn warn_of_suspended(cx: &Context, subject: &Subject, user: &Handle) {
     }
 }
 
-/// Names the schedules of a removed member, which stop firing.
+/// Warns that the schedules of a removed member stop firing, and lists them.
 async fn warn_of_schedules(cx: &Context, subject: &Subject, user: &Handle) {
     let mut schedules = match entries(&cx.client, subject, StateKind::Schedule).await {
         Ok(schedules) => schedules,
@@ -185,7 +186,7 @@ async fn warn_of_schedules(cx: &Context, subject: &Subject, user: &Handle) {
     ));
 }
 
-/// The schedules of a room, or its keys if they are encrypted.
+/// Lists a room's schedules or keys, depending on `kind`. Keys are listed only if the room is encrypted.
 async fn entries(client: &Client, subject: &Subject, kind: StateKind) -> Result<Vec<Entry>> {
     let step = format!("list the {}s of {subject}", kind.noun());
     let room = client.room(subject).await.during(&step)?;
@@ -206,7 +207,7 @@ async fn unfinished_consumers(client: &Client, subject: &Subject, user: &Handle)
     Some(of_user.filter(has_jobs).map(|consumer| consumer.name).collect())
 }
 
-/// Names the step that gives a member the keys of earlier messages.
+/// Returns the step "share SUBJECT with USER", with which errors about sharing a room's history begin.
 pub fn sharing(subject: &Subject, user: &Handle) -> String {
     format!("share {subject} with {user}")
 }
@@ -233,8 +234,9 @@ fn describe_given(given: &GivenHistory, subject: &Subject, user: &Handle) -> Str
     }
 }
 
-/// Adds the same remedy for an unknown user, whether or not they ever existed.
-fn unknown_user(failure: Failure, user: &Handle) -> Failure {
+/// Adds a remedy to the failure to add an unknown user or one with a pending invitation. It does not reveal whether an
+/// unknown user ever existed.
+fn with_unknown_user_remedy(failure: Failure, user: &Handle) -> Failure {
     if [ErrorCode::UserNotFound.as_str(), ErrorCode::DeviceNotFound.as_str()].contains(&failure.code.as_str()) {
         return failure.remedy(format!("unibusctl user add {user} --key {user}.pub"));
     }

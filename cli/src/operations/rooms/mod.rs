@@ -1,4 +1,5 @@
-//! Rooms: their list, their [`settings`], each [`member`], and the operations that [`delete`] messages.
+//! Lists rooms, and formats their properties. [`settings`] creates and updates rooms, [`member`] changes their members,
+//! and [`delete`] removes rooms and messages.
 
 pub mod delete;
 pub mod member;
@@ -18,7 +19,7 @@ use crate::base::output::{bytes, hex, thousands};
 use crate::base::time::age_words;
 use crate::session::During;
 
-/// A part of the list of rooms.
+/// One page of the list of rooms.
 pub struct RoomPage {
     /// The rooms, by subject.
     pub rooms: Vec<Room>,
@@ -28,7 +29,8 @@ pub struct RoomPage {
     pub left_out: usize,
 }
 
-/// At most `limit` rooms from a page token on. Those of `check` and `bench` need `all`, or a filter that names them.
+/// Lists up to `limit` rooms, starting at the page `token`. The rooms of `check` and `bench` are omitted unless `all`
+/// is true or the filter names them.
 pub async fn page(
     client: &Client,
     filter: Option<&SubjectFilter>,
@@ -36,7 +38,7 @@ pub async fn page(
     limit: u32,
     all: bool,
 ) -> Result<RoomPage> {
-    let with_own = all || filter.is_some_and(names_own);
+    let with_own = all || filter.is_some_and(names_scratch_rooms);
     let mut rooms = Vec::new();
     let mut left_out = 0;
     loop {
@@ -56,11 +58,11 @@ pub async fn page(
 }
 
 /// Returns whether a filter names the rooms of `check` or `bench`.
-fn names_own(filter: &SubjectFilter) -> bool {
+fn names_scratch_rooms(filter: &SubjectFilter) -> bool {
     ["check.", "bench."].iter().any(|beginning| filter.as_str().starts_with(beginning))
 }
 
-/// The entries that a policy keeps, in words; with `until_acked`, at most until they are acknowledged.
+/// Describes a room's retention limits for the user. `until_acked` is true for a work queue.
 pub fn retention_words(policy: &RoomPolicy, until_acked: bool) -> String {
     if !policy.persist {
         return "nothing but the roster: messages go to the current subscribers".into();
@@ -82,7 +84,8 @@ pub fn retention_words(policy: &RoomPolicy, until_acked: bool) -> String {
     if words.is_empty() { "everything".into() } else { words.join(", ") }
 }
 
-/// The way in which the keys of a room reach its readers; `None` for a plaintext room.
+/// Returns `keyrings` or `forward-secret`, depending on how an encrypted room distributes its keys. `None` for a
+/// plaintext room.
 pub fn kind_of_keys(room: &Room) -> Option<&'static str> {
     let kind = if room.keyrings { "keyrings" } else { "forward-secret" };
     room.policy.is_some_and(|policy| policy.encrypt).then_some(kind)
@@ -93,7 +96,7 @@ pub fn room_id(room: &Room) -> String {
     RoomId::from_bytes(&room.room_id).map_or_else(|_| hex(&room.room_id), |id| id.to_string())
 }
 
-/// The word for a role.
+/// Returns the display name of a role in a room.
 pub fn role_name(role: RoomRole) -> &'static str {
     match role {
         RoomRole::Unspecified => "none",
@@ -103,7 +106,7 @@ pub fn role_name(role: RoomRole) -> &'static str {
     }
 }
 
-/// The advice for the only admin of these rooms.
+/// Returns the note that advises the only admin of `rooms` to add a second admin.
 pub fn only_admin_advice(rooms: &str) -> String {
     format!(
         "note: you are the only admin of {rooms}; so that a room outlives your key, run: unibusctl room member add \

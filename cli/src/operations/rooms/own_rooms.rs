@@ -1,5 +1,5 @@
-//! The rooms that `check` and `bench` create for themselves. They keep little, and `room list` omits them. A single
-//! check removes its room; those of encrypted checks and of `check --loop` stay for the next one.
+//! The scratch rooms that `check` and `bench` create for themselves. They have a short retention, and `room list` omits
+//! them. A single plaintext check removes its room, whereas encrypted checks and `check --loop` keep theirs for reuse.
 
 use unibus_client::{Client, Error};
 use unibus_proto::feature::REMOVALS_LEVEL;
@@ -9,20 +9,20 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Room, RoomPolicy, RoomRetention, RoomRole};
 
 const MINUTE_MS: u64 = 60_000;
-/// Limits for single checks. A check waits for each of its messages before it publishes the next; other checks of the
-/// device may run in parallel.
-const CHECK: RoomRetention = RoomRetention { max_age_ms: MINUTE_MS, max_bytes: 0, max_messages: 32 };
-/// Limits for `check --loop`, which continues from its position after an outage.
-const LOOP: RoomRetention = RoomRetention { max_age_ms: 60 * MINUTE_MS, max_bytes: 0, max_messages: 0 };
-/// Limits for `bench`: `bench replay --room` can read a room again for a while.
-const BENCH: RoomRetention = LOOP;
+/// The retention of the room of a single check. A check has one message in flight at a time, but other checks of the
+/// same device may run in parallel.
+const CHECK_RETENTION: RoomRetention = RoomRetention { max_age_ms: MINUTE_MS, max_bytes: 0, max_messages: 32 };
+/// The retention of the room of `check --loop`, which continues from its position after an outage.
+const LOOP_RETENTION: RoomRetention = RoomRetention { max_age_ms: 60 * MINUTE_MS, max_bytes: 0, max_messages: 0 };
+/// The retention of the rooms of `bench`. It lets `bench replay --room` read a room again for a while.
+const BENCH_RETENTION: RoomRetention = LOOP_RETENTION;
 
 /// The kind of checks that a room is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckRoom {
-    /// The messages are sealed.
+    /// True if the checks use an encrypted room.
     pub is_encrypted: bool,
-    /// The checks are those of `check --loop`.
+    /// True if the room is for `check --loop`.
     pub is_loop: bool,
 }
 
@@ -36,7 +36,7 @@ impl CheckRoom {
 
     /// The room's policy.
     pub fn policy(self) -> RoomPolicy {
-        let retention = Some(if self.is_loop { LOOP } else { CHECK });
+        let retention = Some(if self.is_loop { LOOP_RETENTION } else { CHECK_RETENTION });
         RoomPolicy { encrypt: self.is_encrypted, persist: true, retention, ..RoomPolicy::default() }
     }
 
@@ -53,7 +53,7 @@ fn strip<'a>(text: &'a str, word: &str) -> (&'a str, bool) {
 
 /// The policy of the plaintext rooms that `bench` creates.
 pub fn bench_policy() -> RoomPolicy {
-    RoomPolicy { persist: true, retention: Some(BENCH), ..RoomPolicy::default() }
+    RoomPolicy { persist: true, retention: Some(BENCH_RETENTION), ..RoomPolicy::default() }
 }
 
 /// Returns whether the cluster's policy forbids a plaintext room under one of these subjects. It asks for the status,
@@ -63,7 +63,7 @@ pub async fn must_encrypt(client: &Client, subjects: &[Subject]) -> Result<bool,
     Ok(subjects.iter().any(|subject| !policy.allows_plaintext(subject)))
 }
 
-/// Returns whether `check` or `bench` created the room.
+/// Returns whether `subject` has the form of a room that `check` or `bench` creates for itself.
 pub fn is_own(subject: &str) -> bool {
     CheckRoom::of(subject).is_some() || is_of_bench(subject)
 }
@@ -76,8 +76,8 @@ fn is_of_bench(subject: &str) -> bool {
     is_time && !number.is_empty() && number.bytes().all(|c| c.is_ascii_digit())
 }
 
-/// Removes the room of finished checks. Where a node is too old for that the room stays, and the next check uses it.
-/// Failures are ignored, as the check does not depend on it.
+/// Removes the room of a finished check. If any node is too old to remove rooms, the room stays and the next check
+/// reuses it. Errors are ignored, because the check does not depend on the removal.
 pub async fn remove(client: &Client, subject: &Subject) {
     let Ok(status) = client.status(None).await else { return };
     if status.nodes.iter().all(|node| node.feature_level >= REMOVALS_LEVEL) {
@@ -85,8 +85,8 @@ pub async fn remove(client: &Client, subject: &Subject) {
     }
 }
 
-/// Limits the rooms that earlier versions created without a limit for checks of this user. Failures are ignored, as
-/// the check does not depend on it.
+/// Sets a retention limit on this user's check rooms that earlier versions created without one. Errors are ignored,
+/// because the check does not depend on the limit.
 pub async fn bound_earlier(client: &Client) {
     let filter: SubjectFilter = "check.>".parse().expect("a filter");
     let Ok((rooms, _)) = client.list_rooms_page(Some(&filter), PAGE_MAX, "").await else { return };
@@ -98,7 +98,7 @@ pub async fn bound_earlier(client: &Client) {
     }
 }
 
-/// Returns whether the caller can set the limit that the room lacks.
+/// Returns whether the room has no retention limit and the caller, as its admin, could set one.
 pub fn is_unbounded(room: &Room) -> bool {
     room.own_role() == RoomRole::Admin && room.policy.is_some_and(|policy| policy.retention.is_none())
 }

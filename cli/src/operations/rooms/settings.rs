@@ -15,14 +15,14 @@ use crate::session::During;
 /// Changes of a room's retention. `None` keeps a setting, and 0 removes a limit.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Retain {
-    /// The room is a work queue.
+    /// Whether the room is a work queue. `None` keeps the current setting.
     pub work: Option<bool>,
     pub age_ms: Option<u64>,
     pub bytes: Option<u64>,
     pub messages: Option<u64>,
 }
 
-/// A new room, with the options of `room create`.
+/// The subject and settings of a new room, as the options of `room create` give them.
 pub struct Create {
     pub subject: Subject,
     pub plaintext: bool,
@@ -64,14 +64,14 @@ impl Create {
 }
 
 /// A room that was created.
-pub struct Created {
+pub struct CreatedRoom {
     pub room: Room,
-    asked: RoomSettings,
+    requested: RoomSettings,
     spare_admin: Option<Handle>,
 }
 
 /// Creates a room with the caller as its admin.
-pub async fn create(cx: &Context, input: Create) -> Result<Created> {
+pub async fn create(cx: &Context, input: Create) -> Result<CreatedRoom> {
     let client = &cx.client;
     let subject = &input.subject;
     let settings = input.settings()?;
@@ -93,21 +93,21 @@ pub async fn create(cx: &Context, input: Create) -> Result<Created> {
     root::warn_if_missing(cx).await;
     let spare = client.spare_admin().await.ok().flatten();
     let spare_admin = spare.filter(|spare| settings.takes_spare_admin(subject) && *spare != client.identity().handle);
-    Ok(Created { room: made.room, asked: settings, spare_admin })
+    Ok(CreatedRoom { room: made.room, requested: settings, spare_admin })
 }
 
-impl Created {
-    /// The result in words.
+impl CreatedRoom {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let subject = &self.room.subject;
-        let policy = self.asked.policy;
+        let policy = self.requested.policy;
         let mut summary = warn_of_lost_jobs(Summary::line(subject), &self.room);
         if let Some(spare) = &self.spare_admin {
             summary = summary.hint(format!("{spare} is the room's spare admin, and can read it"));
         } else if policy.encrypt || policy.sign {
             summary = summary.hint(only_admin_advice(&format!("{subject:?}")));
         }
-        if policy.encrypt && self.asked.keyrings.is_none() && !self.room.keyrings {
+        if policy.encrypt && self.requested.keyrings.is_none() && !self.room.keyrings {
             summary = summary.hint(format!(
                 "note: the room is forward-secret, because not every node supports keyrings yet, so each reader needs \
                  a key store on disk; once all nodes are upgraded, run: unibusctl room update {subject} --keyrings"
@@ -164,14 +164,14 @@ impl Update {
 }
 
 /// A room whose settings were changed.
-pub struct Updated {
+pub struct UpdatedRoom {
     pub room: Room,
-    asked: Update,
+    requested: Update,
     sequence: u64,
 }
 
 /// Changes the settings of a room.
-pub async fn update(cx: &Context, subject: &Subject, input: Update) -> Result<Updated> {
+pub async fn update(cx: &Context, subject: &Subject, input: Update) -> Result<UpdatedRoom> {
     input.check()?;
     let Update { share_history, guests, retain, .. } = input;
     let keyrings = (input.keyrings || input.forward_secret).then_some(input.keyrings);
@@ -194,25 +194,25 @@ pub async fn update(cx: &Context, subject: &Subject, input: Update) -> Result<Up
         settings
     };
     let done = client.update_room_with(subject, change).await.during(step)?;
-    Ok(Updated { room: done.room.unwrap_or_default(), asked: input, sequence: done.sequence })
+    Ok(UpdatedRoom { room: done.room.unwrap_or_default(), requested: input, sequence: done.sequence })
 }
 
-impl Updated {
-    /// The result in words.
+impl UpdatedRoom {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
-        let Self { room, asked, sequence } = self;
+        let Self { room, requested, sequence } = self;
         let subject = &room.subject;
         let kept = retention_words(&room.policy.unwrap_or_default(), room.until_acked);
         let mut summary = Summary::line(format!("{subject}\t{kept}"));
-        if asked.retain != Retain::default() {
+        if requested.retain != Retain::default() {
             summary = warn_of_lost_jobs(summary, room);
         }
-        if asked.keyrings {
+        if requested.keyrings {
             summary = summary.hint(
                 "new messages use keyrings, so a member's identity file is enough to read them; earlier messages still \
                  need the key stores of their readers",
             );
-        } else if asked.forward_secret {
+        } else if requested.forward_secret {
             summary = summary.hint(
                 "new messages are forward-secret, so each reader needs a key store on disk; the keyrings of earlier \
                  messages stay on the nodes",
@@ -225,7 +225,8 @@ impl Updated {
     }
 }
 
-/// Warns if a work queue has a limit that looks like a bound on the queue, but deletes its jobs.
+/// Adds a warning if the room is a work queue with a size or count limit. Such a limit deletes unfinished jobs, and
+/// does not make publishers wait.
 fn warn_of_lost_jobs(mut summary: Summary, room: &Room) -> Summary {
     let retention = room.policy.and_then(|policy| policy.retention).unwrap_or_default();
     if room.until_acked && (retention.max_bytes > 0 || retention.max_messages > 0) {

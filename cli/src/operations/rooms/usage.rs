@@ -1,4 +1,4 @@
-//! The rooms of all users, which the admins of the cluster see.
+//! Lists the rooms of all users, which only cluster admins can see.
 
 use unibus_client::{Client, Error};
 use unibus_proto::code::ErrorCode;
@@ -6,7 +6,8 @@ use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Room, RoomUsage};
 
-/// At most `limit` of all rooms, and whether more may follow. `None`: the caller is no admin, or the node is too old.
+/// Lists up to `limit` rooms of all users, and says whether more may follow. Returns `None` if the caller is not a
+/// cluster admin, or the node's version is too old.
 pub async fn list(
     client: &Client,
     filter: Option<&SubjectFilter>,
@@ -29,7 +30,8 @@ pub async fn list(
     Ok(Some((rooms, true)))
 }
 
-/// Looks up a room. One that the caller sees only as an admin of the cluster comes with the handles of its admins.
+/// Looks up a room. If the caller can see it only as a cluster admin, the handles of the room's admins are returned
+/// too.
 pub async fn find(client: &Client, subject: &Subject) -> Result<(Room, Option<Vec<String>>), Error> {
     let not_found = match client.room(subject).await {
         Err(error) if error.code == ErrorCode::RoomNotFound => error,

@@ -15,53 +15,53 @@ pub async fn get(source: Source<'_>, name: &str) -> Result<Option<Entry>, Refuse
     source.call(step, |state| async move { state.get(name).await }).await
 }
 
-/// The input of [`put`].
+/// A request to set the value of a key.
 pub struct Put {
-    /// The key.
+    /// The name of the key.
     pub name: String,
     /// The value, which is stored byte for byte.
     pub value: Bytes,
     /// The time after which the key is deleted.
     pub ttl: Option<Duration>,
-    /// The conditions.
+    /// The conditions under which the write is applied.
     pub conditions: Conditions,
 }
 
-/// The result of [`put`].
-pub struct Stored {
+/// The result of setting a key.
+pub struct StoredKey {
     /// The key's new revision.
     pub revision: u64,
     /// The time at which the key is deleted, in milliseconds since the Unix epoch.
     pub expires_ms: Option<u64>,
 }
 
-impl Stored {
-    /// The result in words.
+impl StoredKey {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         Summary::line(self.revision.to_string())
     }
 }
 
 /// Sets the value of a key.
-pub async fn put(source: Source<'_>, Put { name, value, ttl, conditions }: Put) -> Result<Stored, Refused> {
+pub async fn put(source: Source<'_>, Put { name, value, ttl, conditions }: Put) -> Result<StoredKey, Refused> {
     let put = |state: RoomState| {
         let put = ttl.into_iter().fold(state.put(&name, value.clone()), Write::ttl);
         conditions.add_to(put).into_future()
     };
     let written = source.call(format!("put {name:?} into {}", source.subject()), put).await?;
-    Ok(Stored { revision: written.revision, expires_ms: written.due_ms })
+    Ok(StoredKey { revision: written.revision, expires_ms: written.due_ms })
 }
 
-/// The result of [`delete`].
-pub struct Deleted {
+/// The result of deleting a key.
+pub struct DeletedKey {
     subject: Subject,
     name: String,
     /// The revision of the deletion; 0 if the key was absent.
     pub revision: u64,
 }
 
-impl Deleted {
-    /// The result in words.
+impl DeletedKey {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let summary = Summary::line(self.revision.to_string());
         match self.revision {
@@ -72,9 +72,9 @@ impl Deleted {
 }
 
 /// Deletes a key. An absent key is not an error.
-pub async fn delete(source: Source<'_>, name: &str, conditions: Conditions) -> Result<Deleted, Refused> {
+pub async fn delete(source: Source<'_>, name: &str, conditions: Conditions) -> Result<DeletedKey, Refused> {
     let subject = source.subject().clone();
     let delete = |state: RoomState| conditions.add_to(state.delete(name)).into_future();
     let written = source.call(format!("delete {name:?} from {subject}"), delete).await?;
-    Ok(Deleted { subject, name: name.into(), revision: written.revision })
+    Ok(DeletedKey { subject, name: name.into(), revision: written.revision })
 }

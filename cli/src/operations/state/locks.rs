@@ -14,15 +14,15 @@ use crate::base::exit::Failure;
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
-/// The room of a lock whose name has no slash.
+/// The default room for locks, which is used if a lock is named without a `ROOM/` prefix.
 pub const LOCKS_ROOM: &str = "locks";
 
-/// A lock by its room and name: `shop.state/leader`.
+/// The address of a lock, which is its room and its name, as in `shop.state/leader`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockPlace {
-    /// The room.
+    /// The subject of the lock's room.
     pub subject: Subject,
-    /// The name in the room.
+    /// The name of the lock within its room.
     pub name: String,
 }
 
@@ -40,7 +40,7 @@ pub fn parse_place(text: &str) -> Result<LockPlace, String> {
     Ok(LockPlace { subject, name: name.into() })
 }
 
-/// Opens the state of a room, which may be the default one.
+/// Opens the state of a lock's room. If the default room for locks is missing, the error says how to create it.
 pub async fn open(client: &Client, subject: &Subject) -> Result<RoomState, Failure> {
     state_of(client, subject).await.map_err(|failure| with_room_remedy(failure, subject))
 }
@@ -56,20 +56,20 @@ pub fn with_room_remedy(failure: Failure, subject: &Subject) -> Failure {
     ))
 }
 
-/// The input of [`acquire`].
-pub struct Acquire {
-    /// The lock.
+/// A request to acquire a lock.
+pub struct AcquireLock {
+    /// The name of the lock.
     pub name: String,
     /// A value that others can read while the lock is held.
     pub value: Bytes,
     /// The time to live; by default that of the SDK.
     pub ttl: Option<Duration>,
-    /// The longest wait for another holder.
+    /// Maximum time to wait while somebody else holds the lock.
     pub wait: Duration,
 }
 
 /// Acquires a lock, which is renewed until it is dropped or detached.
-pub async fn acquire(source: Source<'_>, Acquire { name, value, ttl, wait }: Acquire) -> Result<Lock, Refused> {
+pub async fn acquire(source: Source<'_>, AcquireLock { name, value, ttl, wait }: AcquireLock) -> Result<Lock, Refused> {
     let acquire = |state: RoomState| {
         let acquire = state.lock(&name).value(value.clone()).wait(wait);
         ttl.into_iter().fold(acquire, |acquire, ttl| acquire.ttl(ttl)).into_future()
@@ -77,13 +77,14 @@ pub async fn acquire(source: Source<'_>, Acquire { name, value, ttl, wait }: Acq
     source.call(format!("acquire {}/{name}", source.subject()), acquire).await
 }
 
-/// Makes a held lock last for its time to live again.
+/// Renews a held lock, which restarts its time to live.
 pub async fn renew(source: Source<'_>, fence: &Fence) -> Result<(), Refused> {
     let renew = |state: RoomState| async move { state.renew_lock(fence.clone()).await };
     source.call(format!("renew {}/{}", source.subject(), fence.lock), renew).await
 }
 
-/// Releases a lock of this user. An admin of the room could break any lock, which a server's callers must not.
+/// Releases a lock, but only if this user holds it. Without that check, the callers of a server whose user is a room
+/// admin could break any lock.
 pub async fn release(source: Source<'_>, fence: &Fence) -> Result<(), Refused> {
     let user = source.client().identity().handle.as_str();
     let release = |state: RoomState| async move {
@@ -96,15 +97,15 @@ pub async fn release(source: Source<'_>, fence: &Fence) -> Result<(), Refused> {
     source.call(format!("release {}/{}", source.subject(), fence.lock), release).await
 }
 
-/// The result of [`break_lock`].
-pub struct Broken {
+/// The result of breaking a lock.
+pub struct BrokenLock {
     place: LockPlace,
-    /// `None` if the lock was not held.
+    /// The lock's entry before it was broken, which names its holder. `None` if the lock was not held.
     pub holder: Option<Entry>,
 }
 
-impl Broken {
-    /// The result in words.
+impl BrokenLock {
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let place = &self.place;
         Summary::line(match &self.holder {
@@ -116,12 +117,13 @@ impl Broken {
     }
 }
 
-/// Takes a lock away from its holder, after a confirmation. With `if_token`, any other holder keeps it.
-pub async fn break_lock(cx: &Context, place: LockPlace, if_token: Option<u64>) -> Result<Broken, Failure> {
+/// Takes a lock away from its holder, after a confirmation. With `if_token`, it fails unless the holder has that
+/// fencing token.
+pub async fn break_lock(cx: &Context, place: LockPlace, if_token: Option<u64>) -> Result<BrokenLock, Failure> {
     let step = format!("break {place}");
     let state = open(&cx.client, &place.subject).await?;
     let Some(holder) = state.get_of(StateKind::Lock, &place.name).await.during(&step)? else {
-        return Ok(Broken { place, holder: None });
+        return Ok(BrokenLock { place, holder: None });
     };
     let passed_on = |revision| {
         let gone = Failure::named("CONDITION_FAILED", "its holder has lost or released it meanwhile").during(&step);
@@ -139,5 +141,5 @@ pub async fn break_lock(cx: &Context, place: LockPlace, if_token: Option<u64>) -
         return Err(passed_on(revision));
     }
     broken.during(&step)?;
-    Ok(Broken { place, holder: Some(holder) })
+    Ok(BrokenLock { place, holder: Some(holder) })
 }

@@ -22,15 +22,15 @@ use crate::session::{During, bus, key_store};
 
 /// No entry has this revision, so a write that requires it changes nothing.
 pub const IMPOSSIBLE_REVISION: u64 = u64::MAX;
-/// Entries that a warning names.
-const NAMED_MAX: usize = 20;
+/// Maximum number of names that a warning lists.
+const LISTED_NAMES_MAX: usize = 20;
 
-/// A room, and the way in which an operation gets its state.
+/// The room on whose keys, locks or schedules an operation works, and whether its handle is opened anew or cached.
 #[derive(Clone, Copy)]
 pub enum Source<'a> {
-    /// The operation opens the state.
+    /// The operation opens the room's state itself, with this client.
     Direct(&'a Client, &'a Subject),
-    /// A server keeps the state open between requests.
+    /// The operation uses the state that a server keeps open between requests.
     Cached(&'a Rooms, &'a Subject),
 }
 
@@ -48,7 +48,8 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Makes a call on the state. A call that had no effect may be repeated.
+    /// Runs `call` on the room's state. `step` describes it in errors. With a cached room, a call that had no effect
+    /// may be retried.
     async fn call<T, F>(self, step: String, call: impl Fn(RoomState) -> F) -> Result<T, Refused>
     where
         F: Future<Output = Result<T, StateError>>,
@@ -72,7 +73,7 @@ pub async fn state_of(client: &Client, subject: &Subject) -> Result<RoomState, F
         Ok(state) => return Ok(state),
         Err(error) => error,
     };
-    key_store::do_without(client, subject, error).await.during(&step)?;
+    key_store::try_continue_without(client, subject, error).await.during(&step)?;
     Box::pin(bus.keys_in_memory().state(subject.as_str())).await.during(step)
 }
 
@@ -113,7 +114,8 @@ pub fn parse_fence(text: &str, example: &str) -> Result<Fence, String> {
     Ok(Fence { lock: lock.into(), token })
 }
 
-/// The JSON form of an entry in the gate and in MCP, without its value. An unreadable one has the reason.
+/// Renders a key, lock or schedule as JSON for the gate and the MCP server, without its value. If the value is
+/// unreadable, the JSON has the reason.
 pub fn describe(entry: &Entry) -> Value {
     let mut value = json!({ "name": entry.name, "user": entry.user, "time": rfc3339(entry.time_ms) });
     let revision = if entry.kind() == StateKind::Lock { "fencing_token" } else { "revision" };
@@ -128,7 +130,7 @@ pub fn describe(entry: &Entry) -> Value {
     value
 }
 
-/// A text that a node has sent, on one line. Control characters are escaped, including those that reverse the text.
+/// Makes text from a node safe to print on one line, by escaping control characters, including bidirectional overrides.
 pub fn shown(text: &str) -> String {
     let mut shown = String::new();
     for c in preview(text.as_bytes(), None).chars() {
@@ -140,9 +142,10 @@ pub fn shown(text: &str) -> String {
     shown
 }
 
-/// The first names in quotes, followed by the command that lists all of them if there are more.
+/// Formats the first 20 `names` as a quoted list. If there are more, it appends `list`, the command that shows all of
+/// them.
 pub fn some_names<'a>(mut names: impl Iterator<Item = &'a String>, list: &str) -> String {
-    let mut named: Vec<_> = names.by_ref().take(NAMED_MAX).map(|name| format!("{name:?}")).collect();
+    let mut named: Vec<_> = names.by_ref().take(LISTED_NAMES_MAX).map(|name| format!("{name:?}")).collect();
     named.extend(names.next().map(|_| format!("... ({list})")));
     named.join(", ")
 }

@@ -1,18 +1,19 @@
-//! The errors of operations on state.
+//! The errors of operations on keys, locks and schedules.
 
 use unibus_client::state::StateError;
 
 use crate::base::exit::{Exit, Failure};
 use crate::session::During;
 
-/// The reason why an operation on state has failed. It keeps the SDK's error, from which the gate takes its status.
+/// The error of an operation on a key, lock or schedule. It keeps the SDK's error, from which the gate derives its HTTP
+/// status.
 #[derive(Debug)]
 pub enum Refused {
-    /// A call on the open state has failed.
+    /// The room was opened, but the operation itself failed.
     State {
-        /// The operation and its object.
+        /// A description of the operation, with which the error message begins.
         step: String,
-        /// The cause.
+        /// The SDK's error.
         error: Box<StateError>,
     },
     /// The input is wrong, or the room cannot be opened.
@@ -20,7 +21,7 @@ pub enum Refused {
 }
 
 impl Refused {
-    /// The entry's current revision, if the write has required another one.
+    /// Returns the entry's current revision if a conditional write failed because it required a different revision.
     pub fn other_revision(&self) -> Option<u64> {
         let Self::State { error, .. } = self else { return None };
         let StateError::ConditionFailed { revision, .. } = **error else { return None };
@@ -49,7 +50,8 @@ impl<T> During<T> for Result<T, StateError> {
     }
 }
 
-/// The failure for an error of the SDK. The messages of conditions, locks and unreadable values include their remedies.
+/// Converts the SDK's [`StateError`] to a [`Failure`]. Errors about conditions, locks and unreadable values get no
+/// separate remedy, because their messages include one.
 pub fn failure(error: StateError) -> Failure {
     let named = Failure::named(error.name(), error.to_string());
     match error {

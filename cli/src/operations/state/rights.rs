@@ -20,7 +20,7 @@ pub struct StateRights {
     pub schedules: Vec<SubjectFilter>,
 }
 
-/// A right to the state of a room. None includes another.
+/// A right to use a room's keys, locks or schedules. No right implies another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
     /// Gets, lists and watches keys.
@@ -37,7 +37,8 @@ impl Right {
     /// All rights.
     pub const ALL: [Self; 4] = [Self::ReadKeys, Self::WriteKeys, Self::Locks, Self::Schedules];
 
-    /// The key in the gate's file. The option on the command line has a hyphen for the underscore.
+    /// Returns the right's name in the gate's configuration file. Its command-line option has a hyphen instead of the
+    /// underscore.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::ReadKeys => "read_keys",
@@ -47,7 +48,7 @@ impl Right {
         }
     }
 
-    /// The right that a list of entries takes.
+    /// Returns the right that is needed to read or list entries of this kind.
     pub fn to_list(kind: StateKind) -> Self {
         match kind {
             StateKind::Key | StateKind::Unspecified => Self::ReadKeys,

@@ -10,40 +10,40 @@ use unibus_proto::input::text::shell_word;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::timetable::Times;
 
-use super::times::{Resolved, Rule, ZONE_DEFAULT, times_in_words, upcoming, upcoming_in_words};
+use super::times::{ResolvedTiming, TimingRule, ZONE_DEFAULT, describe_upcoming, times_in_words, upcoming};
 use super::{Conditions, IMPOSSIBLE_REVISION, Refused, Source, list, shown, state_of};
 use crate::base::exit::Failure;
 use crate::base::time::{now_ms, rfc3339};
 use crate::operations::{Context, Summary};
 use crate::session::{During, bus};
 
-/// The warning for a schedule that is put again with other offsets.
+/// The warning for a schedule that is put again on a machine whose time zone rules differ from the stored ones.
 pub const ZONE_RULES_REPLACED: &str = "this machine's rules for the time zone replace the different ones that the \
                                        schedule has stored, which can move its times; if this machine's tzdata is the \
                                        older one, update it and repeat the command";
 
-/// The input of [`put`].
+/// A request to create or replace a schedule.
 #[derive(Clone)]
 pub struct Put {
     /// The name of the schedule.
     pub name: String,
-    /// Its times.
-    pub rule: Rule,
-    /// The body of its messages.
+    /// The times at which the schedule publishes.
+    pub rule: TimingRule,
+    /// The body of the scheduled messages.
     pub body: Bytes,
-    /// The names and values of their headers.
+    /// The headers of the scheduled messages, as pairs of name and value.
     pub headers: Vec<(String, String)>,
     /// The id under which the room applies the put only once.
     pub id: Option<MessageId>,
-    /// The conditions.
+    /// The conditions under which the write is applied.
     pub conditions: Conditions,
-    /// A time that has passed publishes at once, with a warning, instead of being refused.
+    /// If true, a time in the past publishes the message immediately, with a warning. If false, such a time is refused.
     pub accepts_past: bool,
 }
 
 impl Put {
-    /// A put without headers, id or conditions.
-    pub fn new(name: impl Into<String>, rule: Rule, body: impl Into<Bytes>) -> Self {
+    /// Creates a request without headers, id or conditions.
+    pub fn new(name: impl Into<String>, rule: TimingRule, body: impl Into<Bytes>) -> Self {
         let conditions = Conditions::default();
         Self {
             name: name.into(),
@@ -57,18 +57,18 @@ impl Put {
     }
 }
 
-/// The result of [`put`].
+/// The result of creating or replacing a schedule.
 pub struct Scheduled {
     /// The name of the schedule.
     pub name: String,
-    /// The answer of the nodes.
+    /// The nodes' acknowledgement of the write, with its revision and the next due time.
     pub written: Written,
     when: When,
     warnings: Vec<String>,
 }
 
 impl Scheduled {
-    /// The result in words.
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let next = rfc3339(self.written.due_ms.unwrap_or_default());
         let mut summary = Summary::line(self.name.clone());
@@ -78,12 +78,13 @@ impl Scheduled {
         }
         summary = summary.hint(format!("scheduled: {}; due at {next}", times_in_words(&self.when)));
         if self.when.timetable().repeats() {
-            summary = summary.hint(format!("upcoming: {}", upcoming_in_words(&self.when, self.written.due_ms)));
+            summary = summary.hint(format!("upcoming: {}", describe_upcoming(&self.when, self.written.due_ms)));
         }
         self.warnings.iter().fold(summary, |summary, warning| summary.hint(format!("warning: {warning}")))
     }
 
-    /// Adds the times and the warnings to a JSON answer. A duplicate has only the time of the first put.
+    /// Adds the schedule's upcoming times and its warnings to the JSON response `answer`. A duplicate gets only the due
+    /// time of the original put.
     pub fn with_times(&self, mut answer: Value) -> Value {
         answer["next"] = self.written.due_ms.map(rfc3339).into();
         if self.written.duplicate.is_none() {
@@ -94,10 +95,11 @@ impl Scheduled {
     }
 }
 
-/// Has the cluster publish a message later, once or repeatedly. It replaces a schedule of the same name.
+/// Creates a schedule, which makes the cluster publish a message later, once or repeatedly. It replaces any schedule
+/// with the same name.
 pub async fn put(source: Source<'_>, input: Put) -> Result<Scheduled, Refused> {
     let Put { name, rule, body, headers, id, mut conditions, accepts_past } = input;
-    let Resolved { when, mut warnings, mut past } = Box::pin(rule.resolve(source.client())).await?;
+    let ResolvedTiming { when, mut warnings, mut past } = Box::pin(rule.resolve(source.client())).await?;
     if accepts_past && past.take().is_some() {
         warnings.push("the time is in the past, so the message is published at once".into());
     }
@@ -124,7 +126,8 @@ pub async fn put(source: Source<'_>, input: Put) -> Result<Scheduled, Refused> {
     Ok(Scheduled { name, written, when, warnings })
 }
 
-/// Returns whether the room has this schedule already, with other offsets for its zone.
+/// Returns whether the schedule `name` already exists with the same cron rule, but with time zone rules that differ
+/// from this machine's.
 async fn replaces_zone_rules(state: RoomState, name: &str, when: &When) -> Result<bool, StateError> {
     if !matches!(&when.timetable().times, Some(Times::Calendar(calendar)) if calendar.zone != ZONE_DEFAULT) {
         return Ok(false);
@@ -133,12 +136,12 @@ async fn replaces_zone_rules(state: RoomState, name: &str, when: &When) -> Resul
     Ok(old.is_some_and(|old| old.timetable().has_rule_of(when.timetable()) && old.has_other_zone_rules(now_ms())))
 }
 
-/// Returns whether a stored schedule has other offsets for its zone than this machine has.
+/// Returns whether the time zone rules that a schedule has stored differ from this machine's.
 pub fn has_other_zone_rules(entry: &Entry) -> bool {
     entry.when().is_some_and(|when| when.has_other_zone_rules(now_ms()))
 }
 
-/// Adds the fields that every JSON form of a schedule has.
+/// Adds a schedule's timing and status fields to the JSON `object`. All front ends share these fields.
 pub fn add_fields(entry: &Entry, object: &mut Value) {
     object["next"] = entry.due_ms.map(rfc3339).into();
     object["published"] = entry.firings().into();
@@ -154,16 +157,17 @@ pub fn add_fields(entry: &Entry, object: &mut Value) {
     }
 }
 
-/// The result of [`remove`].
-pub struct Removed {
+/// The result of removing a schedule.
+pub struct RemovedSchedule {
     subject: Subject,
     name: String,
     /// The revision of the removal; 0 if the schedule was absent.
     pub revision: u64,
 }
 
-impl Removed {
-    /// Fails if the schedule was absent, so that a person does not take a published message for a cancelled one.
+impl RemovedSchedule {
+    /// Fails if the schedule did not exist, so that a user does not believe that a message was cancelled when it was
+    /// already published.
     pub fn require_found(self) -> Result<Self, Failure> {
         match self.revision {
             0 => Err(not_found(&self.subject).during(format!("remove schedule {:?} from {}", self.name, self.subject))),
@@ -171,18 +175,18 @@ impl Removed {
         }
     }
 
-    /// The result in words.
+    /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         Summary::line(format!("removed schedule {} of {}", shell_word(&self.name), self.subject))
     }
 }
 
 /// Removes a schedule.
-pub async fn remove(source: Source<'_>, name: &str, conditions: Conditions) -> Result<Removed, Refused> {
+pub async fn remove(source: Source<'_>, name: &str, conditions: Conditions) -> Result<RemovedSchedule, Refused> {
     let subject = source.subject().clone();
     let remove = |state: RoomState| conditions.add_to(state.unschedule(name)).into_future();
     let written = source.call(format!("remove schedule {name:?} from {subject}"), remove).await?;
-    Ok(Removed { subject, name: name.into(), revision: written.revision })
+    Ok(RemovedSchedule { subject, name: name.into(), revision: written.revision })
 }
 
 fn not_found(subject: &Subject) -> Failure {
@@ -190,7 +194,8 @@ fn not_found(subject: &Subject) -> Failure {
     Failure::named("SCHEDULE_NOT_FOUND", why).remedy(format!("unibusctl schedule list {subject}"))
 }
 
-/// Signs schedules again: the named ones, or else the user's suspended ones, in one room or in all.
+/// Resumes schedules by signing them again as the caller. It resumes those in `names`, or else all of the caller's
+/// suspended ones, in the room `subject` or in all rooms.
 pub async fn resume(cx: &Context, subject: Option<&Subject>, names: &[String]) -> Result<Handover, Failure> {
     let client = &cx.client;
     let mut done = match subject {

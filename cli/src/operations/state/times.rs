@@ -1,4 +1,4 @@
-//! The times of a schedule: parsed, checked, and put into words.
+//! Parses, validates and formats the times of a schedule.
 
 use std::time::Duration;
 
@@ -15,61 +15,62 @@ use crate::base::time::{self, Moment, Twice, age_words, now_ms, rfc3339};
 
 /// The zone of a cron expression for which none is given.
 pub const ZONE_DEFAULT: &str = "UTC";
-/// A time that has passed by less than this means "now", because callers round to minutes and requests take time.
+/// A schedule's time may be up to this many milliseconds in the past and still mean "now", because callers round to
+/// minutes and requests take time.
 const LATENESS_MAX_MS: u64 = 60_000;
-/// Occurrences that are shown. Three reveal uneven intervals.
-const UPCOMING: usize = 3;
-/// Characters of a malformed time that an error repeats.
-const QUOTED_MAX: usize = 60;
+/// Number of upcoming times of a schedule that are shown. Three are enough to reveal uneven intervals.
+const UPCOMING_COUNT: usize = 3;
+/// Maximum number of characters of a malformed time that an error message quotes.
+const QUOTED_CHARS_MAX: usize = 60;
 
-/// The times of a schedule as a caller gives them. Exactly one of the first four must be set.
+/// The times of a schedule as a caller gives them. Exactly one of `delay`, `at`, `every` and `cron` must be set.
 #[derive(Default)]
 pub struct Timing {
-    /// Once, after this delay.
+    /// Publishes once, after this delay.
     pub delay: Option<Duration>,
-    /// Once, at this time.
+    /// Publishes once, at this time.
     pub at: Option<Moment>,
-    /// At each multiple of this period.
+    /// Publishes repeatedly, at each multiple of this period.
     pub every: Option<Duration>,
-    /// At the times of this cron expression.
+    /// Publishes at the times of this cron expression.
     pub cron: Option<String>,
     /// The zone of the cron expression; UTC by default.
     pub zone: Option<String>,
 }
 
-/// The names that a front end has for the fields of a [`Timing`], for errors.
+/// The names under which a front end offers the fields of a [`Timing`]. Error messages use them.
 pub struct FieldNames {
-    /// The field `at`.
+    /// The front end's name for [`Timing::at`].
     pub at: &'static str,
-    /// The four alternatives.
+    /// A phrase that lists the front end's names for `delay`, `at`, `every` and `cron`.
     pub choices: &'static str,
 }
 
-/// The names on the command line.
+/// The names of the command-line options for a schedule's times.
 pub const OPTIONS: FieldNames = FieldNames { at: "--at", choices: "--every, --cron, --in and --at" };
 
-/// Times that have passed the checks that need no cluster.
+/// The times of a schedule after local validation, but before any comparison with a node's clock.
 #[derive(Clone)]
-pub enum Rule {
+pub enum TimingRule {
     /// A delay, a period or a cron expression.
     Compiled(When),
-    /// A moment, with the name of its field.
+    /// A single point in time, with the name of the option that gave it, for error messages.
     At(Moment, &'static str),
 }
 
 impl Timing {
     /// Checks the times, and compiles a cron expression.
-    pub fn compile(self, names: &FieldNames) -> Result<Rule, Failure> {
+    pub fn compile(self, names: &FieldNames) -> Result<TimingRule, Failure> {
         if self.zone.is_some() && self.cron.is_none() {
             return Err(Failure::usage("found a zone without a cron expression, expected both or no zone"));
         }
         let choices = names.choices;
         match (self.delay, self.at, self.every, self.cron) {
-            (Some(delay), None, None, None) => Ok(Rule::Compiled(When::after(delay))),
-            (None, Some(moment), None, None) => Ok(Rule::At(moment, names.at)),
-            (None, None, Some(period), None) => Ok(Rule::Compiled(When::every(period))),
+            (Some(delay), None, None, None) => Ok(TimingRule::Compiled(When::after(delay))),
+            (None, Some(moment), None, None) => Ok(TimingRule::At(moment, names.at)),
+            (None, None, Some(period), None) => Ok(TimingRule::Compiled(When::every(period))),
             (None, None, None, Some(cron)) => {
-                Ok(Rule::Compiled(When::cron(&cron, self.zone.as_deref().unwrap_or(ZONE_DEFAULT), now_ms())?))
+                Ok(TimingRule::Compiled(When::cron(&cron, self.zone.as_deref().unwrap_or(ZONE_DEFAULT), now_ms())?))
             }
             (None, None, None, None) => {
                 Err(Failure::usage(format!("found no time for the schedule, expected one of {choices}")))
@@ -79,20 +80,21 @@ impl Timing {
     }
 }
 
-/// A [`Rule`] that has been compared with the clock of a node.
-pub(super) struct Resolved {
+/// A [`TimingRule`] that has been compared with the clock of a node.
+pub(super) struct ResolvedTiming {
     pub when: When,
-    /// The ways in which the times may differ from what the caller means.
+    /// Warnings that the resolved times may differ from what the caller meant.
     pub warnings: Vec<String>,
-    /// The refusal of a time that has passed.
+    /// The error to report if the schedule's time is in the past.
     pub past: Option<Failure>,
 }
 
-impl Rule {
-    /// Resolves a moment, and compares it with the clock of a node.
-    pub(super) async fn resolve(self, client: &Client) -> Result<Resolved, Failure> {
+impl TimingRule {
+    /// Resolves the rule to the times that are stored. For a single point in time, it checks against a node's clock
+    /// whether that time has passed.
+    pub(super) async fn resolve(self, client: &Client) -> Result<ResolvedTiming, Failure> {
         let (moment, field) = match self {
-            Self::Compiled(when) => return Ok(Resolved { warnings: when.warnings(), when, past: None }),
+            Self::Compiled(when) => return Ok(ResolvedTiming { warnings: when.warnings(), when, past: None }),
             Self::At(moment, field) => (moment, field),
         };
         let nodes_ms = client.node_time_ms().await?;
@@ -110,12 +112,13 @@ impl Rule {
             })
         });
         let warnings = Vec::from_iter(note.map(|note| format!("{field}: {note}")));
-        Ok(Resolved { when: When::at(time_ms.max(1)), warnings, past })
+        Ok(ResolvedTiming { when: When::at(time_ms.max(1)), warnings, past })
     }
 }
 
-/// Resolves a moment by this machine's clock, because a node must not choose a time that the device signs. That clock may
-/// be wrong too, so a time without a date is refused if the nodes have another date.
+/// Converts `moment` to milliseconds since the Unix epoch, with an optional note about a clock change. It uses this
+/// machine's clock, because a node must not choose a time that the device signs. That clock may be wrong too, so a time
+/// without a date is refused if the nodes have another date.
 fn time_to_sign(moment: Moment, field: &str, own_ms: u64, nodes_ms: u64) -> Result<(u64, Option<String>), Failure> {
     let resolve =
         |now_ms| moment.resolve(now_ms, Twice::AsCron).map_err(|why| Failure::usage(format!("{field}: {why}")));
@@ -131,7 +134,7 @@ fn time_to_sign(moment: Moment, field: &str, own_ms: u64, nodes_ms: u64) -> Resu
     Ok(resolved)
 }
 
-/// Parses a time that a person at this machine gives, which may be a local one.
+/// Parses a schedule's time from the command line, where local times are allowed. Rejects a duration.
 pub fn parse_moment(text: &str) -> Result<Moment, String> {
     match time::moment(text) {
         Ok(Moment::Ago(_)) => Err(format!("found the duration {text:?}, expected a time; for a delay, use --in")),
@@ -146,12 +149,12 @@ pub fn parse_moment(text: &str) -> Result<Moment, String> {
 /// Parses a time in RFC 3339, for callers that do not know the time zone of this machine.
 pub fn parse_timestamp(text: &str) -> Result<Moment, String> {
     text.parse().map(Moment::At).map_err(|_| {
-        let found: String = text.chars().take(QUOTED_MAX).collect();
+        let found: String = text.chars().take(QUOTED_CHARS_MAX).collect();
         format!("found {found:?}, expected a time with its offset, such as 2027-01-31T14:00:00Z")
     })
 }
 
-/// The times of a schedule, such as `every 1h`.
+/// Describes the times of a schedule, as in `every 1h`.
 pub fn times_in_words(when: &When) -> String {
     match &when.timetable().times {
         Some(Times::EveryMs(period)) => format!("every {}", age_words(*period)),
@@ -160,13 +163,13 @@ pub fn times_in_words(when: &When) -> String {
     }
 }
 
-/// The first occurrences from the one at `first_ms` on.
+/// Returns the next three times of a schedule, starting with `first_ms`, in milliseconds since the Unix epoch.
 pub fn upcoming(when: &When, first_ms: Option<u64>) -> impl Iterator<Item = u64> {
-    std::iter::successors(first_ms, |last_ms| when.timetable().next_after(*last_ms)).take(UPCOMING)
+    std::iter::successors(first_ms, |last_ms| when.timetable().next_after(*last_ms)).take(UPCOMING_COUNT)
 }
 
 /// The [`upcoming`] occurrences with their weekdays, in the zone of the schedule.
-pub fn upcoming_in_words(when: &When, first_ms: Option<u64>) -> String {
+pub fn describe_upcoming(when: &When, first_ms: Option<u64>) -> String {
     let (zone, pattern) = match &when.timetable().times {
         Some(Times::Calendar(calendar)) => (time_zone(&calendar.zone).unwrap_or(TimeZone::UTC), "%a %F %H:%M %Z"),
         _ => (TimeZone::UTC, "%a %F %T %Z"),
@@ -175,7 +178,8 @@ pub fn upcoming_in_words(when: &When, first_ms: Option<u64>) -> String {
     upcoming(when, first_ms).map(in_words).collect::<Vec<_>>().join(", ")
 }
 
-/// The reason why a message is held back, if a schedule has published it before its time.
+/// Explains why a message cannot be read yet if the cause is that a schedule published it too early. Returns `None` for
+/// any other cause.
 pub fn fired_early(message: &Received, refusal: Refusal) -> Option<String> {
     let header = |name: &str| message.headers.iter().find(|header| header.name == name);
     let due_ms: u64 = header(PROOF_HEADER).and(header(DUE_HEADER))?.value.parse().ok()?;
