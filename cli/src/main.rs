@@ -33,7 +33,7 @@ fn main() -> ExitCode {
     if std::env::args_os().skip(1).eq([watchdog::ARGUMENT]) {
         return watchdog::main();
     }
-    if args::is_catalogue_asked(std::env::args_os().skip(1)) {
+    if args::is_catalogue_requested(std::env::args_os().skip(1)) {
         // A closed pipe is no failure.
         drop(Output::new(true).object("help", args::catalogue()));
         return ExitCode::SUCCESS;

@@ -9,9 +9,9 @@ const COMMAND_BYTES_MAX: usize = 400;
 
 /// The arguments of a `unibusctl` command, without the program's name. They can be edited and printed as a suggestion.
 #[derive(Clone, Debug)]
-pub struct Again(Vec<String>);
+pub struct CommandLine(Vec<String>);
 
-impl Again {
+impl CommandLine {
     /// Returns the command line with which this process was started.
     pub fn of_process() -> Self {
         Self::of(std::env::args_os())
@@ -78,8 +78,8 @@ impl Again {
 mod tests {
     use super::*;
 
-    fn again(words: &[&str]) -> Again {
-        Again::of(std::iter::once("/usr/bin/unibusctl").chain(words.iter().copied()).map(OsString::from))
+    fn again(words: &[&str]) -> CommandLine {
+        CommandLine::of(std::iter::once("/usr/bin/unibusctl").chain(words.iter().copied()).map(OsString::from))
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub const FILE_BYTES_MAX: usize = 64 << 20;
 
 /// A size limit for a message or a value, with the wording of the error for exceeding it.
 #[derive(Clone, Copy, Debug)]
-pub struct Limit {
+pub struct SizeLimit {
     /// What error messages call the data, such as "message" or "value".
     pub noun: &'static str,
     /// The maximum size in bytes.
@@ -22,7 +22,7 @@ pub struct Limit {
     remedy: &'static str,
 }
 
-impl Limit {
+impl SizeLimit {
     /// The size limit for the body of a message.
     pub const MESSAGE: Self = Self {
         noun: "message",

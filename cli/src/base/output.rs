@@ -20,7 +20,7 @@ const CELL_PADDING: u16 = 2;
 pub type Column<'a> = (&'a str, u8);
 
 /// The columns of a table that shows a single object, with one field and its value in each row.
-pub const FIELDS: [Column<'_>; 2] = [("field", 0), ("value", 0)];
+pub const FIELD_VALUE_COLUMNS: [Column<'_>; 2] = [("field", 0), ("value", 0)];
 
 /// Prints the results and messages of a command, as text or as JSON.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +50,12 @@ impl Output {
     }
 
     /// Prints the JSON object from `value` under `--json`, and otherwise the line from `text`.
-    pub fn either(&self, thing: &str, value: impl FnOnce() -> Value, text: impl FnOnce() -> String) -> Result<()> {
+    pub fn json_or_text(
+        &self,
+        thing: &str,
+        value: impl FnOnce() -> Value,
+        text: impl FnOnce() -> String,
+    ) -> Result<()> {
         if self.json { self.object(thing, value()) } else { self.line(&text()) }
     }
 
@@ -69,7 +74,7 @@ impl Output {
             summary.lines.iter().try_for_each(|line| self.line(line))?;
         }
         for remark in summary.remarks.iter().filter(|remark| !(remark.is_hint && self.json)) {
-            self.talk(&remark.text);
+            self.notify(&remark.text);
         }
         Ok(())
     }
@@ -80,32 +85,32 @@ impl Output {
         if !self.out_tty {
             return if rows.is_empty() { Ok(()) } else { self.line(&tab_separated(rows)) };
         }
-        let Rendered { text, left_out } = render(head, rows, terminal_width());
+        let RenderedTable { text, left_out } = render(head, rows, terminal_width());
         self.line(&text)?;
         left_out.iter().for_each(|note| self.hint(note));
         Ok(())
     }
 
     /// Prints a message on standard error, also under `--json`. Write errors are ignored.
-    pub fn talk(&self, text: impl AsRef<str>) {
+    pub fn notify(&self, text: impl AsRef<str>) {
         drop(write_line(&mut io::stderr().lock(), text.as_ref()));
     }
 
     /// Prints a message on standard error, except under `--json`.
     pub fn hint(&self, text: impl AsRef<str>) {
         if !self.json {
-            self.talk(text);
+            self.notify(text);
         }
     }
 
     /// Warns on standard error that a restore of the cluster has lost entries of a room.
     pub fn warn_of_cut(&self, cut: &impl std::fmt::Display) {
         if self.json {
-            self.talk(
+            self.notify(
                 serde_json::json!({ "schema": "unibus.cli.v1.history_cut", "message": cut.to_string() }).to_string(),
             );
         } else {
-            self.talk(format!("warning: {cut}"));
+            self.notify(format!("warning: {cut}"));
         }
     }
 
@@ -115,7 +120,7 @@ impl Output {
             return;
         }
         let text = if self.json { failure.to_json().to_string() } else { failure.to_text() };
-        self.talk(without_own_credentials(text));
+        self.notify(without_own_credentials(text));
     }
 }
 
@@ -145,7 +150,7 @@ pub fn terminal_width() -> Option<u16> {
 
 /// A table that has been laid out as text.
 #[derive(Debug, PartialEq)]
-pub struct Rendered {
+pub struct RenderedTable {
     /// The lines of the table, without a final newline.
     pub text: String,
     /// A note that names the columns that were dropped for lack of space. `None` if all columns fit.
@@ -154,7 +159,7 @@ pub struct Rendered {
 
 /// Lays out a table with a header row, within `width` if possible. Cells are first wrapped between words, and then
 /// columns are dropped by rank. Words are never broken, so the result can still be too wide.
-pub fn render(head: &[Column<'_>], rows: &[Vec<String>], width: Option<u16>) -> Rendered {
+pub fn render(head: &[Column<'_>], rows: &[Vec<String>], width: Option<u16>) -> RenderedTable {
     let mut shown: Vec<usize> = (0..head.len()).collect();
     let mut table = table(head, rows, &shown, u16::MAX);
     let is_too_wide = |table: &Table| width.is_some_and(|width| line_width(table) > width);
@@ -175,11 +180,11 @@ pub fn render(head: &[Column<'_>], rows: &[Vec<String>], width: Option<u16>) -> 
     let note = || {
         format!("the terminal is too narrow for these columns: {}; use --json to see all columns", left_out.join(", "))
     };
-    Rendered { text: table.trim_fmt(), left_out: (!left_out.is_empty()).then(|| fold(&note(), width)) }
+    RenderedTable { text: table.trim_fmt(), left_out: (!left_out.is_empty()).then(|| wrap_words(&note(), width)) }
 }
 
 /// Wraps `text` between words so that its lines fit `width`. Do not use it for commands, which people copy.
-pub fn fold(text: &str, width: Option<u16>) -> String {
+pub fn wrap_words(text: &str, width: Option<u16>) -> String {
     let width = width.map_or(usize::MAX, usize::from);
     let (mut folded, mut used) = (String::with_capacity(text.len() + 1), 0);
     for word in text.split(' ') {
@@ -345,10 +350,10 @@ mod tests {
 
     #[test]
     fn folded_text_keeps_its_words_and_breaks_none() {
-        assert_eq!(fold("one two three", Some(7)), "one two\nthree");
-        assert_eq!(fold("one two three", Some(6)), "one\ntwo\nthree");
-        assert_eq!(fold("extraordinary  a", Some(4)), "extraordinary\na");
-        assert_eq!(fold("one two three", None), "one two three");
+        assert_eq!(wrap_words("one two three", Some(7)), "one two\nthree");
+        assert_eq!(wrap_words("one two three", Some(6)), "one\ntwo\nthree");
+        assert_eq!(wrap_words("extraordinary  a", Some(4)), "extraordinary\na");
+        assert_eq!(wrap_words("one two three", None), "one two three");
     }
 
     #[test]
@@ -378,7 +383,7 @@ mod tests {
         assert!(whole.left_out.is_none() && whole.text.contains(state), "{whole:?}");
         assert_eq!(of(Some(200)), whole);
         for width in 20..100 {
-            let Rendered { text, left_out } = of(Some(width));
+            let RenderedTable { text, left_out } = of(Some(width));
             let widest = text.lines().map(|line| line.chars().count()).max().unwrap();
             assert!(widest <= width.into(), "{width}:\n{text}");
             let words: Vec<_> = text.split_whitespace().collect();

@@ -95,7 +95,7 @@ pub fn delivery_rate(text: &str) -> Result<unibus_proto::v1::Rate, String> {
 }
 
 /// Returns whether `name` is a safe file name: a single path component, without a leading dot or control characters.
-pub fn is_plain(name: &str) -> bool {
+pub fn is_plain_file_name(name: &str) -> bool {
     let is_one = Path::new(name).file_name().is_some_and(|last| last == name);
     is_one && !name.starts_with('.') && !name.chars().any(char::is_control)
 }
@@ -155,7 +155,7 @@ pub fn number(text: &str) -> Result<u64, String> {
 
 /// The thresholds at which a monitoring check reports a warning or a critical result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounds<T> {
+pub struct Thresholds<T> {
     /// The threshold for a warning, if the user gave one.
     pub warning: Option<T>,
     /// The threshold for a critical result.
@@ -163,13 +163,13 @@ pub struct Bounds<T> {
 }
 
 /// Returns a parser for thresholds in the form `CRITICAL` or `WARNING,CRITICAL`. `one` parses each value.
-pub fn bounds_of<T>(one: fn(&str) -> Result<T, String>) -> impl Fn(&str) -> Result<Bounds<T>, String> + Clone {
+pub fn thresholds_of<T>(one: fn(&str) -> Result<T, String>) -> impl Fn(&str) -> Result<Thresholds<T>, String> + Clone {
     move |text| {
         Ok(match text.split_once(',') {
             Some((warning, critical)) => {
-                Bounds { warning: Some(one(warning.trim())?), critical: one(critical.trim())? }
+                Thresholds { warning: Some(one(warning.trim())?), critical: one(critical.trim())? }
             }
-            None => Bounds { warning: None, critical: one(text)? },
+            None => Thresholds { warning: None, critical: one(text)? },
         })
     }
 }

@@ -8,7 +8,7 @@ pub fn fill(bytes: &mut [u8]) {
 }
 
 /// Returns a random identifier of 16 hexadecimal digits.
-pub fn random_word() -> String {
+pub fn random_hex_id() -> String {
     let mut bytes = [0; 8];
     fill(&mut bytes);
     hex::encode(bytes)

@@ -59,9 +59,9 @@ fn is_hangup_ignored() -> bool {
 
 /// A handle through which all tasks of a command learn that a signal has requested a shutdown.
 #[derive(Clone)]
-pub struct Stop(watch::Receiver<bool>);
+pub struct ShutdownSignal(watch::Receiver<bool>);
 
-impl Stop {
+impl ShutdownSignal {
     /// Starts a task that waits for a shutdown signal, and returns the handle that reports it.
     pub fn listen() -> Self {
         let (request, stop) = watch::channel(false);
@@ -75,7 +75,7 @@ impl Stop {
     }
 
     /// Returns whether a shutdown has been requested.
-    pub fn is_wanted(&self) -> bool {
+    pub fn is_requested(&self) -> bool {
         *self.0.borrow()
     }
 
@@ -83,11 +83,11 @@ impl Stop {
     /// Ctrl-C, for example, reaches both processes.
     pub async fn has_killed(&self, status: ExitStatus) -> bool {
         let is_stop_signal = STOP_SIGNALS.iter().any(|kind| status.signal() == Some(kind.as_raw_value()));
-        is_stop_signal && tokio::time::timeout(SIGNAL_DEBOUNCE, self.wanted()).await.is_ok()
+        is_stop_signal && tokio::time::timeout(SIGNAL_DEBOUNCE, self.requested()).await.is_ok()
     }
 
     /// Waits until a shutdown is requested.
-    pub async fn wanted(&self) {
+    pub async fn requested(&self) {
         let mut stop = self.0.clone();
         if stop.wait_for(|wanted| *wanted).await.is_err() {
             pending().await

@@ -37,7 +37,7 @@ impl Summary {
     }
 
     /// Adds a remark that is printed even under `--json`.
-    pub fn talk(mut self, text: impl Into<String>) -> Self {
+    pub fn notify(mut self, text: impl Into<String>) -> Self {
         self.remarks.push(Remark { text: text.into(), is_hint: false });
         self
     }

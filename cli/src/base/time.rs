@@ -65,7 +65,7 @@ pub fn timestamp(ms: u64) -> Timestamp {
 }
 
 /// Formats a duration for people: `850us`, `12.3ms`, `4.56s`, `3m05s`, `2h07m`, `4d03h`.
-pub fn human(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match () {
         () if duration < Duration::from_millis(1) => format!("{}us", duration.as_micros()),
@@ -78,7 +78,7 @@ pub fn human(duration: Duration) -> String {
 }
 
 /// Formats `ms` milliseconds exactly, in the largest unit that divides them, such as `7d` or `90m`.
-pub fn age_words(ms: u64) -> String {
+pub fn exact_duration(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let unit = units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit));
     unit.map_or_else(|| format!("{ms}ms"), |(unit, name)| format!("{}{name}", ms / unit))
@@ -99,7 +99,7 @@ pub enum Moment {
 
 /// How to resolve a local time that occurs twice, or not at all, because of a clock change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Twice {
+pub enum Disambiguation {
     /// Takes the earlier of the two possible times.
     First,
     /// Takes the later of the two possible times.
@@ -161,12 +161,17 @@ impl Moment {
     /// Converts the moment to milliseconds since the Unix epoch, given the current time `now_ms`. Also returns a note
     /// for the user if a clock change skips or repeats the local time. Fails for a local time if the machine's time
     /// zone is unknown.
-    pub fn resolve(self, now_ms: u64, disambiguation: Twice) -> Result<(u64, Option<String>), String> {
+    pub fn resolve(self, now_ms: u64, disambiguation: Disambiguation) -> Result<(u64, Option<String>), String> {
         let zone = if matches!(self, Self::Ago(_) | Self::At(_)) { TimeZone::UTC } else { local_zone()? };
         self.resolve_in(now_ms, &zone, disambiguation)
     }
 
-    fn resolve_in(self, now_ms: u64, zone: &TimeZone, disambiguation: Twice) -> Result<(u64, Option<String>), String> {
+    fn resolve_in(
+        self,
+        now_ms: u64,
+        zone: &TimeZone,
+        disambiguation: Disambiguation,
+    ) -> Result<(u64, Option<String>), String> {
         let ms = |timestamp: Timestamp| timestamp.as_millisecond().max(0) as u64;
         let local = match self {
             Self::Ago(duration) => return Ok((now_ms.saturating_sub(duration.as_millis() as u64), None)),
@@ -182,9 +187,9 @@ impl Moment {
         };
         let found = zone.to_ambiguous_timestamp(local);
         let offset = found.offset();
-        let taken = if disambiguation == Twice::Second { found.later() } else { found.earlier() };
+        let taken = if disambiguation == Disambiguation::Second { found.later() } else { found.earlier() };
         let mut taken = taken.map_err(|error| format!("{local}: {error}"))?;
-        if disambiguation == Twice::AsCron && matches!(offset, AmbiguousOffset::Gap { .. }) {
+        if disambiguation == Disambiguation::AsCron && matches!(offset, AmbiguousOffset::Gap { .. }) {
             taken = zone.following(taken).next().map_or(taken, |change| change.timestamp());
         }
         let shown = |offset: Offset| offset.to_timestamp(local).map(|at| at.display_with_offset(offset).to_string());
@@ -195,7 +200,8 @@ impl Moment {
             }
             AmbiguousOffset::Fold { before, after } => {
                 let (first, second) = (shown(before).unwrap_or_default(), shown(after).unwrap_or_default());
-                let (taken, other) = if disambiguation == Twice::Second { (second, first) } else { (first, second) };
+                let (taken, other) =
+                    if disambiguation == Disambiguation::Second { (second, first) } else { (first, second) };
                 Some(format!(
                     "{local} occurs twice in this time zone because of a clock change; using {taken}; the other \
                      possible time is {other}"
@@ -223,7 +229,7 @@ mod tests {
     #[test]
     fn durations_read_well() {
         let shown = [850, 12_345, 4_560_000, 185_000_000, 7_620_000_000, 356_400_000_000]
-            .map(|micros| human(Duration::from_micros(micros)));
+            .map(|micros| format_duration(Duration::from_micros(micros)));
         assert_eq!(shown, ["850us", "12.3ms", "4.56s", "3m05s", "2h07m", "4d03h"]);
     }
 
@@ -233,7 +239,7 @@ mod tests {
     }
 
     /// The result of parsing a text at 09:12 on 2026-12-23.
-    fn understood(text: &str, disambiguation: Twice) -> (String, Option<String>) {
+    fn understood(text: &str, disambiguation: Disambiguation) -> (String, Option<String>) {
         let now: Timestamp = "2026-12-23T09:12:00+01".parse().unwrap();
         let (ms, note) =
             moment(text).unwrap().resolve_in(now.as_millisecond() as u64, &zone(), disambiguation).unwrap();
@@ -256,7 +262,7 @@ mod tests {
             ("yesterday 14:00", "2026-12-22T13:00:00.000Z"),
             ("yesterday", "2026-12-21T23:00:00.000Z"),
         ] {
-            assert_eq!(understood(text, Twice::First), (expected.into(), None), "{text}");
+            assert_eq!(understood(text, Disambiguation::First), (expected.into(), None), "{text}");
         }
         for text in ["", "14", "14:60", "2026-13-01", "2026", "tomorrow", "yesterday noon", "-5m", "23.12.2026"] {
             assert!(moment(text).unwrap_err().contains("such as 200ms or 15m"), "{text}");
@@ -267,11 +273,16 @@ mod tests {
 
     #[test]
     fn an_hour_that_comes_twice_or_never_is_said() {
-        let (first, note) = understood("2026-10-25 02:30", Twice::First);
+        let (first, note) = understood("2026-10-25 02:30", Disambiguation::First);
         let note = note.unwrap();
         assert_eq!(first, "2026-10-25T00:30:00.000Z");
         assert!(note.contains("occurs twice") && note.contains("+02:00;") && note.contains("+01:00"), "{note}");
-        assert_eq!(understood("2026-10-25 02:30", Twice::Second).0, "2026-10-25T01:30:00.000Z");
-        assert!(understood("2026-03-29 02:30", Twice::First).1.unwrap().contains("does not exist in this time zone"));
+        assert_eq!(understood("2026-10-25 02:30", Disambiguation::Second).0, "2026-10-25T01:30:00.000Z");
+        assert!(
+            understood("2026-03-29 02:30", Disambiguation::First)
+                .1
+                .unwrap()
+                .contains("does not exist in this time zone")
+        );
     }
 }

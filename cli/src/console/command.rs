@@ -2,7 +2,7 @@
 
 use unibus_proto::input::text::shell_word;
 
-use crate::base::again::Again;
+use crate::base::again::CommandLine;
 use crate::session::Global;
 
 /// A command of `unibusctl`.
@@ -31,8 +31,8 @@ impl Command {
         profile.chain(self.words.iter().map(String::as_str))
     }
 
-    /// Converts the command to an [`Again`], with which an error's remedy tells the user how to repeat it.
-    pub fn again(&self, global: &Global) -> Again {
-        Again::of(std::iter::once("unibusctl").chain(self.words_with_profile(global)).map(Into::into))
+    /// Converts the command to a [`CommandLine`], with which an error's remedy tells the user how to repeat it.
+    pub fn again(&self, global: &Global) -> CommandLine {
+        CommandLine::of(std::iter::once("unibusctl").chain(self.words_with_profile(global)).map(Into::into))
     }
 }

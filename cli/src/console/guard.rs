@@ -14,7 +14,7 @@ use unibus_proto::signed::sha256;
 
 use crate::base::exit::Result;
 use crate::base::output::Output;
-use crate::base::random::{fill, random_word};
+use crate::base::random::{fill, random_hex_id};
 
 /// Path prefix of the single-use link that signs a browser in.
 const SIGN_IN_PREFIX: &str = "/open/";
@@ -48,7 +48,7 @@ impl Guard {
     pub fn new(port: u16, out: Output) -> Self {
         Self {
             port,
-            path_secret: random_word(),
+            path_secret: random_hex_id(),
             cookie: random_secret(),
             form_token: random_secret(),
             link: Mutex::new(random_secret()),
@@ -74,7 +74,7 @@ impl Guard {
     /// Prints the current single-use sign-in link.
     pub fn print_link(&self) -> Result<()> {
         let url = format!("http://127.0.0.1:{}{SIGN_IN_PREFIX}{}", self.port, self.link.lock());
-        self.out.either("console", || json!({ "url": url }), || url.clone())
+        self.out.json_or_text("console", || json!({ "url": url }), || url.clone())
     }
 
     /// Returns a refusal, a sign-in response or a redirect for `request`, or `None` if the request may go on to the

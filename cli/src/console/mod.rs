@@ -30,9 +30,9 @@ use tokio::net::TcpListener;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
-use crate::base::stop::Stop;
-use crate::http::{self, Site};
-use crate::session::waits::Waits;
+use crate::base::stop::ShutdownSignal;
+use crate::http::{self, HttpServer};
+use crate::session::waits::OutageReporter;
 use crate::session::{Global, Session, bus};
 use guard::Guard;
 use state::Console;
@@ -55,7 +55,7 @@ pub struct Options {
 /// Runs the console's web server until the process is asked to stop.
 pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()> {
     let global = Global { timeout: global.timeout.min(REQUEST_TIMEOUT), ..global.clone() };
-    let (client, _waits) = Waits::open(&global, out)?;
+    let (client, _waits) = OutageReporter::open(&global, out)?;
     let failed = |error| {
         Failure::local(format!("console: listen on 127.0.0.1:{}: {error}", options.port))
             .remedy("choose another port with --port, or leave the option out to get a free one")
@@ -71,7 +71,7 @@ pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()
         submissions: action::Submissions::default(),
         is_read_only: options.is_read_only,
         hides_bodies: options.hides_bodies,
-        stop: Stop::listen(),
+        stop: ShutdownSignal::listen(),
         global,
     });
     console.guard.print_link()?;
@@ -90,8 +90,8 @@ pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()
     Ok(())
 }
 
-impl Site for Console {
-    fn stop(&self) -> &Stop {
+impl HttpServer for Console {
+    fn stop(&self) -> &ShutdownSignal {
         &self.stop
     }
 
@@ -106,6 +106,6 @@ impl Site for Console {
     }
 
     fn warn(&self, text: &str) {
-        self.guard.out.talk(text);
+        self.guard.out.notify(text);
     }
 }

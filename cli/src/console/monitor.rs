@@ -16,7 +16,7 @@ use crate::base::exit::{Exit, Failure};
 use crate::base::time::now_ms;
 use crate::operations::cluster::attention::Attention;
 use crate::operations::cluster::status::{has_quorum, is_healthy};
-use crate::operations::cluster::top::{Frame, Sample, TopOrder, rate, waiting};
+use crate::operations::cluster::top::{Frame, Sample, TopOrder, rate, waiting_messages};
 use crate::session::During;
 
 /// Pause between two polls of the cluster.
@@ -203,7 +203,7 @@ impl Monitor {
             let at_ms = now_ms();
             let frame = sample.as_ref().map(|sample| Frame::of(sample, before.as_ref(), TopOrder::Rate));
             let consumers = frame.as_ref().and_then(|frame| frame.consumers.as_ref());
-            let backlog = consumers.map(|consumers| consumers.iter().map(waiting).sum::<u64>() as f64);
+            let backlog = consumers.map(|consumers| consumers.iter().map(waiting_messages).sum::<u64>() as f64);
             self.charts.lock().backlog.push(at_ms, backlog);
 
             let mut pause = POLL_INTERVAL;

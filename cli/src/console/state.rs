@@ -7,7 +7,7 @@ use unibus_client::Unibus;
 use super::action::Submissions;
 use super::guard::Guard;
 use super::monitor::Monitor;
-use crate::base::stop::Stop;
+use crate::base::stop::ShutdownSignal;
 use crate::session::{Global, Session};
 
 /// The state of a running console, which all requests share.
@@ -29,5 +29,5 @@ pub struct Console {
     /// Whether the console hides message bodies, values and files (`--no-bodies`).
     pub hides_bodies: bool,
     /// Signals that the console is shutting down. Event streams must end when it fires.
-    pub stop: Stop,
+    pub stop: ShutdownSignal,
 }

@@ -36,7 +36,7 @@ use super::hook::Hook;
 use super::receiver::{Receiver, Refusal};
 use super::secret::{Secret, standard_content};
 use crate::base::exit::{Failure, Result};
-use crate::base::time::{human, now_ms};
+use crate::base::time::{format_duration, now_ms};
 use crate::session::During;
 
 /// Number of messages that a forward fetches in advance, in addition to the one that it posts next.
@@ -608,7 +608,10 @@ impl Forwarder {
                 }
                 Err(Refusal::Unavailable { why, pause }) => {
                     let pause = pause.max(backoff(self.note_failure()));
-                    self.log(format!("{room}/{sequence} was not delivered: {why}; next attempt in {}", human(pause)));
+                    self.log(format!(
+                        "{room}/{sequence} was not delivered: {why}; next attempt in {}",
+                        format_duration(pause)
+                    ));
                     let is_stopping = tokio::time::timeout(pause, self.wait_for_stop()).await.is_ok();
                     if is_stopping || begun.elapsed() >= REFETCH_AFTER {
                         return Err(JobError::shutdown());

@@ -28,7 +28,7 @@ use super::request::{BODY_BYTES_PER_SECOND_MIN, BufferedBody, credential, miscon
 use super::routes::{HandlerResult, json_object};
 use super::secret::{Secret, standard_content};
 use crate::base::exit::Failure;
-use crate::base::time::{human, now_ms, rfc3339};
+use crate::base::time::{format_duration, now_ms, rfc3339};
 use crate::operations::open_rooms::once::IdempotencyKey;
 use crate::operations::open_rooms::writer::Published;
 use crate::session::{During, publisher_on};
@@ -273,7 +273,7 @@ pub async fn handle_delivery(
         Ok::<_, Problem>(stored)
     }));
     let Ok(Ok(stored)) = tokio::time::timeout(limit, storing).await else {
-        let message = format!("publish to {subject}: the cluster gave no answer within {}", human(limit));
+        let message = format!("publish to {subject}: the cluster gave no answer within {}", format_duration(limit));
         return Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, ErrorCode::OutcomeUnknown, message));
     };
     let stored = stored?;

@@ -47,12 +47,12 @@ use unibus_proto::files::data_dir;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
-use crate::base::stop::Stop;
+use crate::base::stop::ShutdownSignal;
 use crate::operations::open_rooms::keys::IdempotencyKeys;
 use crate::operations::open_rooms::room::Rooms;
 use crate::session::Global;
 use crate::session::bus;
-use crate::session::waits::Waits;
+use crate::session::waits::OutageReporter;
 use config::{Config, LoadedConfig};
 use contents::FileCache;
 use forward::Forwarders;
@@ -79,7 +79,7 @@ pub struct Gate {
     is_local: bool,
     metrics: Metrics,
     probe: ReadinessCache,
-    stop: Stop,
+    stop: ShutdownSignal,
     out: Output,
 }
 
@@ -93,9 +93,9 @@ impl Gate {
     fn log(&self, text: impl AsRef<str>) {
         let text = text.as_ref();
         if self.out.json {
-            self.out.talk(json!({ "schema": "unibus.gate.v1.log", "message": text }).to_string());
+            self.out.notify(json!({ "schema": "unibus.gate.v1.log", "message": text }).to_string());
         } else {
-            self.out.talk(text);
+            self.out.notify(text);
         }
     }
 }
@@ -106,7 +106,7 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     let config = Config::load(&path, &mut contents)?;
     let tls = config.tls.as_ref().map(server::acceptor).transpose()?;
     // A request is answered within the gate's `patience`, not the `--timeout` of other commands.
-    let (client, _waits) = Waits::open(&Global { timeout: config.patience, ..global.clone() }, out)?;
+    let (client, _waits) = OutageReporter::open(&Global { timeout: config.patience, ..global.clone() }, out)?;
     let failed = |error| {
         Failure::local(format!("listen on {}: {error}", config.listen))
             .remedy(format!("choose another port: listen = \"...\" in {}", path.display()))
@@ -127,10 +127,10 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
         is_local: address.ip().is_loopback(),
         metrics: Metrics::new(),
         probe: ReadinessCache::default(),
-        stop: Stop::listen(),
+        stop: ShutdownSignal::listen(),
         out,
     });
-    out.either("gate", || json!({ "url": url }), || url.clone())?;
+    out.json_or_text("gate", || json!({ "url": url }), || url.clone())?;
     if gate.config().token.is_empty() {
         out.hint("nobody has a token yet\nnext: unibusctl gate token NAME --publish FILTER --subscribe FILTER");
     }
@@ -141,7 +141,7 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
         let first = LoadedConfig { config, failures: Vec::new() };
         tokio::select! {
             () = reload::follow(&gate, path, first, contents, &mut forwarders) => {}
-            () = gate.stop.wanted() => {}
+            () = gate.stop.requested() => {}
         }
         // A post that its receiver has accepted is sent again after a restart, unless its forwarder acknowledges it.
         drop(tokio::time::timeout(DRAIN_TIMEOUT, forwarders.drain()).await);
@@ -157,7 +157,7 @@ fn open_idempotency_keys(bus: &Unibus, out: Output) -> Option<IdempotencyKeys> {
     match IdempotencyKeys::open(&path) {
         Ok(keys) => Some(keys),
         Err(error) => {
-            out.talk(format!(
+            out.notify(format!(
                 "cannot open {}, the file in which the gate records idempotency keys: {error}\n  the gate runs \
                  without that file, but a room that gets more than 250,000 keys a day then forgets them sooner",
                 path.display()

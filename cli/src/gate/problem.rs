@@ -13,7 +13,7 @@ use unibus_proto::code::{ErrorCode, Retry};
 use super::condition::{ABSENT_REVISION, etag};
 use crate::base::exit::{Exit, Failure};
 use crate::base::output::with_schema;
-use crate::operations::state::{Refused, failure};
+use crate::operations::state::{StateFailure, failure};
 
 /// The value of `Retry-After` if the cluster does not suggest a delay.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -150,14 +150,14 @@ impl From<StateError> for Problem {
     }
 }
 
-impl From<Refused> for Problem {
-    fn from(refused: Refused) -> Self {
+impl From<StateFailure> for Problem {
+    fn from(refused: StateFailure) -> Self {
         match refused {
-            Refused::State { error, .. } => Self::from(*error),
-            Refused::Other(failure) if failure.exit == Exit::Usage => {
+            StateFailure::State { error, .. } => Self::from(*error),
+            StateFailure::Other(failure) if failure.exit == Exit::Usage => {
                 Self::from(Failure { code: ErrorCode::Invalid.as_str().into(), ..*failure })
             }
-            Refused::Other(failure) => Self::from(*failure),
+            StateFailure::Other(failure) => Self::from(*failure),
         }
     }
 }

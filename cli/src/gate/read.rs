@@ -261,7 +261,7 @@ async fn read_page(
     let mut entries = tokio::select! {
         entries = follower.next() => entries?,
         () = tokio::time::sleep(wait) => Vec::new(),
-        () = gate.stop.wanted() => Vec::new(),
+        () = gate.stop.requested() => Vec::new(),
     };
     entries.truncate(limit);
     let next = entries.last().and_then(|entry| entry.position).map_or(follower.position(), Position::next);
@@ -316,7 +316,7 @@ impl MessageStream {
         let found = tokio::select! {
             found = self.follower.next() => found,
             () = tokio::time::sleep(HEARTBEAT_INTERVAL) => Ok(Vec::new()),
-            () = self.gate.stop.wanted() => return None,
+            () = self.gate.stop.requested() => return None,
         };
         let found = found.map_err(Problem::from).and_then(|entries| self.check_token().map(|()| entries));
         match found {

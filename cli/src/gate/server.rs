@@ -11,8 +11,8 @@ use tokio_rustls::TlsAcceptor;
 use super::config::Tls;
 use super::{Gate, routes};
 use crate::base::exit::{Failure, Result};
-use crate::base::stop::Stop;
-use crate::http::{ConnectionEvent, Site};
+use crate::base::stop::ShutdownSignal;
+use crate::http::{ConnectionEvent, HttpServer};
 
 /// Builds a TLS acceptor from the certificate and key in the gate's configuration.
 pub fn acceptor(tls: &Tls) -> Result<TlsAcceptor> {
@@ -28,8 +28,8 @@ pub fn acceptor(tls: &Tls) -> Result<TlsAcceptor> {
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-impl Site for Gate {
-    fn stop(&self) -> &Stop {
+impl HttpServer for Gate {
+    fn stop(&self) -> &ShutdownSignal {
         &self.stop
     }
 

@@ -23,7 +23,7 @@ use crate::base::parse;
 use crate::base::time::rfc3339;
 use crate::operations::state::rights::Right;
 use crate::operations::state::times::{FieldNames, Timing, parse_timestamp};
-use crate::operations::state::{self, Refused, Source, keys, locks, parse_fence, schedules};
+use crate::operations::state::{self, StateFailure, StateSource, keys, locks, parse_fence, schedules};
 
 /// Maximum time that a request may wait for a lock. It equals the maximum wait for a message.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -65,8 +65,8 @@ impl FromRequest<Arc<Gate>> for EntryRequestParts {
 }
 
 impl EntryRequest {
-    fn source(&self) -> Source<'_> {
-        Source::Cached(&self.gate.rooms, &self.room)
+    fn source(&self) -> StateSource<'_> {
+        StateSource::Cached(&self.gate.rooms, &self.room)
     }
 
     fn authorize(&self, right: Right) -> Result<Token, Problem> {
@@ -120,7 +120,7 @@ impl EntryRequest {
         write: impl Fn(state::Conditions) -> F,
     ) -> Result<(StatusCode, T), Problem>
     where
-        F: Future<Output = Result<T, Refused>>,
+        F: Future<Output = Result<T, StateFailure>>,
     {
         let conditions = Preconditions::of(&self.headers)?;
         let begun = Instant::now();
@@ -128,8 +128,10 @@ impl EntryRequest {
         let mut guess = conditions.initial_revision();
         loop {
             match write(state::Conditions { if_revision: guess, fence: fence.clone() }).await {
-                Err(refused) if refused.other_revision().is_some_and(|revision| conditions.are_met_by(revision)) => {
-                    guess = refused.other_revision();
+                Err(refused)
+                    if refused.conflicting_revision().is_some_and(|revision| conditions.are_met_by(revision)) =>
+                {
+                    guess = refused.conflicting_revision();
                 }
                 written => return Ok((if guess == Some(0) { StatusCode::CREATED } else { StatusCode::OK }, written?)),
             }
@@ -219,7 +221,7 @@ pub async fn put_key(EntryRequestParts(call, mut options, body): EntryRequestPar
     let value = call.read_body(body).await?;
 
     let put = |conditions| {
-        keys::put(call.source(), keys::Put { name: call.name.clone(), value: value.bytes.clone(), ttl, conditions })
+        keys::put(call.source(), keys::PutKey { name: call.name.clone(), value: value.bytes.clone(), ttl, conditions })
     };
     let (status, stored) = call.write(fence, put).await?;
     Ok(call.put_response("key", status, stored.revision, json!({ "expires": stored.expires_ms.map(rfc3339) })))
@@ -261,13 +263,13 @@ pub async fn put_schedule(EntryRequestParts(call, mut options, body): EntryReque
     let headers = publish::headers(&call.headers, &token.name)?;
     let body = call.read_body(body).await?;
 
-    let input = schedules::Put {
+    let input = schedules::PutSchedule {
         headers: headers.into_iter().map(|header| (header.name, header.value)).collect(),
         id: key.map(Into::into),
         accepts_past: true,
-        ..schedules::Put::new(&call.name, rule, body.bytes.clone())
+        ..schedules::PutSchedule::new(&call.name, rule, body.bytes.clone())
     };
-    let put = |conditions| schedules::put(call.source(), schedules::Put { conditions, ..input.clone() });
+    let put = |conditions| schedules::put(call.source(), schedules::PutSchedule { conditions, ..input.clone() });
     let (status, scheduled) = call.write(fence, put).await?;
     let value = match scheduled.written.duplicate {
         Some(content) => json!({ "duplicate": true, "content": content.as_str() }),
@@ -298,7 +300,7 @@ pub async fn acquire_lock(EntryRequestParts(call, mut options, body): EntryReque
     let lock = tokio::select! {
         biased;
         acquired = locks::acquire(call.source(), acquire) => acquired?,
-        () = call.gate.stop.wanted() => {
+        () = call.gate.stop.requested() => {
             let message = format!("lock {:?} was not acquired, because the gate is stopping", call.name);
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Draining, message));
         }

@@ -65,7 +65,7 @@ pub fn add_token(
     // The file is written only if the gate would accept it.
     config::Config::parse(path, &written)?;
     rewrite(path, written.as_bytes(), PRIVATE_MODE).map_err(failed)?;
-    out.either("gate_token", || json!({ "name": name, "token": token.as_str() }), || token.to_string())?;
+    out.json_or_text("gate_token", || json!({ "name": name, "token": token.as_str() }), || token.to_string())?;
     out.hint(format!(
         "the token's hash was added to {}; the token itself is not stored\nnext: unibusctl gate --config {}",
         path.display(),

@@ -30,7 +30,7 @@ use super::read::{EVENT_STREAM_HEADERS, EVENT_STREAM_TYPE, HEARTBEAT_INTERVAL, L
 use super::request::{QueryOptions, subject};
 use super::routes::{HandlerResult, json};
 use crate::operations::state::rights::Right;
-use crate::operations::state::{self, Source, describe};
+use crate::operations::state::{self, StateSource, describe};
 
 /// Maximum number of state snapshots that are read from the cluster concurrently. Their memory cannot be reserved
 /// earlier, because their size is unknown until they are read.
@@ -92,7 +92,7 @@ async fn list(gate: Arc<Gate>, room: String, kind: StateKind, request: Request) 
     }
 
     let _turn = reserve(&reader.gate.snapshots.reads, 1).await?;
-    let snapshot = state::list(Source::Cached(&reader.gate.rooms, &reader.room), kind, prefix).await?;
+    let snapshot = state::list(StateSource::Cached(&reader.gate.rooms, &reader.room), kind, prefix).await?;
     let pieces = reader.render(snapshot).await?.map(Ok::<_, Infallible>);
     Ok(([(header::CACHE_CONTROL, "no-store")], json(Body::from_stream(stream::iter(pieces)))).into_response())
 }
@@ -204,7 +204,7 @@ impl ListRequest {
             let change = tokio::select! {
                 change = changes.next() => change,
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => None,
-                () = reader.gate.stop.wanted() => return None,
+                () = reader.gate.stop.requested() => return None,
             };
             Some(match reader.event_or_heartbeat(room, change).await {
                 Ok(pieces) => (pieces, Some((reader, changes))),

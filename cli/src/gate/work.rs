@@ -114,7 +114,7 @@ pub async fn fetch(
         let jobs = jobs(&room, name.clone())?;
         let fetched = tokio::select! {
             fetched = fetch_without_renewal(&jobs, key.as_deref(), count, wait) => fetched,
-            () = gate.stop.wanted() => Ok(Vec::new()),
+            () = gate.stop.requested() => Ok(Vec::new()),
         };
         let is_closed = fetched.as_ref().is_err_and(|error| error.code == ErrorCode::RoomClosed);
         let successor = if is_closed { gate.rooms.get_fresh(&room.subject).await.ok() } else { None };

@@ -21,7 +21,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use unibus_proto::open_files;
 
-use crate::base::stop::Stop;
+use crate::base::stop::ShutdownSignal;
 
 /// Timeout for the TLS handshake, and for receiving the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,9 +43,9 @@ const OVERFLOW_GRACE: Duration = Duration::from_millis(500);
 const RESERVED_DESCRIPTORS: u64 = 256;
 
 /// The settings and callbacks that [`serve`] needs from an HTTP server, which is the gate or the console.
-pub trait Site: Send + Sync + 'static {
+pub trait HttpServer: Send + Sync + 'static {
     /// Returns the handle that signals the server's shutdown.
-    fn stop(&self) -> &Stop;
+    fn stop(&self) -> &ShutdownSignal;
 
     /// Maximum number of open connections, if the limit of open files allows that many.
     fn connections_max(&self) -> usize;
@@ -81,7 +81,7 @@ enum RequestLimit {
 }
 
 /// Accepts and serves connections until a shutdown is requested, and then gives running requests time to finish.
-pub async fn serve<S: Site>(site: Arc<S>, router: Router, listener: TcpListener) {
+pub async fn serve<S: HttpServer>(site: Arc<S>, router: Router, listener: TcpListener) {
     let free = Arc::new(Semaphore::new(fit_connections(&*site)));
     let router_when_full = site.clone().router_when_full();
     let mut served = JoinSet::new();
@@ -89,7 +89,7 @@ pub async fn serve<S: Site>(site: Arc<S>, router: Router, listener: TcpListener)
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = site.stop().wanted() => break,
+            () = site.stop().requested() => break,
         };
         while served.try_join_next().is_some() {}
         let Ok((stream, _)) = accepted else {
@@ -118,7 +118,7 @@ pub async fn serve<S: Site>(site: Arc<S>, router: Router, listener: TcpListener)
 }
 
 /// Raises the process's limit of open files, and returns how many connections the server can have within that limit.
-fn fit_connections(site: &impl Site) -> usize {
+fn fit_connections(site: &impl HttpServer) -> usize {
     // A failure matters only if the limit is too low, which the warning below reports.
     open_files::raise_limit().ok();
     let wanted = site.connections_max();
@@ -146,7 +146,7 @@ async fn free_overflow_slot(overflow: &mut VecDeque<(Instant, JoinHandle<()>)>) 
     }
 }
 
-async fn handle_connection(site: &impl Site, router: Router, stream: TcpStream, requests: RequestLimit) {
+async fn handle_connection(site: &impl HttpServer, router: Router, stream: TcpStream, requests: RequestLimit) {
     // Events are small, and a reader waits for each.
     stream.set_nodelay(true).ok();
     let stream = WriteTimeoutStream { stream, write_timeout: None };
@@ -161,7 +161,7 @@ async fn handle_connection(site: &impl Site, router: Router, stream: TcpStream, 
 }
 
 async fn serve_requests(
-    stop: &Stop,
+    stop: &ShutdownSignal,
     router: Router,
     stream: impl AsyncRead + AsyncWrite + Unpin,
     requests: RequestLimit,
@@ -173,7 +173,7 @@ async fn serve_requests(
     tokio::select! {
         // A client that disconnects early does not affect the others.
         _ = served.as_mut() => return,
-        () = stop.wanted() => served.as_mut().graceful_shutdown(),
+        () = stop.requested() => served.as_mut().graceful_shutdown(),
     }
     drop(served.await);
 }

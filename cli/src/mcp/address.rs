@@ -9,7 +9,7 @@ use unibus_proto::v1::{DeviceBundle, DeviceKind, Room, RoomRole};
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::MessagePlace;
 use crate::operations::answers;
-use crate::operations::envelope::{Envelope, Place};
+use crate::operations::envelope::{AgentRoom, Envelope};
 use crate::session::During;
 
 /// Chooses the room to which the answer to `task` is sent, and formats the answer for that room. `inbox` is the subject
@@ -74,7 +74,7 @@ async fn may_direct_answer_to(bus: &Unibus, subject: &Subject, user: &str) -> Re
 /// Returns the subject of the inbox of `user`, if it exists. For a confidential task it must be an agent's inbox,
 /// because anybody can create a room under the subject of a person's inbox.
 async fn inbox_of(bus: &Unibus, user: &str, is_confidential: bool) -> Result<Option<Subject>> {
-    let (Ok(room), Ok(handle)) = (Place::In.of(user), user.parse::<Handle>()) else { return Ok(None) };
+    let (Ok(room), Ok(handle)) = (AgentRoom::In.of(user), user.parse::<Handle>()) else { return Ok(None) };
     let step = format!("find the inbox of {user}");
     match bus.room(room.as_str()).await {
         Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => return Ok(None),

@@ -9,7 +9,7 @@ use unibus_client::{FileReader, Unibus};
 use unibus_proto::subject::Subject;
 
 use crate::base::exit::{Failure, Result};
-use crate::operations::files::{self, Put, Stored};
+use crate::operations::files::{self, FileUpload, StoredFile};
 use crate::session::{During, publisher_on};
 
 /// The directory from which the model may send files and into which it may fetch them, if the user has allowed one.
@@ -51,7 +51,7 @@ impl TransferFolder {
     }
 
     /// Uploads the file `name` from the allowed directory to `room`.
-    pub async fn send(&self, bus: &Unibus, room: &Subject, name: &str) -> Result<Stored> {
+    pub async fn send(&self, bus: &Unibus, room: &Subject, name: &str) -> Result<StoredFile> {
         let (path, step) = (self.path(name)?, format!("send the file {name:?} to {room}"));
         let failed = |error: std::io::Error| Failure::local(format!("{step}: {error}"));
         let metadata = fs::symlink_metadata(&path).map_err(failed)?;
@@ -60,7 +60,7 @@ impl TransferFolder {
         }
         let file = tokio::fs::File::open(&path).await.map_err(failed)?;
         let publisher = publisher_on(bus, room, |publisher| publisher).await?;
-        let input = Put { subject: room, name, id: None, size: Some(metadata.len()), step: &step };
+        let input = FileUpload { subject: room, name, id: None, size: Some(metadata.len()), step: &step };
         let stored = files::put(bus, &publisher, input, file, drop).await?;
 
         // The file is stored even if this fails, and the nodes then forget the producer later.

@@ -30,12 +30,12 @@ use unibus_client::Unibus;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
-use crate::base::stop::Stop;
+use crate::base::stop::ShutdownSignal;
 use crate::operations::StateRights;
-use crate::operations::envelope::Place;
+use crate::operations::envelope::AgentRoom;
 use crate::session::Global;
 use crate::session::bus;
-use crate::session::waits::Waits;
+use crate::session::waits::OutageReporter;
 use tools::Tools;
 
 /// Maximum number of concurrent tool calls. Further calls wait.
@@ -69,10 +69,10 @@ pub struct Options {
 
 /// Runs the MCP server until standard input is closed or a shutdown signal arrives.
 pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()> {
-    let (client, _waits) = Waits::open(global, out)?;
+    let (client, _waits) = OutageReporter::open(global, out)?;
     let bus = bus(client)?;
     let tools = Arc::new(Tools::new(bus.clone(), options, global.timeout));
-    let stop = Stop::listen();
+    let stop = ShutdownSignal::listen();
 
     // Without rmcp's handshake, so that a script can call a tool with its first line. `initialize` is still answered.
     let transport = transport::Stdio::open();
@@ -80,7 +80,7 @@ pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()
     let running = serve_directly::<RoleServer, _, _, _, _>(server, transport, None);
     let ended = tokio::select! {
         ended = running.waiting() => ended.map(drop).map_err(|error| Failure::local(format!("serve MCP: {error}"))),
-        () = stop.wanted() => Ok(()),
+        () = stop.requested() => Ok(()),
         () = show_presence(&bus) => Ok(()),
     };
     tools.return_unfinished().await;
@@ -89,7 +89,7 @@ pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()
 
 /// Stays subscribed to the agent's ephemeral room, so that `agent list` shows the agent as running. Never returns.
 async fn show_presence(bus: &Unibus) {
-    let Ok(room) = Place::Live.of_user(&bus.identity().handle) else { return std::future::pending().await };
+    let Ok(room) = AgentRoom::Live.of_user(&bus.identity().handle) else { return std::future::pending().await };
     loop {
         let is_refused = bus.stay_subscribed(room.as_str()).await.is_err_and(|error| !error.is_transient());
         tokio::time::sleep(if is_refused { REFUSAL_PAUSE } else { OUTAGE_PAUSE }).await;

@@ -14,7 +14,7 @@ use unibus_proto::v1::{ConsumerSettings, DeviceKind, Room, RoomRole};
 
 use crate::base::exit::{Failure, Result};
 use crate::operations::agents::join_queues;
-use crate::operations::envelope::{INBOX, Place, is_shared_with};
+use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER, is_shared_with};
 use crate::session::During;
 
 /// Time for which the list of the agent's rooms is cached. The first task from a new room is delayed by at most this.
@@ -78,7 +78,12 @@ impl TaskSources {
         let identity = bus.identity();
         // The rooms of a person who runs the server are not meant for the model.
         let follows_rooms = !inbox_only && identity.kind == DeviceKind::Agent;
-        Self { inbox: Place::In.of_user(&identity.handle), follows_rooms, bus, known: tokio::sync::Mutex::default() }
+        Self {
+            inbox: AgentRoom::In.of_user(&identity.handle),
+            follows_rooms,
+            bus,
+            known: tokio::sync::Mutex::default(),
+        }
     }
 
     /// Returns the subject of the agent's inbox. Fails if the user's name is not a valid agent name.
@@ -128,7 +133,8 @@ impl TaskSources {
     /// retried.
     pub async fn is_last_delivery(&self, room: &Subject, deliveries: u32) -> Result<bool> {
         let consumers = self.bus.client().consumers(room).await.during(format!("look at the consumer of {room}"))?;
-        let settings = consumers.iter().find(|consumer| consumer.name == INBOX).and_then(|consumer| consumer.settings);
+        let settings =
+            consumers.iter().find(|consumer| consumer.name == INBOX_CONSUMER).and_then(|consumer| consumer.settings);
         Ok(settings.is_some_and(|settings| deliveries >= settings.deliveries_max))
     }
 
@@ -147,9 +153,9 @@ impl TaskSources {
     }
 
     async fn open(&self, room: &Subject, start: Start) -> std::result::Result<Jobs, Error> {
-        self.bus.change_consumer(room, INBOX, ConsumerSettings::default(), Some(start), false).await?;
+        self.bus.change_consumer(room, INBOX_CONSUMER, ConsumerSettings::default(), Some(start), false).await?;
         // A model may take any time.
-        self.bus.worker(room.as_str(), INBOX).job_timeout(Duration::MAX).jobs()
+        self.bus.worker(room.as_str(), INBOX_CONSUMER).job_timeout(Duration::MAX).jobs()
     }
 
     /// Opens consumers in the rooms to which the agent was added, and forgets the rooms in which it can no longer
@@ -270,7 +276,7 @@ impl TaskSources {
 }
 
 fn inbox_name() -> ConsumerName {
-    INBOX.parse().expect("a name")
+    INBOX_CONSUMER.parse().expect("a name")
 }
 
 fn describe_problem(room: &Subject, error: &Error) -> String {

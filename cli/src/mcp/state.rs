@@ -23,7 +23,9 @@ use crate::operations::StateRights;
 use crate::operations::open_rooms::room::Rooms;
 use crate::operations::state::rights::Right;
 use crate::operations::state::times::{FieldNames, Timing, parse_timestamp};
-use crate::operations::state::{self, Conditions, Refused, Source, describe, failure, keys, locks, schedules};
+use crate::operations::state::{
+    self, Conditions, StateFailure, StateSource, describe, failure, keys, locks, schedules,
+};
 
 /// Maximum number of characters of each value that a listing shows.
 const PREVIEW_CHARS_MAX: usize = 300;
@@ -140,8 +142,8 @@ impl StateTools<'_> {
             .remedy("use one of the rooms in the tool's description, or tell the person who runs you"))
     }
 
-    fn source<'s>(&'s self, room: &'s Subject) -> Source<'s> {
-        Source::Cached(self.rooms, room)
+    fn source<'s>(&'s self, room: &'s Subject) -> StateSource<'s> {
+        StateSource::Cached(self.rooms, room)
     }
 
     async fn get_key(&self, GetKeyArguments { room, name, offset }: GetKeyArguments) -> Result<ToolOutput> {
@@ -174,7 +176,7 @@ impl StateTools<'_> {
         let PutKeyArguments { room, name, text, if_revision, ttl_seconds, lock, fencing_token } = arguments;
         let room = self.authorize(Right::WriteKeys, &room)?;
         let conditions = Conditions { if_revision, fence: fence(lock, fencing_token)? };
-        let put = keys::Put { name, value: text.into(), ttl: nonzero_seconds(ttl_seconds), conditions };
+        let put = keys::PutKey { name, value: text.into(), ttl: nonzero_seconds(ttl_seconds), conditions };
         let stored = keys::put(self.source(&room), put).await.map_err(failure_for_model)?;
         trusted_output(json!({ "revision": stored.revision, "expires": stored.expires_ms.map(rfc3339) }))
     }
@@ -240,7 +242,7 @@ impl StateTools<'_> {
             zone: non_empty(zone),
         };
         let rule = timing.compile(&TIMING_FIELD_NAMES).map_err(|failure| wrong_arguments(failure.message))?;
-        let scheduled = schedules::put(self.source(&room), schedules::Put::new(name, rule, text)).await;
+        let scheduled = schedules::put(self.source(&room), schedules::PutSchedule::new(name, rule, text)).await;
         trusted_output(scheduled.map_err(failure_for_model)?.with_times(json!({})))
     }
 
@@ -276,10 +278,10 @@ fn wrong_arguments(message: String) -> Failure {
 
 /// Converts the error of a state operation for the model. It omits the fencing token of a lock's holder, which the
 /// model would mistake for its own.
-fn failure_for_model(refused: Refused) -> Failure {
+fn failure_for_model(refused: StateFailure) -> Failure {
     let error = match refused {
-        Refused::State { error, .. } => *error,
-        Refused::Other(failure) => return *failure,
+        StateFailure::State { error, .. } => *error,
+        StateFailure::Other(failure) => return *failure,
     };
     let message = match &error {
         StateError::LockHeld { name, .. } => format!("lock {name:?} is held; try again later, or give wait_seconds"),

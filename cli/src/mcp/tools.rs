@@ -25,9 +25,9 @@ use super::state::{self, StateTools};
 use super::task_id::TaskId;
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::MessagePlace;
-use crate::base::random::random_word;
+use crate::base::random::random_hex_id;
 use crate::operations::StateRights;
-use crate::operations::envelope::{Envelope, FAILED, LATER, OUTCOME_HEADER, Place, TASK_HEADER};
+use crate::operations::envelope::{AgentRoom, Envelope, OUTCOME_FAILED, OUTCOME_HEADER, OUTCOME_LATER, TASK_HEADER};
 use crate::operations::open_rooms::room::Rooms;
 use crate::operations::stored;
 use crate::session::During;
@@ -256,7 +256,7 @@ impl Tools {
     fn envelope(&self, text: String, thread: Option<String>, files: Option<Vec<String>>) -> Envelope {
         Envelope {
             text,
-            thread: Some(thread.filter(|thread| !thread.is_empty()).unwrap_or_else(random_word)),
+            thread: Some(thread.filter(|thread| !thread.is_empty()).unwrap_or_else(random_hex_id)),
             reply_to: self.inbox.sources().inbox().ok().cloned(),
             files: files.unwrap_or_default(),
         }
@@ -352,8 +352,8 @@ impl Tools {
         let mut key = format!("mcp/reply/{id}/{}", task.time_ms);
         let unfinished = match outcome {
             Outcome::Done => None,
-            Outcome::Failed => Some(FAILED),
-            Outcome::Later => Some(LATER),
+            Outcome::Failed => Some(OUTCOME_FAILED),
+            Outcome::Later => Some(OUTCOME_LATER),
         };
         if let Some(outcome) = unfinished {
             key = format!("{key}/{outcome}/{words}");
@@ -481,7 +481,7 @@ pub fn subject(text: &str) -> Result<Subject> {
 
 /// Parses a recipient. A name with a dot is a room's subject, and any other name stands for that agent's inbox.
 fn recipient(to: &str) -> Result<Subject> {
-    if to.contains('.') { subject(to) } else { Place::In.of(to).map_err(Failure::usage) }
+    if to.contains('.') { subject(to) } else { AgentRoom::In.of(to).map_err(Failure::usage) }
 }
 
 #[cfg(test)]

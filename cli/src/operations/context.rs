@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use unibus_client::{Client, Credentials};
 
-use crate::base::again::Again;
+use crate::base::again::CommandLine;
 use crate::base::exit::Result;
 use crate::session::profile::SelectedProfile;
 use crate::session::{Global, Session};
@@ -12,14 +12,14 @@ use crate::session::{Global, Session};
 /// How an operation shows messages to its user and asks for confirmation. The terminal and the console implement it.
 pub trait Dialog: Send + Sync {
     /// Shows progress or a warning.
-    fn talk(&self, text: &str);
+    fn notify(&self, text: &str);
 
     /// Asks the user to accept `consequence` by typing `name`, and fails if they do not. If the front end cannot ask,
     /// it fails when `is_loss` is true, and succeeds otherwise.
     fn confirm(&self, consequence: &str, name: &str, is_loss: bool) -> Result<()>;
 
     /// Returns the command line that would run this operation.
-    fn again(&self) -> Again;
+    fn again(&self) -> CommandLine;
 }
 
 /// What an operation needs from its front end: the client, the global options, and the dialog with the user.
@@ -44,14 +44,14 @@ impl Context {
     }
 
     /// Shows progress or a warning.
-    pub fn talk(&self, text: impl AsRef<str>) {
-        self.dialog.talk(text.as_ref());
+    pub fn notify(&self, text: impl AsRef<str>) {
+        self.dialog.notify(text.as_ref());
     }
 
     /// Shows a message to the user, except under `--json`.
     pub fn hint(&self, text: impl AsRef<str>) {
         if !self.global.json {
-            self.talk(text);
+            self.notify(text);
         }
     }
 
@@ -68,7 +68,7 @@ impl Context {
     }
 
     /// Returns the command line that would run this operation, for remedies that suggest running it again.
-    pub fn again(&self) -> Again {
+    pub fn again(&self) -> CommandLine {
         self.dialog.again()
     }
 }

@@ -17,14 +17,14 @@ use unibus_proto::subject::Subject;
 /// The value of the `schema` field in a JSON message between agents.
 const SCHEMA: &str = "unibus.agent.v1.message";
 /// The name of the consumer that delivers an agent's tasks.
-pub const INBOX: &str = "inbox";
+pub const INBOX_CONSUMER: &str = "inbox";
 /// The header that marks a reply as something other than the task's result. Its value is
-/// [`LATER`] or [`FAILED`].
+/// [`OUTCOME_LATER`] or [`OUTCOME_FAILED`].
 pub const OUTCOME_HEADER: &str = "unibus-outcome";
 /// The value of the header [`OUTCOME_HEADER`] if the agent will work on the task again later.
-pub const LATER: &str = "later";
+pub const OUTCOME_LATER: &str = "later";
 /// The value of the header [`OUTCOME_HEADER`] if the agent has given up on the task.
-pub const FAILED: &str = "failed";
+pub const OUTCOME_FAILED: &str = "failed";
 /// The header in which a reply names the task that it answers, as `ROOM/SEQUENCE@TIME`.
 pub const TASK_HEADER: &str = "unibus-task";
 /// The field names of a JSON message between agents.
@@ -42,7 +42,7 @@ pub fn answered_task(message: &Received) -> Option<&str> {
 
 /// One of the three rooms that every agent has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum AgentRoom {
     /// The inbox, with tasks and answers for the agent.
     In,
     /// The room for the agent's announcements.
@@ -51,7 +51,7 @@ pub enum Place {
     Live,
 }
 
-impl Place {
+impl AgentRoom {
     /// All rooms of an agent.
     pub const ALL: [Self; 3] = [Self::In, Self::Out, Self::Live];
 
@@ -86,7 +86,7 @@ impl Place {
 pub fn is_shared_with(agent: &str, subject: &str) -> bool {
     match subject.strip_prefix("agent.").and_then(|rest| rest.split_once('.')) {
         Some((owner, place)) if place.starts_with("to.") => owner == agent,
-        Some((_, place)) => Place::ALL.iter().all(|known| known.as_str() != place),
+        Some((_, place)) => AgentRoom::ALL.iter().all(|known| known.as_str() != place),
         None => true,
     }
 }
@@ -202,9 +202,9 @@ mod tests {
 
     #[test]
     fn a_name_with_a_dot_has_no_rooms() {
-        assert_eq!(Place::In.of("scout").unwrap().as_str(), "agent.scout.in");
+        assert_eq!(AgentRoom::In.of("scout").unwrap().as_str(), "agent.scout.in");
         for name in ["", "a.b", "a b", "*"] {
-            assert!(Place::In.of(name).is_err(), "{name}");
+            assert!(AgentRoom::In.of(name).is_err(), "{name}");
         }
     }
 }

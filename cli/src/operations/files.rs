@@ -6,7 +6,7 @@ use unibus_proto::subject::Subject;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::bytes;
-use crate::base::parse::{MessagePlace, is_plain};
+use crate::base::parse::{MessagePlace, is_plain_file_name};
 use crate::operations::Summary;
 use crate::session::During;
 
@@ -14,7 +14,7 @@ use crate::session::During;
 const READ_BYTES: usize = 1 << 20;
 
 /// The description of a file that is about to be uploaded to a room.
-pub struct Put<'a> {
+pub struct FileUpload<'a> {
     pub subject: &'a Subject,
     pub name: &'a str,
     /// An optional message id, under which the room stores the file only once.
@@ -26,7 +26,7 @@ pub struct Put<'a> {
 }
 
 /// The result of uploading a file to a room.
-pub struct Stored {
+pub struct StoredFile {
     pub place: MessagePlace,
     pub name: String,
     pub size: u64,
@@ -37,7 +37,7 @@ pub struct Stored {
 
 /// Refuses a name under which readers could not save the file.
 pub fn check_name(name: &str) -> std::result::Result<(), String> {
-    if is_plain(name) {
+    if is_plain_file_name(name) {
         return Ok(());
     }
     Err(format!("found the name {name:?}, expected one without a slash, a leading dot or control characters"))
@@ -48,11 +48,11 @@ pub fn check_name(name: &str) -> std::result::Result<(), String> {
 pub async fn put(
     bus: &Unibus,
     publisher: &RoomPublisher,
-    file: Put<'_>,
+    file: FileUpload<'_>,
     mut content: impl AsyncRead + Unpin,
     mut progress: impl FnMut(usize),
-) -> Result<Stored> {
-    let Put { subject, name, id, size, step } = file;
+) -> Result<StoredFile> {
+    let FileUpload { subject, name, id, size, step } = file;
     check_name(name).map_err(|why| Failure::usage(why).during(step).remedy("give the file another name"))?;
     let mut writer = match id {
         Some(id) => bus.begin_file_with_id(publisher, name, id).await.during(step)?,
@@ -71,10 +71,10 @@ pub async fn put(
     }
     let stored = Box::pin(writer.finish()).await.during(step)?;
     let place = MessagePlace { subject: subject.clone(), sequence: stored.sequence.0.into() };
-    Ok(Stored { place, name: name.into(), size: stored.size, duplicate: stored.duplicate })
+    Ok(StoredFile { place, name: name.into(), size: stored.size, duplicate: stored.duplicate })
 }
 
-impl Stored {
+impl StoredFile {
     /// Summarises the upload for the user.
     pub fn summary(&self) -> Summary {
         let Self { place, name, size, duplicate } = self;

@@ -7,7 +7,7 @@ use unibus_proto::v1::Header;
 use crate::base::time::rfc3339;
 
 /// The names of the headers that record the origin of a republished message.
-pub struct Origin {
+pub struct OriginHeaders {
     /// The name of the header with the original subject and sequence number.
     pub from: &'static str,
     /// The name of the header with the original author.
@@ -16,7 +16,7 @@ pub struct Origin {
     pub time: &'static str,
 }
 
-impl Origin {
+impl OriginHeaders {
     /// Returns a copy of `message` with the origin headers and the header `other`. If those would exceed the header
     /// limits, the copy has only its original headers, and the returned flag is true.
     pub fn add(&self, message: Received, subject: &str, other: Option<Header>) -> (Message, bool) {

@@ -4,7 +4,7 @@
 use unibus_client::MessageRef;
 
 use crate::base::exit::{Failure, Result};
-use crate::base::time::{self, Moment, Twice};
+use crate::base::time::{self, Disambiguation, Moment};
 use crate::operations::Context;
 use crate::session::During;
 
@@ -43,7 +43,7 @@ pub fn any(text: &str) -> std::result::Result<Place, String> {
 pub async fn time_ms(cx: &Context, option: &str, moment: Moment) -> Result<u64> {
     let now_ms = cx.client.node_time_ms().await.during(option)?;
     let (ms, note) =
-        moment.resolve(now_ms, Twice::First).map_err(|error| Failure::usage(format!("{option}: {error}")))?;
+        moment.resolve(now_ms, Disambiguation::First).map_err(|error| Failure::usage(format!("{option}: {error}")))?;
     note.into_iter().for_each(|note| cx.hint(format!("{option}: {note}")));
     Ok(ms)
 }

@@ -5,7 +5,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::subject::Subject;
 
 use crate::base::exit::{Failure, Happened, Result};
-use crate::base::input::Limit;
+use crate::base::input::SizeLimit;
 use crate::base::stop::interrupted;
 use crate::operations::Context;
 use crate::session::{During, bus};
@@ -14,7 +14,7 @@ use crate::session::{During, bus};
 /// arrives. A reply that reports a failure is an error.
 pub async fn request(cx: &Context, room: &Subject, question: Vec<u8>, show: impl FnMut(&[u8])) -> Result<Received> {
     let step = format!("request to {room}");
-    Limit::MESSAGE.check(&question).map_err(|failure| failure.during(&step))?;
+    SizeLimit::MESSAGE.check(&question).map_err(|failure| failure.during(&step))?;
     let bus = bus(cx.client.clone())?;
     let ask = Box::pin(bus.request_in_parts(room.as_str(), question, cx.global.timeout, show));
     let reply = tokio::select! {

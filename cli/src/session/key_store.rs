@@ -22,7 +22,9 @@ pub fn warn_of_foreign_home(out: Output) {
     let Some(owner) = dir.ancestors().map(owner_of).find(|owner| *owner != 0) else { return };
     // Root also creates the missing folders above its own.
     let top = dir.ancestors().take_while(|path| owner_of(path) == 0).last().unwrap_or(&dir).display();
-    out.talk(format!("warning: root keeps keys in the home of user {owner}; afterwards run: chown -R {owner} '{top}'"));
+    out.notify(format!(
+        "warning: root keeps keys in the home of user {owner}; afterwards run: chown -R {owner} '{top}'"
+    ));
 }
 
 /// Converts an error of the key store to a failure with a remedy for its cause. Returns `None` for other errors.

@@ -25,7 +25,7 @@ use unibus_proto::subject::Subject;
 use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::{self, Output};
 use crate::base::time::{now_ms, rfc3339};
-use crate::session::profile::{SelectedProfile, Store};
+use crate::session::profile::{ProfileStore, SelectedProfile};
 pub use global::Global;
 
 /// Time for which a call must have been retrying before the user is told about the wait.
@@ -50,7 +50,7 @@ impl LoadedCredentials {
         let loaded = if uses_environment(global) {
             Self { credentials: environment.load_variables()?, chosen: None }
         } else {
-            let chosen = Store::of_user()?.choose(global.profile.as_deref())?;
+            let chosen = ProfileStore::of_user()?.choose(global.profile.as_deref())?;
             Self { credentials: environment.load_profile(&chosen.name)?, chosen: Some(chosen) }
         };
         Ok(PROCESS_CREDENTIALS.get_or_init(|| loaded))
@@ -124,7 +124,7 @@ pub fn warn_of_trust(client: &Client, out: Output) {
     let Ok(mut users) = sealer(client.clone()).map(|sealer| sealer.uncompared_keys()) else { return };
     tokio::spawn(async move {
         while let Some(user) = users.recv().await {
-            out.talk(format!(
+            out.notify(format!(
                 "warning: {user} has another key than the one that was compared on this device, and reads with it in rooms \
                  whose admins have added it\nask {user} for their device id, and run: unibusctl device verify ID {user}"
             ));
@@ -216,7 +216,7 @@ async fn report_events(client: Client, mut events: mpsc::Receiver<ClientEvent>, 
                  may need: unibusctl key backup restore",
             ),
             ClientEvent::FailedOver { from, to, why } if verbose => {
-                out.hint(failover(&client, &from, &to, &why));
+                out.hint(describe_failover(&client, &from, &to, &why));
             }
             ClientEvent::SignedIn { node } if verbose => out.hint(format!("signed in at {}", client.node_label(&node))),
             ClientEvent::Resent { count } if verbose => {
@@ -228,7 +228,7 @@ async fn report_events(client: Client, mut events: mpsc::Receiver<ClientEvent>, 
 }
 
 /// Describes a failover from one node to another, with its cause.
-pub fn failover(client: &Client, from: &str, to: &str, why: &Error) -> String {
+pub fn describe_failover(client: &Client, from: &str, to: &str, why: &Error) -> String {
     let (from, to) = (client.node_label(from), client.node_label(to));
     format!("failover: {from} -> {to}: {} [{}]", why.message, why.code)
 }

@@ -22,7 +22,7 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the passphrase of an existing identity from the passphrase file, or else prompts for it on the terminal.
 /// `None` if neither is available.
-pub fn known(identity: &Path) -> Option<Zeroizing<String>> {
+pub fn read_existing(identity: &Path) -> Option<Zeroizing<String>> {
     Environment::of_process().prompt(ask).passphrase(identity).unwrap_or_else(|error| {
         let is_json = std::env::args_os().any(|argument| argument == "--json");
         Output::new(is_json).hint(error.message());
@@ -36,7 +36,7 @@ pub fn ask(identity: &Path) -> Option<Zeroizing<String>> {
 }
 
 /// Reads and checks a new passphrase. A terminal prompts twice; otherwise the first line of standard input is used.
-pub fn new(identity: &Path, out: Output) -> Result<Zeroizing<String>> {
+pub fn read_new(identity: &Path, out: Output) -> Result<Zeroizing<String>> {
     let step = format!("seal {}", identity.display());
     let passphrase = if io::stdin().is_terminal() {
         let ask = |prompt: &str| rpassword::prompt_password(prompt).map(Zeroizing::new);
@@ -69,7 +69,7 @@ pub fn new(identity: &Path, out: Output) -> Result<Zeroizing<String>> {
 
 /// Reads a secret. A terminal prompts for it without echo; otherwise lines are read from standard input until
 /// `is_secret` recognises a secret in the text so far.
-pub fn secret(prompt: &str, is_secret: impl Fn(&str) -> bool) -> Result<Zeroizing<String>> {
+pub fn prompt_secret(prompt: &str, is_secret: impl Fn(&str) -> bool) -> Result<Zeroizing<String>> {
     if io::stdin().is_terminal() {
         return Ok(Zeroizing::new(rpassword::prompt_password(prompt)?));
     }

@@ -12,7 +12,7 @@ use crate::base::exit::{Failure, Result};
 
 /// The directory that holds the profiles.
 #[derive(Clone, Debug)]
-pub struct Store {
+pub struct ProfileStore {
     dir: PathBuf,
 }
 
@@ -27,7 +27,7 @@ pub struct SelectedProfile {
     pub profile: Profile,
 }
 
-impl Store {
+impl ProfileStore {
     /// Returns the current user's profile store, in `$XDG_CONFIG_HOME/unibus` or else `~/.config/unibus`.
     pub fn of_user() -> Result<Self> {
         let dir = config_dir().ok_or_else(|| {
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn flag_then_current_then_dev() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::in_dir(dir.path());
+        let store = ProfileStore::in_dir(dir.path());
         let failure = store.choose(None).unwrap_err();
         assert!(failure.remedy.is_some_and(|remedy| remedy.contains("profile add")));
         store.save("dev", &profile()).unwrap();
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn the_only_profile_needs_no_choice_and_two_do() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::in_dir(dir.path());
+        let store = ProfileStore::in_dir(dir.path());
         store.save("bob", &profile()).unwrap();
         let chosen = store.choose(None).unwrap();
         assert_eq!((chosen.name.as_str(), chosen.source), ("bob", Source::Only));
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn unknown_profile_names_those_that_exist() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::in_dir(dir.path());
+        let store = ProfileStore::in_dir(dir.path());
         store.save("bob", &profile()).unwrap();
         let message = store.choose(Some("bop")).unwrap_err().message;
         assert!(message.contains("\"bop\"") && message.contains("bob"), "{message}");
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn removing_the_current_one_falls_back() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::in_dir(dir.path());
+        let store = ProfileStore::in_dir(dir.path());
         assert!(!store.save("dev", &profile()).unwrap());
         assert!(store.save("dev", &profile()).unwrap());
         store.save("bob", &profile()).unwrap();

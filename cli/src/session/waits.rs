@@ -12,7 +12,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
 use crate::session::Global;
 use crate::session::key_store;
-use crate::session::{Session, failover, warn_of_trust};
+use crate::session::{Session, describe_failover, warn_of_trust};
 
 /// Time for which the client must have been retrying before the user is told about the wait.
 const OUTAGE_REPORT_DELAY: Duration = Duration::from_millis(500);
@@ -22,7 +22,7 @@ const OUTAGE_END_SILENCE: Duration = Duration::from_secs(8);
 
 /// Tracks whether a long-running command is waiting for its cluster, and reports the start and end of each wait.
 #[derive(Clone)]
-pub struct Waits {
+pub struct OutageReporter {
     out: Output,
     wait: Arc<Mutex<Option<Outage>>>,
 }
@@ -36,7 +36,7 @@ struct Outage {
     is_reported: bool,
 }
 
-impl Waits {
+impl OutageReporter {
     /// Creates the client, and starts a task that reports each outage of the cluster.
     pub fn open(global: &Global, out: Output) -> Result<(Client, Self)> {
         let client = Session::prepare(global)?.client;
@@ -48,7 +48,7 @@ impl Waits {
     }
 
     /// Records that the cluster has answered. If the outage was reported, its end is reported too.
-    pub fn over(&self) {
+    pub fn end_outage(&self) {
         if self.wait().take().is_some_and(|wait| wait.is_reported) {
             self.out.hint("the cluster is answering again: going on");
         }
@@ -75,7 +75,7 @@ impl Waits {
             let event = tokio::select! {
                 event = events.recv() => event,
                 () = silence => {
-                    self.over();
+                    self.end_outage();
                     continue;
                 }
             };
@@ -112,7 +112,7 @@ fn describe_event(client: &Client, event: ClientEvent, verbose: bool) -> Option<
              need: unibusctl key backup restore"
                 .into(),
         ),
-        ClientEvent::FailedOver { from, to, why } if verbose => Some(failover(client, &from, &to, &why)),
+        ClientEvent::FailedOver { from, to, why } if verbose => Some(describe_failover(client, &from, &to, &why)),
         ClientEvent::SignedIn { node } if verbose => Some(format!("signed in at {}", client.node_label(&node))),
         ClientEvent::Resent { count: sent } if verbose => Some(format!("sent {} again", count(sent as u64, "message"))),
         _ => None,

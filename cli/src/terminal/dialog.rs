@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, IsTerminal};
 use std::sync::Arc;
 
-use crate::base::again::Again;
+use crate::base::again::CommandLine;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::operations::{Context, Dialog};
@@ -21,8 +21,8 @@ pub fn context(global: &Global, out: Output) -> Result<Context> {
 }
 
 impl Dialog for TerminalDialog {
-    fn talk(&self, text: &str) {
-        self.out.talk(text);
+    fn notify(&self, text: &str) {
+        self.out.notify(text);
     }
 
     fn confirm(&self, consequence: &str, name: &str, is_loss: bool) -> Result<()> {
@@ -30,8 +30,8 @@ impl Dialog for TerminalDialog {
         ask(&self.global, self.out, consequence, name)
     }
 
-    fn again(&self) -> Again {
-        Again::of_process()
+    fn again(&self) -> CommandLine {
+        CommandLine::of_process()
     }
 }
 
@@ -41,7 +41,7 @@ fn confirm(global: &Global, out: Output, consequence: &str, name: &str) -> Resul
     if global.yes || !out.err_tty || !io::stdin().is_terminal() {
         return Ok(());
     }
-    out.talk(format!("{consequence}\ntype {name:?} to continue:"));
+    out.notify(format!("{consequence}\ntype {name:?} to continue:"));
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;
     if answer.trim() == name {

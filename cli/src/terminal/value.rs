@@ -11,10 +11,10 @@ use std::path::Path;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::base::exit::{Failure, Result};
-use crate::base::input::{Limit, assigned_name, has_stray_newline, without_line_endings};
+use crate::base::input::{SizeLimit, assigned_name, has_stray_newline, without_line_endings};
 use crate::base::os;
 use crate::base::output::Output;
-use crate::terminal::args::{KvPutArgs, PubArgs, Reading, RequestArgs, SchedulePutArgs};
+use crate::terminal::args::{InputArgs, KvPutArgs, PubArgs, RequestArgs, SchedulePutArgs};
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Number of bytes that `--trim` reads beyond the size limit. It exceeds the byte-order mark and line endings that
@@ -24,8 +24,8 @@ const EXCESS_BYTES: usize = 16;
 /// A message body or a key's value as the command line specifies it: where to read it from, and its size limit.
 pub struct ValueInput<'a> {
     source: Source<'a>,
-    reading: Reading,
-    limit: Limit,
+    reading: InputArgs,
+    limit: SizeLimit,
     /// The name of the key that gets the value, for `kv put`.
     key: Option<&'a str>,
 }
@@ -43,7 +43,7 @@ enum Source<'a> {
 }
 
 impl<'a> ValueInput<'a> {
-    fn new(argument: Option<&'a str>, fallback: Source<'a>, reading: Reading, limit: Limit) -> Self {
+    fn new(argument: Option<&'a str>, fallback: Source<'a>, reading: InputArgs, limit: SizeLimit) -> Self {
         let source = match argument {
             Some("-") if !reading.is_literal => Source::Stdin,
             Some(text) => Source::Argument(text),
@@ -56,34 +56,34 @@ impl<'a> ValueInput<'a> {
 impl<'a> From<&'a PubArgs> for ValueInput<'a> {
     fn from(args: &'a PubArgs) -> Self {
         let is_later = args.once.delay.is_some() || args.once.at.is_some();
-        let limit = if is_later { Limit::SCHEDULED } else { Limit::MESSAGE };
+        let limit = if is_later { SizeLimit::SCHEDULED } else { SizeLimit::MESSAGE };
         Self::new(args.body.as_deref(), Source::Pipe, args.reading, limit)
     }
 }
 
 impl<'a> From<&'a RequestArgs> for ValueInput<'a> {
     fn from(args: &'a RequestArgs) -> Self {
-        Self::new(args.body.as_deref(), Source::Pipe, args.reading, Limit::MESSAGE)
+        Self::new(args.body.as_deref(), Source::Pipe, args.reading, SizeLimit::MESSAGE)
     }
 }
 
 impl<'a> From<&'a KvPutArgs> for ValueInput<'a> {
     fn from(args: &'a KvPutArgs) -> Self {
         let fallback = args.file.as_deref().map_or(Source::Pipe, Source::File);
-        Self { key: Some(&args.key), ..Self::new(args.value.as_deref(), fallback, args.reading, Limit::VALUE) }
+        Self { key: Some(&args.key), ..Self::new(args.value.as_deref(), fallback, args.reading, SizeLimit::VALUE) }
     }
 }
 
 impl<'a> From<&'a SchedulePutArgs> for ValueInput<'a> {
     fn from(args: &'a SchedulePutArgs) -> Self {
-        Self::new(args.body.as_deref(), Source::Empty, args.reading, Limit::SCHEDULED)
+        Self::new(args.body.as_deref(), Source::Empty, args.reading, SizeLimit::SCHEDULED)
     }
 }
 
 /// Takes the text from `argument`, or from standard input if it is `-`, for a command that has no `--trim`.
 impl<'a> From<&'a str> for ValueInput<'a> {
     fn from(argument: &'a str) -> Self {
-        Self::new(Some(argument), Source::Pipe, Reading { no_trim: true, ..Reading::default() }, Limit::MESSAGE)
+        Self::new(Some(argument), Source::Pipe, InputArgs { no_trim: true, ..InputArgs::default() }, SizeLimit::MESSAGE)
     }
 }
 

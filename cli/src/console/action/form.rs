@@ -6,7 +6,7 @@ use super::Question;
 use super::field::{Control, Field};
 use super::values::{FIXED_PREFIX, Values};
 use super::{Action, Effect};
-use crate::base::random::random_word;
+use crate::base::random::random_hex_id;
 use crate::console::page::Page;
 use crate::console::ui;
 
@@ -97,7 +97,7 @@ impl Form<'_> {
     /// instead of showing its inputs.
     pub(super) fn render(&self, question: Option<&Question>, can_cancel: bool) -> Markup {
         let action = self.action;
-        let id = random_word();
+        let id = random_hex_id();
         let forbidden_by = action.forbidden_by(self.page);
         let has_file = action.fields.iter().any(|field| field.control == Control::File);
         let is_edited = |field: &&Field| question.is_none() && self.values.fixed(field.name).is_none();

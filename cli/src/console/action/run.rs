@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::{Action, Values};
-use crate::base::again::Again;
+use crate::base::again::CommandLine;
 use crate::base::exit::{Failure, Happened, Result};
 use crate::console::command::Command;
 use crate::console::page::Page;
@@ -44,14 +44,14 @@ impl Outcome {
 /// The [`Dialog`] of an operation that a browser has started. The console cannot prompt during an HTTP request, so a
 /// question aborts the operation, and the next submission carries the answer.
 struct BrowserDialog {
-    command: Again,
+    command: CommandLine,
     typed_name: Option<String>,
     messages: Mutex<Vec<String>>,
     question: Mutex<Option<Question>>,
 }
 
 impl Dialog for BrowserDialog {
-    fn talk(&self, text: &str) {
+    fn notify(&self, text: &str) {
         self.messages.lock().push(text.into());
     }
 
@@ -63,7 +63,7 @@ impl Dialog for BrowserDialog {
         Err(Failure::local("not confirmed"))
     }
 
-    fn again(&self) -> Again {
+    fn again(&self) -> CommandLine {
         self.command.clone()
     }
 }

@@ -18,7 +18,7 @@ use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
 use crate::operations::agents;
 use crate::operations::answers;
-use crate::operations::envelope::{INBOX, Place};
+use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER};
 
 /// Number of agents per page. It is small because each agent takes several requests.
 const PAGE_SIZE: usize = 24;
@@ -63,8 +63,8 @@ const ASK_AGENT: Action = Action {
             let answer = Box::pin(agents::ask(cx, &name, values.input("task").into(), wait)).await?;
             let summary = answer.summary();
             if answer.outcome.is_err() {
-                cx.talk(&answer.text);
-                summary.remarks.iter().for_each(|remark| cx.talk(&remark.text));
+                cx.notify(&answer.text);
+                summary.remarks.iter().for_each(|remark| cx.notify(&remark.text));
             }
             answer.outcome.map(|()| summary)
         })
@@ -119,8 +119,8 @@ async fn agents(page: Page) -> Result<View> {
 
 async fn card(page: &Page, name: &str, announcements: Option<&Room>) -> Markup {
     let (is_alive, announced_ms, inbox, answers) = tokio::join!(
-        agents::is_there(page.bus(), name),
-        agents::last_ms(page.client(), announcements),
+        agents::is_running(page.bus(), name),
+        agents::last_message_ms(page.client(), announcements),
         inbox_consumer(page, name),
         answers_room(page, name),
     );
@@ -159,8 +159,8 @@ async fn card(page: &Page, name: &str, announcements: Option<&Room>) -> Markup {
 
 /// The consumer that delivers an agent's tasks, if the user may see it.
 async fn inbox_consumer(page: &Page, agent: &str) -> Option<Consumer> {
-    let found = page.client().list_consumers(Some(Place::In.of(agent).ok()?.into()), true).await.ok()?;
-    found.consumers.into_iter().find(|consumer| consumer.user == agent && consumer.name == INBOX)
+    let found = page.client().list_consumers(Some(AgentRoom::In.of(agent).ok()?.into()), true).await.ok()?;
+    found.consumers.into_iter().find(|consumer| consumer.user == agent && consumer.name == INBOX_CONSUMER)
 }
 
 /// Returns the subject of the room with an agent's answers to the user, if that room exists.

@@ -5,7 +5,7 @@ use std::f64::consts::TAU;
 use maud::{Markup, html};
 use unibus_proto::v1::{GetStatusResponse, NodeStatus};
 
-use crate::base::time::human;
+use crate::base::time::format_duration;
 use crate::console::ui::Tone;
 use crate::operations::cluster::status::{self, is_ready};
 
@@ -44,8 +44,10 @@ pub fn map(status: &GetStatusResponse) -> Markup {
                 @let (tone, words) = match link.round_trip {
                     _ if link.is_silent => (Tone::Bad, "silent".to_owned()),
                     None => (Tone::Neutral, "not measured".to_owned()),
-                    Some(time) if link.loss_per_thousand < LOSS_WARNING_PER_THOUSAND => (Tone::Neutral, human(time)),
-                    Some(time) => (Tone::Warning, format!("{}, {} lost", human(time), link.loss())),
+                    Some(time) if link.loss_per_thousand < LOSS_WARNING_PER_THOUSAND => {
+                        (Tone::Neutral, format_duration(time))
+                    }
+                    Some(time) => (Tone::Warning, format!("{}, {} lost", format_duration(time), link.loss())),
                 };
                 g class={ "link " (tone.class()) } {
                     line x1=(from.0) y1=(from.1) x2=(to.0) y2=(to.1) {}

@@ -8,7 +8,7 @@ use unibus_proto::v1::{GetStatusResponse, NodeStatus};
 use super::map::state;
 use crate::base::exit::Result;
 use crate::base::output::{bytes, count, thousands};
-use crate::base::time::human;
+use crate::base::time::format_duration;
 use crate::console::action::{Action, Effect, Field, Values};
 use crate::console::page::{Page, View};
 use crate::console::route::{Routes, page_handler};
@@ -121,7 +121,7 @@ fn card(page: &Page, status: &GetStatusResponse, node: &NodeStatus) -> Markup {
             ("Leads", html! { (count(leads as u64, "Raft group")) }),
             ("Lag", html! { (thousands(lag)) @if lag == 1 { " log entry" } @else { " log entries" } }),
             ("Disk", disk(node)),
-            ("Last fsync", html! { (human(Duration::from_micros(node.last_fsync_us))) }),
+            ("Last fsync", html! { (format_duration(Duration::from_micros(node.last_fsync_us))) }),
             ("Up for", html! { (ui::rough_duration(node.uptime_ms)) }),
             ("Version", ui::text(&node.version)),
         ]);

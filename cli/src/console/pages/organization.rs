@@ -13,7 +13,7 @@ use crate::console::action::{Action, Field, PLAN, Question, Values};
 use crate::console::page::{Page, View};
 use crate::console::route::{Routes, error_page, page_handler};
 use crate::console::ui;
-use crate::operations::org::{self, Apply, Export, Wanted};
+use crate::operations::org::{self, ApplyInput, ExportOptions, OrgFile};
 use crate::operations::{Context, Summary};
 
 /// The reason why `--no-bodies` forbids an export.
@@ -68,8 +68,8 @@ async fn apply(cx: &Context, values: &Values) -> Result<Summary> {
     let remove = values.optional(REMOVE.name, parse::list_of(parse::one_of))?.unwrap_or_default();
     let reinstate = values.optional(REINSTATE.name, parse::list_of(str::parse))?.unwrap_or_default();
     let plan = values.optional(PLAN.name, str::parse)?;
-    let wanted = Wanted::parse("-", &values.input("file"), reinstate)?;
-    let input = Apply { wanted, remove, dry_run: values.is_dry_run, plan };
+    let wanted = OrgFile::parse("-", &values.input("file"), reinstate)?;
+    let input = ApplyInput { wanted, remove, dry_run: values.is_dry_run, plan };
 
     let mut lines = Vec::new();
     let on_change = |change: &str| {
@@ -77,7 +77,7 @@ async fn apply(cx: &Context, values: &Values) -> Result<Summary> {
         Ok(())
     };
     let applied = org::apply(cx, input, on_change).await;
-    let applied = applied.inspect_err(|_| lines.iter().for_each(|change| cx.talk(change)))?;
+    let applied = applied.inspect_err(|_| lines.iter().for_each(|change| cx.notify(change)))?;
     Ok(Summary { lines, ..applied.summary() })
 }
 
@@ -122,6 +122,6 @@ async fn export(page: Page) -> Response {
 async fn export_toml(page: &Page) -> Result<String> {
     let cx = page.context();
     // An operation's future is not necessarily `Send`, so it runs on a thread of its own.
-    let export = move || Handle::current().block_on(Box::pin(org::export(&cx, Export::default())))?.to_toml();
+    let export = move || Handle::current().block_on(Box::pin(org::export(&cx, ExportOptions::default())))?.to_toml();
     tokio::task::spawn_blocking(export).await.unwrap_or_else(|_| Err(Failure::local("the export has crashed")))
 }

@@ -19,7 +19,7 @@ use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
 use crate::operations::cluster::attention::Attention;
 use crate::operations::cluster::status::headline;
-use crate::operations::cluster::top::{Frame, per_second, waiting};
+use crate::operations::cluster::top::{Frame, format_rate, waiting_messages};
 
 /// Number of rows in each of the overview's tables of rooms and consumers.
 const TABLE_ROWS: usize = 4;
@@ -35,7 +35,7 @@ async fn overview(page: Page) -> Result<View> {
     let Health { status, attention, .. } = monitor.health();
     let activity = monitor.activity();
     let charts = monitor.charts();
-    let rate = |rate: Option<f64>| rate.map_or_else(|| "–".into(), |rate| format!("{}/s", per_second(Some(rate))));
+    let rate = |rate: Option<f64>| rate.map_or_else(|| "–".into(), |rate| format!("{}/s", format_rate(Some(rate))));
     let amount = |amount: Option<f64>| amount.map_or_else(|| "–".into(), |amount| thousands(amount as u64));
     let millis = |time: Option<f64>| time.map_or_else(|| "–".into(), |time| format!("{time:.1} ms"));
 
@@ -139,7 +139,7 @@ fn rooms(frame: &Frame) -> Markup {
         @for (room, rate) in frame.rooms.iter().take(TABLE_ROWS) {
             tr {
                 td { a href={ "rooms/" (room.subject) "/messages" } { (ui::text(&room.subject)) } }
-                td.number { (per_second(*rate)) }
+                td.number { (format_rate(*rate)) }
                 td.number { (bytes(room.size_bytes)) }
             }
         }
@@ -158,7 +158,7 @@ fn consumers(frame: &Frame) -> Markup {
         let next = html! { "A consumer shares a room's messages among workers. " a href="consumers" { "Create one." } };
         return ui::empty("No consumers yet", next);
     }
-    consumers.sort_by_key(|consumer| Reverse((consumer.dead > 0, waiting(consumer))));
+    consumers.sort_by_key(|consumer| Reverse((consumer.dead > 0, waiting_messages(consumer))));
     let rows = html! {
         @for consumer in consumers.into_iter().take(TABLE_ROWS) {
             tr {
@@ -166,7 +166,7 @@ fn consumers(frame: &Frame) -> Markup {
                     a href={ "rooms/" (consumer.subject) "/consumers" } { (ui::text(&consumer.name)) }
                     span.muted { " of " (ui::text(&consumer.subject)) }
                 }
-                td.number { (thousands(waiting(consumer))) }
+                td.number { (thousands(waiting_messages(consumer))) }
                 td.number {
                     @if consumer.dead == 0 { "0" } @else { (ui::badge(Tone::Bad, &thousands(consumer.dead.into()))) }
                 }

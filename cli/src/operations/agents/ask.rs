@@ -6,12 +6,12 @@ use unibus_client::{Messages, Received};
 use unibus_proto::id::Handle;
 
 use crate::base::exit::{Failure, Result};
-use crate::base::input::Limit;
+use crate::base::input::SizeLimit;
 use crate::base::output::preview;
-use crate::base::random::random_word;
+use crate::base::random::random_hex_id;
 use crate::base::stop::interrupted;
-use crate::base::time::human;
-use crate::operations::envelope::{Envelope, FAILED, LATER, Place, outcome_of};
+use crate::base::time::format_duration;
+use crate::operations::envelope::{AgentRoom, Envelope, OUTCOME_FAILED, OUTCOME_LATER, outcome_of};
 use crate::operations::{Context, Summary, answers};
 use crate::session::{During, bus, publisher_on};
 
@@ -43,8 +43,8 @@ impl Answer {
 pub async fn ask(cx: &Context, agent: &Handle, task: Vec<u8>, wait: Duration) -> Result<Answer> {
     let bus = &bus(cx.client.clone())?;
     let step = format!("ask {agent}");
-    let inbox = Place::In.of_user(agent).map_err(Failure::usage)?;
-    Limit::MESSAGE.check(&task).map_err(|failure| failure.during(&step))?;
+    let inbox = AgentRoom::In.of_user(agent).map_err(Failure::usage)?;
+    SizeLimit::MESSAGE.check(&task).map_err(|failure| failure.during(&step))?;
     let text = String::from_utf8(task);
     let text = text.map_err(|_| Failure::usage(format!("{step}: found binary data, expected text in UTF-8")))?;
     let publisher = publisher_on(bus, &inbox, |publisher| publisher).await?;
@@ -54,7 +54,7 @@ pub async fn ask(cx: &Context, agent: &Handle, task: Vec<u8>, wait: Duration) ->
     // A room that this device refuses must be found out before the task is sent.
     let mut messages = bus.subscribe(room.as_str()).from_sequence(start).await.during(&step)?;
 
-    let thread = random_word();
+    let thread = random_hex_id();
     let envelope = Envelope { text, thread: Some(thread.clone()), reply_to: Some(room.clone()), files: Vec::new() };
     let sequence = publisher.send(envelope.to_message()).await.during(&step)?.sequence;
     // The task is stored even if this fails, and the nodes then forget the producer later.
@@ -68,7 +68,7 @@ pub async fn ask(cx: &Context, agent: &Handle, task: Vec<u8>, wait: Duration) ->
         () = tokio::time::sleep(wait) => {
             let message = format!(
                 "{step}: the task is stored as {inbox}/{sequence}, but no answer came within {}",
-                human(wait)
+                format_duration(wait)
             );
             return Err(later(Failure::local(message)));
         }
@@ -78,7 +78,7 @@ pub async fn ask(cx: &Context, agent: &Handle, task: Vec<u8>, wait: Duration) ->
     let Envelope { text, files, .. } = Envelope::of(&answer);
     let task = format!("{inbox}/{sequence}");
     let outcome = match outcome_of(&answer) {
-        Some(FAILED) => Err(Failure::local(format!("{step}: the agent has given up task {task}"))),
+        Some(OUTCOME_FAILED) => Err(Failure::local(format!("{step}: the agent has given up task {task}"))),
         _ => Ok(()),
     };
     Ok(Answer { task, id: format!("{room}/{}", answer.sequence), thread, text, files, outcome })
@@ -91,10 +91,10 @@ async fn wait_for_answer(cx: &Context, messages: &mut Messages, agent: &Handle, 
         if &*message.user != agent.as_str() || envelope.thread.as_deref() != Some(thread) {
             continue;
         }
-        if outcome_of(&message) != Some(LATER) {
+        if outcome_of(&message) != Some(OUTCOME_LATER) {
             return Ok(message);
         }
-        cx.talk(format!("{agent} will answer later: {}", preview(envelope.text.as_bytes(), None)));
+        cx.notify(format!("{agent} will answer later: {}", preview(envelope.text.as_bytes(), None)));
     }
     Err(Failure::local("wait for the answer: the subscription has ended"))
 }

@@ -12,14 +12,14 @@ use super::{join_queues, rooms};
 use crate::base::exit::{Failure, Result};
 use crate::base::random::fill;
 use crate::base::time::now_ms;
-use crate::operations::envelope::{INBOX, Place};
+use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER};
 use crate::operations::people::{root, trust, user};
 use crate::operations::{Context, Summary};
-use crate::session::profile::{Store, absolute};
+use crate::session::profile::{ProfileStore, absolute};
 use crate::session::{During, bus};
 
 /// The result of creating an agent, or of finishing an interrupted creation.
-pub struct Created {
+pub struct CreatedAgent {
     pub name: Handle,
     pub inbox: Subject,
     pub outbox: Subject,
@@ -33,13 +33,13 @@ pub struct Created {
 }
 
 /// Creates an agent that belongs to the caller, and writes its identity file into `dir`.
-pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) -> Result<Created> {
+pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) -> Result<CreatedAgent> {
     let client = &cx.client;
     let step = format!("make the agent {name}");
-    let inbox = Place::In.of_user(name).map_err(Failure::usage)?;
-    let outbox = Place::Out.of_user(name).map_err(Failure::usage)?;
+    let inbox = AgentRoom::In.of_user(name).map_err(Failure::usage)?;
+    let outbox = AgentRoom::Out.of_user(name).map_err(Failure::usage)?;
     let path = dir.join(format!("{name}.identity"));
-    let profiles = Store::of_user()?;
+    let profiles = ProfileStore::of_user()?;
     check_profile(&profiles, name, &path, &step)?;
     if plaintext {
         rooms::check_plaintext(client, name, &step).await?;
@@ -53,7 +53,10 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
         // It pins the keys of another cluster.
         let earlier = trust_path(&path).with_extension("trust.earlier");
         std::fs::rename(trust_path(&path), &earlier)?;
-        cx.talk(format!("note: the agent's trust file was made for another cluster, and is now {}", earlier.display()));
+        cx.notify(format!(
+            "note: the agent's trust file was made for another cluster, and is now {}",
+            earlier.display()
+        ));
     }
     if is_new && identity.root().is_some() {
         // It is the root of another cluster.
@@ -65,11 +68,11 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     let as_agent = Unibus::from_client(agent.clone()).keys_in_memory().trusting(Credentials::trust_beside(&path)?);
     let is_encrypted = Box::pin(rooms::set_up(cx, &bus(client.clone())?, &as_agent, plaintext, &step)).await?;
 
-    let consumer = INBOX.parse().expect("a name");
+    let consumer = INBOX_CONSUMER.parse().expect("a name");
     let made = agent.change_consumer(&inbox, &consumer, ConsumerSettings::default(), Some(Start::Earliest), false);
     made.await.during(&step)?;
     if let Err(error) = Box::pin(join_queues(&agent, &inbox, true)).await {
-        cx.talk(format!("warning: work queues keep no jobs for {name} until the agent runs: {}", error.message));
+        cx.notify(format!("warning: work queues keep no jobs for {name} until the agent runs: {}", error.message));
     }
     let profile = Profile::new(absolute(&path)?, ca_file(cx, &path)?, cx.credentials.nodes().into());
     // A profile that is in use because it is the only one would no longer be.
@@ -81,7 +84,7 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
         // An earlier run has written it.
         earlier if earlier.exists() => Some(earlier.display().to_string()),
         _ => {
-            let rooms = Place::ALL.into_iter().flat_map(|place| place.of_user(name)).collect();
+            let rooms = AgentRoom::ALL.into_iter().flat_map(|place| place.of_user(name)).collect();
             trust::write_beside(cx, &path, trust::of_new_user(client, agent, rooms).await)
         }
     };
@@ -92,7 +95,7 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     {
         spare_admin = members.into_iter().find(|member| member.key_fingerprint == root.0[..]).map(|member| member.user);
     }
-    Ok(Created {
+    Ok(CreatedAgent {
         name: name.clone(),
         inbox,
         outbox,
@@ -105,7 +108,7 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     })
 }
 
-impl Created {
+impl CreatedAgent {
     /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let Self { name, inbox, outbox, identity_file, .. } = self;
@@ -133,7 +136,7 @@ impl Created {
 }
 
 /// Refuses to replace a profile that signs in with another identity file.
-fn check_profile(profiles: &Store, name: &Handle, identity: &Path, step: &str) -> Result<()> {
+fn check_profile(profiles: &ProfileStore, name: &Handle, identity: &Path, step: &str) -> Result<()> {
     let Ok(known) = profiles.load(name.as_str()) else { return Ok(()) };
     let Ok(known) = known.identity.canonicalize() else { return Ok(()) };
     if identity.canonicalize().is_ok_and(|identity| identity == known) {

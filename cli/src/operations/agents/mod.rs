@@ -13,11 +13,11 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, delivery};
 
 pub use self::ask::{Answer, ask};
-pub use self::create::{Created, create};
+pub use self::create::{CreatedAgent, create};
 pub use self::queues::join_queues;
 use self::rooms::filter;
 use crate::base::exit::Result;
-use crate::operations::envelope::Place;
+use crate::operations::envelope::AgentRoom;
 use crate::session::During;
 
 /// Timeout for checking whether an agent is running. The first check stores a keyring, which takes several round trips.
@@ -32,9 +32,9 @@ pub async fn list(bus: &Unibus) -> Result<BTreeMap<String, Option<Room>>> {
         let Some((name, place)) = room.subject.strip_prefix("agent.").and_then(|rest| rest.split_once('.')) else {
             continue;
         };
-        if place == Place::Out.as_str() {
+        if place == AgentRoom::Out.as_str() {
             agents.insert(name.to_owned(), Some(room.clone()));
-        } else if place == Place::Live.as_str() {
+        } else if place == AgentRoom::Live.as_str() {
             // A user who may not read an agent's announcements can still see whether it runs.
             agents.entry(name.to_owned()).or_default();
         }
@@ -44,8 +44,8 @@ pub async fn list(bus: &Unibus) -> Result<BTreeMap<String, Option<Room>>> {
 
 /// Returns whether the agent `name` is running. It sends a message to the agent's ephemeral room, and checks whether
 /// any node has a subscriber for it.
-pub async fn is_there(bus: &Unibus, name: &str) -> bool {
-    let Ok(room) = Place::Live.of(name) else { return false };
+pub async fn is_running(bus: &Unibus, name: &str) -> bool {
+    let Ok(room) = AgentRoom::Live.of(name) else { return false };
     let look = async {
         let publisher = bus.publisher_with(room.as_str(), |publisher| publisher.patience(PRESENCE_TIMEOUT)).await?;
         publisher.send("").await
@@ -58,7 +58,7 @@ pub async fn is_there(bus: &Unibus, name: &str) -> bool {
 
 /// Returns the time of the room's newest entry, in milliseconds since the Unix epoch. `None` if that entry is not a
 /// message, or cannot be fetched.
-pub async fn last_ms(client: &Client, room: Option<&Room>) -> Option<u64> {
+pub async fn last_message_ms(client: &Client, room: Option<&Room>) -> Option<u64> {
     let room = room?;
     let subject: Subject = room.subject.parse().ok()?;
     let newest = client.fetch(&subject, room.head, 1).await.ok()?.deliveries.pop()?;

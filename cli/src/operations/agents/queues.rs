@@ -5,16 +5,16 @@ use unibus_client::{Client, ConsumerUpdate, Error, ErrorCode};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
-use crate::operations::envelope::INBOX;
+use crate::operations::envelope::INBOX_CONSUMER;
 
 /// Sets whether the work queues to which an agent is added keep their jobs for it. An older cluster ignores this.
 pub async fn join_queues(agent: &Client, inbox: &Subject, joins: bool) -> Result<(), Error> {
     let known = agent.filter_consumers().await?;
-    if joins == known.iter().any(|known| known.name == INBOX && known.joins_queues) {
+    if joins == known.iter().any(|known| known.name == INBOX_CONSUMER && known.joins_queues) {
         return Ok(());
     }
 
-    let name: ConsumerName = INBOX.parse().expect("a name");
+    let name: ConsumerName = INBOX_CONSUMER.parse().expect("a name");
     let filter: SubjectFilter = inbox.as_str().parse().expect("a subject is a filter");
     if !joins {
         remove_unused(agent, inbox, &name).await?;
@@ -35,7 +35,7 @@ async fn remove_unused(agent: &Client, inbox: &Subject, name: &ConsumerName) -> 
             Err(error) if !error.is_transient() => continue,
             listed => listed?,
         };
-        let Some(consumer) = consumers.iter().find(|consumer| consumer.name == INBOX) else { continue };
+        let Some(consumer) = consumers.iter().find(|consumer| consumer.name == INBOX_CONSUMER) else { continue };
         let members = agent.members(&subject).await?;
         let own = members.iter().find(|member| member.user == agent.identity().handle.as_str());
         if own.is_some_and(|own| consumer.next_sequence <= own.since_sequence) {

@@ -11,7 +11,7 @@ use unibus_proto::v1::{Right, Room, RoomMember, RoomPolicy, RoomRole, User, User
 
 use crate::base::exit::{Failure, Result};
 use crate::operations::Context;
-use crate::operations::envelope::Place;
+use crate::operations::envelope::AgentRoom;
 use crate::operations::rooms::role_name;
 use crate::session::During;
 
@@ -19,11 +19,11 @@ use crate::session::During;
 pub async fn check_plaintext(client: &Client, agent: &Handle, step: &str) -> Result<()> {
     // Nodes of 0.1 have no policy, and the nodes check each room again when it is created.
     let Ok(policy) = client.policy().await else { return Ok(()) };
-    for place in Place::ALL {
+    for place in AgentRoom::ALL {
         let subject = place.of_user(agent).map_err(Failure::usage)?;
         match client.room(&subject).await {
             // An existing inbox determines whether the other rooms are encrypted.
-            Ok(inbox) if place == Place::In && is_encrypted(&inbox) => return Ok(()),
+            Ok(inbox) if place == AgentRoom::In && is_encrypted(&inbox) => return Ok(()),
             Err(error) if error.code == ErrorCode::RoomNotFound && !policy.allows_plaintext(&subject) => {
                 let message = format!("{step}: the cluster's policy forbids the plaintext room {subject}");
                 return Err(Failure::of_code(ErrorCode::Forbidden, message).remedy(format!(
@@ -41,10 +41,10 @@ pub async fn check_plaintext(client: &Client, agent: &Handle, step: &str) -> Res
 pub async fn set_up(cx: &Context, bus: &Unibus, as_agent: &Unibus, wants_plaintext: bool, step: &str) -> Result<bool> {
     let agent = &as_agent.identity().handle;
     let mut encrypt = !wants_plaintext;
-    for place in Place::ALL {
+    for place in AgentRoom::ALL {
         let subject = place.of_user(agent).map_err(Failure::usage)?;
         let room = create(bus, as_agent, (place, &subject), encrypt, step).await?;
-        if place == Place::In {
+        if place == AgentRoom::In {
             encrypt = is_encrypted(&room);
         }
         if is_encrypted_and_administered(&room) {
@@ -58,7 +58,13 @@ pub async fn set_up(cx: &Context, bus: &Unibus, as_agent: &Unibus, wants_plainte
 }
 
 /// Creates a room, or returns the one that an earlier run has created.
-async fn create(bus: &Unibus, as_agent: &Unibus, room: (Place, &Subject), encrypt: bool, step: &str) -> Result<Room> {
+async fn create(
+    bus: &Unibus,
+    as_agent: &Unibus,
+    room: (AgentRoom, &Subject),
+    encrypt: bool,
+    step: &str,
+) -> Result<Room> {
     let (place, subject) = room;
     let agent = &as_agent.identity().handle;
     match bus.room(subject.as_str()).await {
@@ -67,9 +73,9 @@ async fn create(bus: &Unibus, as_agent: &Unibus, room: (Place, &Subject), encryp
         Ok(_) => return check_existing(bus, as_agent, subject, encrypt, step).await,
     }
 
-    let share_history = encrypt && place == Place::Out;
-    let policy = RoomPolicy { encrypt, persist: place != Place::Live, share_history, ..RoomPolicy::default() };
-    let settings = match encrypt && place != Place::Out {
+    let share_history = encrypt && place == AgentRoom::Out;
+    let policy = RoomPolicy { encrypt, persist: place != AgentRoom::Live, share_history, ..RoomPolicy::default() };
+    let settings = match encrypt && place != AgentRoom::Out {
         true => RoomSettings::new(policy).guests(true),
         false => RoomSettings::new(policy),
     };
@@ -178,7 +184,7 @@ async fn grant(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
 /// Adds every active user as a reader of the agent's announcement room, and the agent as a reader of the announcement
 /// rooms of the caller's other agents. Membership is needed because grants cannot open an encrypted room.
 async fn share_announcements(cx: &Context, bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
-    let own = Place::Out.of_user(agent).map_err(Failure::usage)?;
+    let own = AgentRoom::Out.of_user(agent).map_err(Failure::usage)?;
     let rooms = bus.client().list_rooms(Some(&filter("agent.*.out"))).await.during(step)?;
     for subject in rooms
         .iter()
@@ -203,7 +209,7 @@ async fn share_announcements(cx: &Context, bus: &Unibus, agent: &Handle, step: &
                      run `unibusctl device verify DEVICE {reader}`, and then this command again"
                 )),
                 Err(failure) if failure.code == ErrorCode::Forbidden.as_str() && reader != agent.as_str() => {
-                    cx.talk(format!("warning: {reader} cannot read {subject}: {}", failure.message));
+                    cx.notify(format!("warning: {reader} cannot read {subject}: {}", failure.message));
                 }
                 added => added?,
             }
@@ -219,7 +225,7 @@ fn warn_of_new_keys(cx: &Context, subject: &Subject, members: &[RoomMember], use
     for member in members.iter().filter(|it| keys.get(&it.user).is_some_and(|key| it.key_fingerprint != key[..])) {
         let user = &member.user;
         let role = role_name(member.role());
-        cx.talk(format!(
+        cx.notify(format!(
             "warning: {user} has a new key, and cannot read {subject}. Run `unibusctl device verify DEVICE {user}`, and \
              then:\n  unibusctl room member remove {subject} {user}\n  unibusctl room member add {subject} {user} --role {role}"
         ));

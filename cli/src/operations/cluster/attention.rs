@@ -6,7 +6,7 @@ use unibus_client::Client;
 use unibus_proto::v1::{AttentionItem, ListAttentionResponse};
 
 use crate::base::output::thousands;
-use crate::base::time::human;
+use crate::base::time::format_duration;
 
 /// Timeout for fetching the list "Needs attention", so that it cannot hold up the status. A node answers within 1.5 s.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -31,7 +31,7 @@ impl Attention {
         match tokio::time::timeout(TIMEOUT, client.attention()).await {
             Ok(Ok(list)) => list.map_or(Self::Unsupported, Self::Listed),
             Ok(Err(error)) => Self::Failed(error.message.to_string()),
-            Err(_) => Self::Failed(format!("no answer within {}", human(TIMEOUT))),
+            Err(_) => Self::Failed(format!("no answer within {}", format_duration(TIMEOUT))),
         }
     }
 
@@ -60,7 +60,9 @@ impl Attention {
         let age = match list.age_ms {
             None => Some("the node is still examining the rooms; ask again in a few seconds".into()),
             Some(..AGE_NOTE_THRESHOLD_MS) => None,
-            Some(age_ms) => Some(format!("the rooms were examined {} ago", human(Duration::from_millis(age_ms)))),
+            Some(age_ms) => {
+                Some(format!("the rooms were examined {} ago", format_duration(Duration::from_millis(age_ms))))
+            }
         };
         unlisted.chain(age).collect()
     }

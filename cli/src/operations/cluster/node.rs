@@ -35,14 +35,14 @@ pub enum Change<'a> {
 }
 
 /// The result of adding, draining, removing or replacing a node.
-pub struct Changed {
+pub struct ChangedNode {
     /// The changed node. After a replacement, this is the new node.
     pub node: NodeInfo,
     /// A message with the outcome and the next step. `NODE` in it stands for the node's name.
     pub outcome: &'static str,
 }
 
-impl Changed {
+impl ChangedNode {
     /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         let NodeInfo { name, node_id, groups_moved, groups, .. } = &self.node;
@@ -54,7 +54,7 @@ impl Changed {
 
 /// Asks the cluster to change the node with the name or id `node`, and returns without waiting for completion. The user
 /// must confirm a removal.
-pub async fn record(cx: &Context, node: &str, change: Change<'_>) -> Result<Changed> {
+pub async fn record(cx: &Context, node: &str, change: Change<'_>) -> Result<ChangedNode> {
     let client = &cx.client;
     if matches!(change, Change::Remove | Change::ReplaceWith(_)) {
         cx.confirm(&format!("node {node} will be permanently removed from the cluster"), node)?;
@@ -68,11 +68,11 @@ pub async fn record(cx: &Context, node: &str, change: Change<'_>) -> Result<Chan
             client.replace_node(node, new).await.during(format!("replace node {node} with {new}"))?
         }
     };
-    Ok(Changed { node, outcome: IN_BACKGROUND_NOTE })
+    Ok(ChangedNode { node, outcome: IN_BACKGROUND_NOTE })
 }
 
 /// Waits until a recorded change is carried out, and reports the progress.
-pub async fn wait(cx: &Context, recorded: NodeInfo) -> Result<Changed> {
+pub async fn wait(cx: &Context, recorded: NodeInfo) -> Result<ChangedNode> {
     let client = &cx.client;
     let watch = async {
         let (mut told, mut down): (Option<(Instant, String)>, Option<Instant>) = (None, None);
@@ -110,7 +110,7 @@ pub async fn wait(cx: &Context, recorded: NodeInfo) -> Result<Changed> {
             return Err(Failure::interrupted());
         }
     };
-    Ok(Changed { outcome: done_text(&done, count), node: done })
+    Ok(ChangedNode { outcome: done_text(&done, count), node: done })
 }
 
 /// Finds the current entry for the `recorded` node in `all`. If the node has healed under a new id, it is found by its

@@ -29,9 +29,9 @@ pub struct AppliedPolicy {
 impl AppliedPolicy {
     /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
-        let mut summary = Summary::line(in_words(&self.policy));
+        let mut summary = Summary::line(describe_policy(&self.policy));
         if !self.violating_rooms.is_empty() {
-            summary = summary.talk(format!("warning: {}", remaining_words(&self.violating_rooms)));
+            summary = summary.notify(format!("warning: {}", describe_violations(&self.violating_rooms)));
         }
         summary.hint("next: unibusctl check posture")
     }
@@ -42,33 +42,33 @@ pub async fn set(cx: &Context, policy: ClusterPolicy) -> Result<AppliedPolicy> {
     let client = &cx.client;
     client.set_policy(policy.clone()).await.during("change the policy")?;
     let violating_rooms =
-        rooms_against(client, &policy).await.during("the policy is in force; list the plaintext rooms")?;
+        rooms_violating(client, &policy).await.during("the policy is in force; list the plaintext rooms")?;
     Ok(AppliedPolicy { policy, violating_rooms })
 }
 
 /// The subjects of the existing plaintext rooms that the policy would not let anybody create.
-pub async fn rooms_against(client: &Client, policy: &ClusterPolicy) -> std::result::Result<Vec<String>, Error> {
+pub async fn rooms_violating(client: &Client, policy: &ClusterPolicy) -> std::result::Result<Vec<String>, Error> {
     if !policy.forbids_plaintext {
         return Ok(Vec::new());
     }
     let rooms = client.plaintext_rooms().await?;
-    Ok(rooms.into_iter().filter(|room| is_against(policy, room)).map(|room| room.subject).collect())
+    Ok(rooms.into_iter().filter(|room| violates(policy, room)).map(|room| room.subject).collect())
 }
 
 /// Returns whether the policy would not let anybody create this room.
-pub fn is_against(policy: &ClusterPolicy, room: &PlaintextRoom) -> bool {
+pub fn violates(policy: &ClusterPolicy, room: &PlaintextRoom) -> bool {
     !room.subject.parse().is_ok_and(|subject| policy.allows_plaintext(&subject))
 }
 
 /// Returns a sentence that names the plaintext rooms that were created before the policy forbade them.
-pub fn remaining_words(subjects: &[String]) -> String {
+pub fn describe_violations(subjects: &[String]) -> String {
     let named = subjects[..subjects.len().min(LISTED_SUBJECTS_MAX)].join(", ");
     let more = if subjects.len() > LISTED_SUBJECTS_MAX { ", ..." } else { "" };
     format!("the nodes can still read {} from before the policy: {named}{more}", count(subjects.len() as u64, "room"))
 }
 
 /// Describes the policy in one line.
-pub fn in_words(policy: &ClusterPolicy) -> String {
+pub fn describe_policy(policy: &ClusterPolicy) -> String {
     match (policy.forbids_plaintext, &policy.plaintext_exceptions[..]) {
         (false, _) => "plaintext rooms are allowed".into(),
         (true, []) => "plaintext rooms are forbidden".into(),

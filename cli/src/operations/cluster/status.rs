@@ -7,7 +7,7 @@ use unibus_proto::id::GroupId;
 use unibus_proto::v1::{GetStatusResponse, LinkStatus, NodeCertificate, NodeStatus};
 
 use crate::base::output::{count, hex};
-use crate::base::time::{human, now_ms};
+use crate::base::time::{format_duration, now_ms};
 
 const DAY_MS: u64 = 24 * 3600 * 1_000;
 
@@ -57,12 +57,12 @@ pub struct Group {
     /// The index of the newest snapshot.
     pub snapshot: u64,
     /// Whether the replicas' state hashes agree.
-    pub hash: Hash,
+    pub hash: HashAgreement,
 }
 
 /// The result of comparing the state hashes of a Raft group's replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Hash {
+pub enum HashAgreement {
     /// No two replicas have a hash at the same index yet.
     #[default]
     NotCompared,
@@ -72,7 +72,7 @@ pub enum Hash {
     Differs,
 }
 
-impl Hash {
+impl HashAgreement {
     fn word(self) -> &'static str {
         match self {
             Self::NotCompared => "-",
@@ -110,9 +110,9 @@ pub fn groups(status: &GetStatusResponse) -> BTreeMap<u32, Group> {
     for ((id, _), hashes) in hashes {
         let Some(group) = groups.get_mut(&id) else { continue };
         if hashes.iter().any(|hash| *hash != hashes[0]) {
-            group.hash = Hash::Differs;
-        } else if hashes.len() > 1 && group.hash == Hash::NotCompared {
-            group.hash = Hash::Same;
+            group.hash = HashAgreement::Differs;
+        } else if hashes.len() > 1 && group.hash == HashAgreement::NotCompared {
+            group.hash = HashAgreement::Same;
         }
     }
     groups
@@ -124,11 +124,11 @@ fn reachable(status: &GetStatusResponse) -> impl Iterator<Item = &NodeStatus> {
 
 fn agreement(groups: &BTreeMap<u32, Group>) -> String {
     let with = |hash| groups.iter().filter(move |(_, group)| group.hash == hash);
-    let differing: Vec<_> = with(Hash::Differs).map(|(&id, _)| GroupId(id).to_string()).collect();
+    let differing: Vec<_> = with(HashAgreement::Differs).map(|(&id, _)| GroupId(id).to_string()).collect();
     if !differing.is_empty() {
         return format!("replicas DIFFER in {}", differing.join(", "));
     }
-    match with(Hash::Same).count() {
+    match with(HashAgreement::Same).count() {
         0 => "replicas not compared yet".into(),
         all if all == groups.len() => "replicas agree".into(),
         compared => format!("replicas agree ({} compared)", count(compared as u64, "group")),
@@ -178,19 +178,20 @@ pub fn links(status: &GetStatusResponse) -> Vec<Link<'_>> {
 
 /// Returns a table row for each link between nodes, with the nodes' names, the round-trip time and the packet loss.
 pub fn link_rows(status: &GetStatusResponse) -> Vec<Vec<String>> {
-    let row =
-        |link: Link<'_>| vec![link.ends.join(" - "), link.round_trip.map_or_else(|| "-".into(), human), link.loss()];
+    let row = |link: Link<'_>| {
+        vec![link.ends.join(" - "), link.round_trip.map_or_else(|| "-".into(), format_duration), link.loss()]
+    };
     links(status).into_iter().map(row).collect()
 }
 
 /// The number of groups that a node leads, and the number of committed entries that it has not applied.
 pub fn leads_and_lag(status: &GetStatusResponse, node: &NodeStatus) -> (usize, u64) {
     let groups = groups(status);
-    (leads(node, &groups), lag(node, &groups))
+    (count_led_groups(node, &groups), lag(node, &groups))
 }
 
 /// The number of groups that the node leads.
-pub fn leads(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> usize {
+pub fn count_led_groups(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> usize {
     groups.values().filter(|group| group.leader == Some(node.node_id)).count()
 }
 

@@ -219,12 +219,12 @@ impl Frame {
 }
 
 /// Returns the number of a consumer's messages that are undelivered or waiting for a retry.
-pub fn waiting(consumer: &Consumer) -> u64 {
+pub fn waiting_messages(consumer: &Consumer) -> u64 {
     consumer.undelivered + u64::from(consumer.waiting)
 }
 
 /// Formats a rate, with one decimal if it is below 10. An unknown rate is shown as a dash.
-pub fn per_second(rate: Option<f64>) -> String {
+pub fn format_rate(rate: Option<f64>) -> String {
     match rate {
         None => "-".into(),
         Some(rate) if rate > 0.0 && rate < 10.0 => format!("{rate:.1}"),
@@ -283,6 +283,6 @@ mod tests {
         assert_eq!(rate(Some(5), Some(3), second), Some(2.0));
         assert_eq!(rate(Some(2), Some(3), second), None);
         assert_eq!(rate(None, None, second), None);
-        assert_eq!([None, Some(0.0), Some(1.25), Some(1_234.4)].map(per_second), ["-", "0", "1.2", "1,234"]);
+        assert_eq!([None, Some(0.0), Some(1.25), Some(1_234.4)].map(format_rate), ["-", "0", "1.2", "1,234"]);
     }
 }

@@ -7,8 +7,8 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{FilterConsumer, RoomRole};
 
 use super::{
-    Change, Changed, Each, Selection, find, find_in_rooms, has_filter, over_filters, owner_flag, resolve,
-    sequence_with_filter_error, subjects, subjects_with, try_for_whole_filter,
+    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find, find_in_rooms, has_filter, owner_flag,
+    related_filter_consumers, resolve, sequence_with_filter_error, subjects, subjects_with, try_for_whole_filter,
 };
 use crate::base::exit::Result;
 use crate::base::output::count;
@@ -17,8 +17,8 @@ use crate::operations::{Context, Summary};
 use crate::session::During;
 
 /// Moves the selected consumers to `to`, so that delivery continues from there.
-pub async fn reset(cx: &Context, selection: &Selection, to: Place, each: Each<'_>) -> Result<()> {
-    let Selection { client, rooms, name } = selection;
+pub async fn reset(cx: &Context, selection: &ConsumerSelection, to: Place, each: OnRoomChanged<'_>) -> Result<()> {
+    let ConsumerSelection { client, rooms, name } = selection;
     let is_one = rooms.as_subject().is_some();
     let to = match to {
         Place::Earliest => Start::Earliest,
@@ -37,7 +37,7 @@ pub async fn reset(cx: &Context, selection: &Selection, to: Place, each: Each<'_
         let (consumer, from) = client.reset_consumer(subject, name, to).await.during(step)?;
         let undo_to = acked_to.min(from);
         let next = consumer.next_sequence;
-        each(Changed { selection, subject, change: Change::Reset { consumer: &consumer, from, undo_to } })?;
+        each(ChangedConsumer { selection, subject, change: Change::Reset { consumer: &consumer, from, undo_to } })?;
         if undo_to < from {
             cx.hint(format!(
                 "sequence {undo_to} was not acknowledged; undoing the reset delivers every message from there on \
@@ -68,8 +68,8 @@ pub async fn explain_skipped_jobs(cx: &Context, subject: &Subject) -> bool {
 }
 
 /// Pauses the selected consumers, or resumes them if `paused` is false.
-pub async fn pause(cx: &Context, selection: &Selection, paused: bool, each: Each<'_>) -> Result<()> {
-    let Selection { client, rooms, name } = selection;
+pub async fn pause(cx: &Context, selection: &ConsumerSelection, paused: bool, each: OnRoomChanged<'_>) -> Result<()> {
+    let ConsumerSelection { client, rooms, name } = selection;
     let (verb, back) = if paused { ("pause", "resume") } else { ("resume", "pause") };
     let mut left = 0;
     let subjects = subjects_with(client, rooms, name).await?;
@@ -85,7 +85,7 @@ pub async fn pause(cx: &Context, selection: &Selection, paused: bool, each: Each
                 .during(format!("{verb} consumer {name} of {subject}"))?,
         };
         let change = if paused { Change::Paused(&consumer) } else { Change::Resumed(&consumer) };
-        each(Changed { selection, subject, change })?;
+        each(ChangedConsumer { selection, subject, change })?;
         left += consumer.undelivered + u64::from(consumer.waiting);
     }
     let rooms = if rooms.as_subject().is_some() { rooms.to_string() } else { format!("'{rooms}'") };
@@ -104,12 +104,12 @@ pub struct RemovedConsumer {
     pub kept: u64,
     /// The narrower filters whose consumer of the same name was removed as well.
     narrower: Vec<String>,
-    selection: Selection,
+    selection: ConsumerSelection,
 }
 
 /// Removes a consumer. One that does not exist is no failure, so that scripts can repeat the command.
-pub async fn remove(cx: &Context, selection: Selection) -> Result<RemovedConsumer> {
-    let Selection { client, rooms, name } = &selection;
+pub async fn remove(cx: &Context, selection: ConsumerSelection) -> Result<RemovedConsumer> {
+    let ConsumerSelection { client, rooms, name } = &selection;
     let subjects = subjects(client, rooms).await?;
     let existed =
         has_filter(client, rooms, name).await? || !find_in_rooms(client, subjects.clone(), name).await?.is_empty();
@@ -123,7 +123,7 @@ pub async fn remove(cx: &Context, selection: Selection) -> Result<RemovedConsume
     if !is_done {
         // A forward of the gate has a filter without a wildcard, which would give the consumer to a later room.
         let is_exact = |found: &FilterConsumer| found.name == name.as_str() && found.filter == rooms.as_str();
-        if over_filters(client, rooms).await?.iter().any(is_exact) {
+        if related_filter_consumers(client, rooms).await?.iter().any(is_exact) {
             client.remove_filter_consumer(rooms, name).await.during(format!("remove consumer {name} of {rooms}"))?;
         }
         for subject in &subjects {
@@ -138,15 +138,15 @@ pub async fn remove(cx: &Context, selection: Selection) -> Result<RemovedConsume
 impl RemovedConsumer {
     /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
-        let Selection { rooms, name, .. } = &self.selection;
+        let ConsumerSelection { rooms, name, .. } = &self.selection;
         let mut summary = Summary::line(format!("{name}\t{}", if self.existed { "removed" } else { "not found" }));
         for filter in &self.narrower {
-            summary = summary.talk(format!(
+            summary = summary.notify(format!(
                 "warning: consumer {name} of {filter} was removed too, because {rooms} covers that filter"
             ));
         }
         if self.kept > 0 {
-            summary = summary.talk(format!(
+            summary = summary.notify(format!(
                 "warning: consumer {name} stays in {}, which another of your filters still selects; to remove it \
                  there, name that filter or each room\nnext: unibusctl consumer list '{rooms}'",
                 count(self.kept, "room")
@@ -168,7 +168,7 @@ async fn narrower_filters(client: &Client, rooms: &SubjectFilter, name: &Consume
     if rooms.as_subject().is_some() {
         return Ok(Vec::new());
     }
-    let named = over_filters(client, rooms).await?.into_iter().filter(|found| found.name == name.as_str());
+    let named = related_filter_consumers(client, rooms).await?.into_iter().filter(|found| found.name == name.as_str());
     let covered = named.map(|found| found.filter).filter(|filter| filter.parse().is_ok_and(|it| rooms.covers(&it)));
     let (same, narrower): (Vec<_>, Vec<_>) = covered.partition(|filter| filter == rooms.as_str());
     Ok(if same.is_empty() { Vec::new() } else { narrower })

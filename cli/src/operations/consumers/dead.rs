@@ -10,7 +10,10 @@ use unibus_proto::v1::DeadMessage;
 use unibus_proto::v1::explain_delivery_response::State;
 
 use super::mover::DeadLetterMover;
-use super::{Change, Changed, Each, Selection, find, owner_flag, resolve, sequence_with_filter_error, subjects_with};
+use super::{
+    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find, owner_flag, resolve, sequence_with_filter_error,
+    subjects_with,
+};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::count;
 use crate::session::{During, bus};
@@ -30,12 +33,12 @@ pub fn reason(dead: &DeadMessage) -> String {
 }
 
 /// Returns the arguments that identify a consumer in a suggested command: its subject, its name and any `--owner`.
-pub fn named(client: &Client, subject: &Subject, name: &ConsumerName) -> String {
+pub fn consumer_arguments(client: &Client, subject: &Subject, name: &ConsumerName) -> String {
     format!("{subject} {name}{}", owner_flag(client))
 }
 
 /// The failure for dead messages whose content is gone, such as a file without its parts. They can only be dropped.
-pub fn without_content(named: &str, sequences: &[u64]) -> Failure {
+pub fn missing_content_error(named: &str, sequences: &[u64]) -> Failure {
     let sequences = sequences.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
     Failure::local(format!(
         "found no message at sequence {sequences}: it, or a part of its file, has expired or was erased"
@@ -79,12 +82,12 @@ pub(super) async fn chosen_messages(
 }
 
 /// Delivers the dead letters in `messages` again, or all dead letters if the list is empty.
-pub async fn retry(selection: &Selection, messages: &[MessageRef], each: Each<'_>) -> Result<()> {
-    let Selection { client, rooms, name } = selection;
+pub async fn retry(selection: &ConsumerSelection, messages: &[MessageRef], each: OnRoomChanged<'_>) -> Result<()> {
+    let ConsumerSelection { client, rooms, name } = selection;
     let sequences = &resolve(client, rooms, messages).await?;
     for subject in &chosen_rooms(client, rooms, name, sequences).await? {
         let retried = retry_in(client, subject, name, sequences).await?;
-        each(Changed { selection, subject, change: Change::Retried(retried) })?;
+        each(ChangedConsumer { selection, subject, change: Change::Retried(retried) })?;
     }
     Ok(())
 }
@@ -103,7 +106,7 @@ async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, seque
              left unchanged",
             wanted.len()
         );
-        let remedy = format!("unibusctl consumer dead list {}", named(client, subject, name));
+        let remedy = format!("unibusctl consumer dead list {}", consumer_arguments(client, subject, name));
         let failure = Failure::local(message).during(step).remedy(remedy);
         return Err(if retried > 0 { failure.partly() } else { failure });
     }
@@ -111,8 +114,8 @@ async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, seque
 }
 
 /// Ends the retry delay of `messages`, so that they are delivered now. An empty list means all waiting messages.
-pub async fn hasten(selection: &Selection, messages: &[MessageRef], each: Each<'_>) -> Result<()> {
-    let Selection { client, rooms, name } = selection;
+pub async fn hasten(selection: &ConsumerSelection, messages: &[MessageRef], each: OnRoomChanged<'_>) -> Result<()> {
+    let ConsumerSelection { client, rooms, name } = selection;
     let sequences = &resolve(client, rooms, messages).await?;
     for subject in &chosen_rooms(client, rooms, name, sequences).await? {
         let step = format!("retry the waiting messages of {name} in {subject}");
@@ -134,14 +137,19 @@ pub async fn hasten(selection: &Selection, messages: &[MessageRef], each: Each<'
         for range in ranges {
             consumer.hasten(Sequence(range.start)..Sequence(range.end)).await.during(&step)?;
         }
-        each(Changed { selection, subject, change: Change::Hastened(retried) })?;
+        each(ChangedConsumer { selection, subject, change: Change::Hastened(retried) })?;
     }
     Ok(())
 }
 
 /// Drops the dead letters in `messages` by acknowledging them. With `all`, the list must be empty, and all are dropped.
-pub async fn give_up(selection: &Selection, messages: &[MessageRef], all: bool, each: Each<'_>) -> Result<()> {
-    let Selection { client, rooms, name } = selection;
+pub async fn drop_letters(
+    selection: &ConsumerSelection,
+    messages: &[MessageRef],
+    all: bool,
+    each: OnRoomChanged<'_>,
+) -> Result<()> {
+    let ConsumerSelection { client, rooms, name } = selection;
     if messages.is_empty() != all {
         return Err(Failure::usage(format!("drop the dead letters of {name}: expected either sequences or --all")));
     }
@@ -149,24 +157,29 @@ pub async fn give_up(selection: &Selection, messages: &[MessageRef], all: bool, 
     for subject in &chosen_rooms(client, rooms, name, sequences).await? {
         let step = format!("drop the dead letters of {name} in {subject}");
         let letters = letters(client, subject, name)?;
-        let chosen = chosen_messages(&letters, &named(client, subject, name), sequences, &step).await?;
+        let chosen = chosen_messages(&letters, &consumer_arguments(client, subject, name), sequences, &step).await?;
         let chosen: Vec<_> = chosen.iter().map(|dead| dead.sequence).collect();
         letters.discard(&chosen).await.during(step)?;
         let dropped = chosen.len() as u64;
-        each(Changed { selection, subject, change: Change::Dropped(dropped) })?;
+        each(ChangedConsumer { selection, subject, change: Change::Dropped(dropped) })?;
     }
     Ok(())
 }
 
 /// Moves the dead letters in `messages` to the room `to`, or all dead letters if the list is empty.
-pub async fn move_to(selection: &Selection, messages: &[MessageRef], to: &Subject, each: Each<'_>) -> Result<()> {
-    let Selection { client, rooms, name } = selection;
+pub async fn move_to(
+    selection: &ConsumerSelection,
+    messages: &[MessageRef],
+    to: &Subject,
+    each: OnRoomChanged<'_>,
+) -> Result<()> {
+    let ConsumerSelection { client, rooms, name } = selection;
     let sequences = &resolve(client, rooms, messages).await?;
     let chosen = chosen_rooms(client, rooms, name, sequences).await?;
     let mut mover = DeadLetterMover::open(client, (rooms, &chosen), to).await?;
     for subject in chosen.iter().filter(|subject| *subject != to) {
         let moved = Box::pin(mover.take(subject, name, sequences)).await?;
-        each(Changed { selection, subject, change: Change::Moved(moved, to) })?;
+        each(ChangedConsumer { selection, subject, change: Change::Moved(moved, to) })?;
     }
     Ok(())
 }

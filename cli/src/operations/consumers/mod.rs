@@ -24,7 +24,7 @@ use crate::session::During;
 const CONCURRENT_LOOKUPS: usize = 32;
 
 /// The consumers that a command applies to: those with one name, in one room or in all rooms that match a filter.
-pub struct Selection {
+pub struct ConsumerSelection {
     /// A client that acts on the consumers of their owner, as [`of_owner`] returns it.
     pub client: Client,
     pub rooms: SubjectFilter,
@@ -32,13 +32,13 @@ pub struct Selection {
 }
 
 /// A callback that gets the result for each room as soon as it is known, because a later room may fail.
-pub type Each<'a> = &'a dyn Fn(Changed<'_>) -> Result<()>;
+pub type OnRoomChanged<'a> = &'a dyn Fn(ChangedConsumer<'_>) -> Result<()>;
 
 /// The result of a consumer operation in one room.
-pub struct Changed<'a> {
+pub struct ChangedConsumer<'a> {
     pub subject: &'a Subject,
     pub change: Change<'a>,
-    selection: &'a Selection,
+    selection: &'a ConsumerSelection,
 }
 
 /// What an operation has done to one consumer.
@@ -70,7 +70,7 @@ pub enum Change<'a> {
     Dropped(u64),
 }
 
-impl Changed<'_> {
+impl ChangedConsumer<'_> {
     /// Formats the result as a tab-separated line. It starts with the room's subject if the command had a wildcard
     /// filter.
     pub fn line(&self) -> String {
@@ -89,7 +89,7 @@ impl Changed<'_> {
             Change::Moved(number, to) => format!("{} moved to {to}", count(number, "message")),
             Change::Dropped(number) => format!("{} dropped", count(number, "message")),
         };
-        let Selection { rooms, name, .. } = self.selection;
+        let ConsumerSelection { rooms, name, .. } = self.selection;
         match rooms.as_subject() {
             Some(_) => format!("{name}\t{words}"),
             None => format!("{}\t{name}\t{words}", self.subject),
@@ -134,7 +134,7 @@ pub async fn with_workers(client: &Client, subject: &Subject, of_all: bool) -> R
 }
 
 /// Returns the age of a consumer's oldest unfinished message.
-pub fn age(consumer: &Consumer) -> Duration {
+pub fn oldest_message_age(consumer: &Consumer) -> Duration {
     Duration::from_millis(now_ms().saturating_sub(consumer.oldest_ms))
 }
 
@@ -156,7 +156,7 @@ async fn try_for_whole_filter(
 }
 
 /// Lists the caller's filter consumers whose filter either covers `rooms` or is covered by it.
-pub async fn over_filters(client: &Client, rooms: &SubjectFilter) -> Result<Vec<FilterConsumer>> {
+pub async fn related_filter_consumers(client: &Client, rooms: &SubjectFilter) -> Result<Vec<FilterConsumer>> {
     if client.consumers_of().is_some() {
         return Ok(Vec::new());
     }
@@ -169,14 +169,14 @@ pub async fn over_filters(client: &Client, rooms: &SubjectFilter) -> Result<Vec<
 async fn has_filter(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<bool> {
     let is_meant =
         |found: &FilterConsumer| found.name == name.as_str() && found.filter.parse().is_ok_and(|it| rooms.covers(&it));
-    Ok(rooms.as_subject().is_none() && over_filters(client, rooms).await?.iter().any(is_meant))
+    Ok(rooms.as_subject().is_none() && related_filter_consumers(client, rooms).await?.iter().any(is_meant))
 }
 
 /// Returns the subject itself if `rooms` has no wildcard, and otherwise the subjects of the matching stored rooms.
 pub async fn subjects(client: &Client, rooms: &SubjectFilter) -> Result<Vec<Subject>> {
     match rooms.as_subject() {
         Some(subject) => Ok(vec![subject]),
-        None if over_filters(client, rooms).await?.is_empty() => stored_rooms(client, rooms).await,
+        None if related_filter_consumers(client, rooms).await?.is_empty() => stored_rooms(client, rooms).await,
         None => matching_rooms(client, rooms).await,
     }
 }
@@ -251,7 +251,7 @@ pub async fn stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec
 
 /// Fails unless a filter has a room that stores messages, or a consumer that waits for such rooms.
 pub async fn check_rooms(client: &Client, rooms: &SubjectFilter) -> Result<()> {
-    if over_filters(client, rooms).await?.is_empty() && client.consumers_of().is_none() {
+    if related_filter_consumers(client, rooms).await?.is_empty() && client.consumers_of().is_none() {
         stored_rooms(client, rooms).await?;
     }
     Ok(())

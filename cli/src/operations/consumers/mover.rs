@@ -6,14 +6,14 @@ use unibus_proto::limits::PRODUCER_LIFETIME;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Blob, DeadMessage, Header, RoomPolicy};
 
-use super::dead::{chosen_messages, letters, named, reason, without_content};
+use super::dead::{chosen_messages, consumer_arguments, letters, missing_content_error, reason};
 use crate::base::exit::{Failure, Result};
-use crate::operations::origin::Origin;
+use crate::operations::origin::OriginHeaders;
 use crate::session::{During, bus, publisher_on};
 
 /// The names of the headers that record the original room, author and time of a moved dead letter.
-const ORIGIN_HEADERS: Origin =
-    Origin { from: "unibus-moved-from", user: "unibus-moved-user", time: "unibus-moved-time" };
+const ORIGIN_HEADERS: OriginHeaders =
+    OriginHeaders { from: "unibus-moved-from", user: "unibus-moved-user", time: "unibus-moved-time" };
 const REASON_HEADER: &str = "unibus-moved-reason";
 
 /// Moves dead letters to one destination room.
@@ -57,7 +57,7 @@ impl<'a> DeadLetterMover<'a> {
     pub async fn take(&mut self, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
         let step = format!("move the dead letters of {name} in {subject} to {}", self.to);
         let mut letters = letters(self.bus.client(), subject, name)?;
-        let named = named(self.bus.client(), subject, name);
+        let named = consumer_arguments(self.bus.client(), subject, name);
         let mut moved = 0;
         let mut empty = Vec::new();
         let partly = |failure: Failure, moved| if moved > 0 { failure.partly() } else { failure };
@@ -83,7 +83,7 @@ impl<'a> DeadLetterMover<'a> {
         if empty.is_empty() {
             return Ok(moved);
         }
-        Err(partly(without_content(&named, &empty).during(format!("{step}: moved {moved}")), moved))
+        Err(partly(missing_content_error(&named, &empty).during(format!("{step}: moved {moved}")), moved))
     }
 
     /// Publishes a dead letter to the destination room. The idempotency key includes the time of the failure, so a

@@ -11,8 +11,8 @@ use unibus_proto::v1::{Consumer, ConsumerSettings, Rate};
 
 use super::control::explain_skipped_jobs;
 use super::{
-    Change, Changed, Each, Selection, find_in_rooms, matching_rooms, owner_flag, position_with_filter_error,
-    stored_rooms, try_for_whole_filter,
+    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find_in_rooms, matching_rooms, owner_flag,
+    position_with_filter_error, stored_rooms, try_for_whole_filter,
 };
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::StartAt;
@@ -20,7 +20,7 @@ use crate::operations::Context;
 use crate::session::During;
 
 /// The options of `consumer put`. `None` keeps a setting, or gives a new consumer the default.
-pub struct Put {
+pub struct PutConsumer {
     pub from: Option<StartAt>,
     pub ack_wait: Option<Duration>,
     pub deliveries_max: Option<u32>,
@@ -32,7 +32,7 @@ pub struct Put {
     pub unshare: bool,
 }
 
-impl Put {
+impl PutConsumer {
     fn check(&self) -> Result<()> {
         let refused = |why: String| Err(Failure::usage(why).remedy("unibusctl help consumer put"));
         let limits = [
@@ -74,8 +74,13 @@ impl Put {
 }
 
 /// Creates or changes the consumer of a room, or of each room that a filter selects.
-pub async fn put(cx: &Context, selection: &Selection, input: &Put, each: Each<'_>) -> Result<()> {
-    let Selection { client, rooms, name } = selection;
+pub async fn put(
+    cx: &Context,
+    selection: &ConsumerSelection,
+    input: &PutConsumer,
+    each: OnRoomChanged<'_>,
+) -> Result<()> {
+    let ConsumerSelection { client, rooms, name } = selection;
     input.check()?;
     check_key(cx, input.key.as_deref().unwrap_or_default());
     if let Some(rate) = input.rate.filter(|rate| rate.count > 0) {
@@ -100,7 +105,7 @@ pub async fn put(cx: &Context, selection: &Selection, input: &Put, each: Each<'_
     if is_put && !matches!(input.from, Some(StartAt::Message(_))) {
         for (subject, consumer) in find_in_rooms(client, subjects.clone(), name).await? {
             let change = input.change(&consumer, !known.contains(&subject), None);
-            report(cx, input, Changed { selection, subject: &subject, change }, each)?;
+            report(cx, input, ChangedConsumer { selection, subject: &subject, change }, each)?;
         }
     } else {
         for subject in &subjects {
@@ -108,7 +113,7 @@ pub async fn put(cx: &Context, selection: &Selection, input: &Put, each: Each<'_
         }
     }
     if subjects.is_empty() {
-        cx.talk(format!("warning: no room that you may read matches {rooms} yet"));
+        cx.notify(format!("warning: no room that you may read matches {rooms} yet"));
     }
     if let Some(rate) = input.rate.filter(|rate| rate.count > 0) {
         cx.hint(format!("the rate of {rate} holds for each room separately"));
@@ -120,8 +125,14 @@ pub async fn put(cx: &Context, selection: &Selection, input: &Put, each: Each<'_
     Ok(())
 }
 
-async fn put_in(cx: &Context, selection: &Selection, input: &Put, subject: &Subject, each: Each<'_>) -> Result<()> {
-    let Selection { client, rooms, name } = selection;
+async fn put_in(
+    cx: &Context,
+    selection: &ConsumerSelection,
+    input: &PutConsumer,
+    subject: &Subject,
+    each: OnRoomChanged<'_>,
+) -> Result<()> {
+    let ConsumerSelection { client, rooms, name } = selection;
     let settings = input.settings();
     // `earliest` and `latest` only apply to a new consumer: scripts that create one at each start do not repeat work.
     let moves = matches!(input.from, Some(StartAt::Message(_)));
@@ -143,7 +154,7 @@ async fn put_in(cx: &Context, selection: &Selection, input: &Put, subject: &Subj
     let starts_late = answer.created && input.from.is_some_and(|from| from != StartAt::Earliest);
     let may_skip = starts_late || answer.moved_from.is_some_and(|from| from < consumer.next_sequence);
     let change = input.change(&consumer, answer.created, answer.moved_from);
-    report(cx, input, Changed { selection, subject, change }, each)?;
+    report(cx, input, ChangedConsumer { selection, subject, change }, each)?;
     if may_skip {
         explain_skipped_jobs(cx, subject).await;
     }
@@ -153,8 +164,8 @@ async fn put_in(cx: &Context, selection: &Selection, input: &Put, subject: &Subj
     Ok(())
 }
 
-fn report(cx: &Context, input: &Put, changed: Changed<'_>, each: Each<'_>) -> Result<()> {
-    let Changed { subject, change, selection: Selection { name, .. } } = changed;
+fn report(cx: &Context, input: &PutConsumer, changed: ChangedConsumer<'_>, each: OnRoomChanged<'_>) -> Result<()> {
+    let ChangedConsumer { subject, change, selection: ConsumerSelection { name, .. } } = changed;
     each(changed)?;
     if input.from.is_some() && matches!(change, Change::Put { created: false, moved_from: None, .. }) {
         cx.hint(format!(
@@ -169,7 +180,7 @@ fn report(cx: &Context, input: &Put, changed: Changed<'_>, each: Each<'_>) -> Re
 /// colon.
 fn check_key(cx: &Context, key: &str) {
     if let Some((header, _)) = key.split_once(':') {
-        cx.talk(format!(
+        cx.notify(format!(
             "warning: --key takes only the name of a header, so messages are kept in order only if they have a header named \
              {key:?}. To order them by the value of {header:?}, remove the consumer and create it with --key {header}"
         ));

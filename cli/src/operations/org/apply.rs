@@ -82,7 +82,7 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
                 return added.and_then(|added| added.history).map(drop).during(step);
             }
             let added = member::admit(client, &subject, &user, (*role).into()).await?;
-            return added.history.map(drop).during(member::sharing(&subject, &user));
+            return added.history.map(drop).during(member::sharing_step(&subject, &user));
         }
         Change::SetMember { subject, user, role } => {
             let subject: Subject = parse_validated(subject)?;

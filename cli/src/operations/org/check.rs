@@ -18,7 +18,7 @@ use unibus_proto::v1::RoomPolicy;
 
 use super::file::{Consumer, GrantedRight, Org, Room, User, entries, get};
 use super::filters::{self, ScopedConsumer};
-use crate::base::time::age_words;
+use crate::base::time::exact_duration;
 
 /// The result of a validation. The error names the place in the file and the rule that it breaks.
 type CheckResult = Result<(), String>;
@@ -140,8 +140,8 @@ pub fn fits_kind(room: &Room, policy: RoomPolicy) -> CheckResult {
 
 fn consumer(consumer: &Consumer) -> CheckResult {
     let number = |number: u64| number.to_string();
-    check_range("ack_wait", consumer.ack_wait, ACK_WAIT_MS_MIN..=ACK_WAIT_MS_MAX, age_words)?;
-    check_range("retry", consumer.retry, 1..=RETRY_MS_MAX, age_words)?;
+    check_range("ack_wait", consumer.ack_wait, ACK_WAIT_MS_MIN..=ACK_WAIT_MS_MAX, exact_duration)?;
+    check_range("retry", consumer.retry, 1..=RETRY_MS_MAX, exact_duration)?;
     check_range("deliveries_max", consumer.deliveries_max.into(), 1..=DELIVERIES_MAX.into(), number)?;
     check_range("unacked_max", consumer.unacked_max.into(), 1..=UNACKED_MAX.into(), number)?;
     check_count("bytes in `key`", consumer.key.len(), HEADER_NAME_BYTES_MAX)

@@ -208,7 +208,7 @@ pub mod age {
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub fn serialize<S: Serializer>(ms: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&crate::base::time::age_words(*ms))
+        serializer.serialize_str(&crate::base::time::exact_duration(*ms))
     }
 
     pub fn deserialize<'d, D: Deserializer<'d>>(deserializer: D) -> Result<u64, D::Error> {

@@ -31,7 +31,7 @@ pub use plan::Removal;
 
 /// The options of `export`, which add parts that are omitted by default.
 #[derive(Clone, Copy, Default)]
-pub struct Export {
+pub struct ExportOptions {
     /// Includes the settings that have their default.
     pub all_settings: bool,
     /// Includes the bodies of encrypted schedules.
@@ -55,7 +55,7 @@ impl Exported {
 }
 
 /// Reads the state of the cluster.
-pub async fn export(cx: &Context, Export { all_settings, with_bodies }: Export) -> Result<Exported> {
+pub async fn export(cx: &Context, ExportOptions { all_settings, with_bodies }: ExportOptions) -> Result<Exported> {
     let (mut org, _) = read::present(cx, None).await?;
     root::warn_of_uncertified(cx).await;
     if !all_settings {
@@ -67,7 +67,7 @@ pub async fn export(cx: &Context, Export { all_settings, with_bodies }: Export) 
     }
     if let omitted @ 1.. = schedules::count_without_body(&org) {
         let reason = if with_bodies { "this device cannot read them" } else { "to include them, add --with-bodies" };
-        cx.talk(format!(
+        cx.notify(format!(
             "note: the file omits the encrypted bodies of {}; {reason}",
             count(omitted as u64, "schedule")
         ));
@@ -76,7 +76,7 @@ pub async fn export(cx: &Context, Export { all_settings, with_bodies }: Export) 
 }
 
 /// A validated organisation file for `apply`, with the revoked users in it who should get their access back.
-pub struct Wanted {
+pub struct OrgFile {
     name: String,
     org: Org,
     /// The file as raw TOML, which distinguishes a field that is turned off from one that is omitted.
@@ -84,7 +84,7 @@ pub struct Wanted {
     reinstate: Vec<Handle>,
 }
 
-impl Wanted {
+impl OrgFile {
     /// Parses and validates `content`, without contacting the cluster. `name` is the file's name for error messages.
     pub fn parse(name: &str, content: &[u8], reinstate: Vec<Handle>) -> Result<Self> {
         let text = text::decode(content).map_err(|error| unreadable(name, error.into()))?;
@@ -110,9 +110,9 @@ pub fn unreadable(name: &str, error: io::Error) -> Failure {
 }
 
 /// The input of `apply`, which updates the cluster to match an organisation file.
-pub struct Apply {
+pub struct ApplyInput {
     /// The file that describes the wanted state.
-    pub wanted: Wanted,
+    pub wanted: OrgFile,
     /// The kinds of object that are removed if the file does not list them.
     pub remove: Vec<Removal>,
     /// If true, nothing is changed, and the result lists what would be changed or refused.
@@ -123,9 +123,9 @@ pub struct Apply {
 
 /// Updates the cluster to match an organisation file. `on_change` gets a description of each change as soon as it is
 /// made, so the caller learns of it even if a later change fails.
-pub async fn apply(cx: &Context, input: Apply, mut on_change: impl FnMut(&str) -> Result<()>) -> Result<Applied> {
+pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&str) -> Result<()>) -> Result<Applied> {
     let client = &cx.client;
-    let Wanted { name, org: mut wanted, written, reinstate } = input.wanted;
+    let OrgFile { name, org: mut wanted, written, reinstate } = input.wanted;
     let (present, origins) = read::present(cx, Some(&wanted)).await?;
     read::check_users(&present, &wanted).map_err(|why| {
         Failure::local(format!("{name}: {why}; nothing was changed")).remedy("add them to [users], with their keys")
@@ -133,7 +133,7 @@ pub async fn apply(cx: &Context, input: Apply, mut on_change: impl FnMut(&str) -
 
     for user in &reinstate {
         if let Some(warning) = former_root_warning(client, user).await {
-            cx.talk(warning);
+            cx.notify(warning);
         }
     }
     let ignored = ignored::fields(&written, &wanted, &present, client.root());
@@ -141,7 +141,7 @@ pub async fn apply(cx: &Context, input: Apply, mut on_change: impl FnMut(&str) -
     let contradictions = root::keep_root_user(client, &present, &mut wanted).await?;
     let mut plan = Plan::of(&present, &wanted, &input.remove, &reinstate, me);
     plan.notes.extend(ignored.iter().map(|field| format!("warning: {field}")));
-    plan.cannot.extend(contradictions);
+    plan.unresolved.extend(contradictions);
     root::block_root_removals(client, &mut plan).await?;
     let id = origins.id_of(&plan.changes, &present, client.cluster_id());
     if let Some(expected) = input.plan.as_ref().filter(|expected| **expected != id) {
@@ -173,7 +173,7 @@ pub async fn apply(cx: &Context, input: Apply, mut on_change: impl FnMut(&str) -
                 }));
             }
             let step = format!("{change}: ");
-            plan.cannot.push(format!("{step}{}", failure.message.trim_start_matches(&step)));
+            plan.unresolved.push(format!("{step}{}", failure.message.trim_start_matches(&step)));
             continue;
         }
         on_change(&change.to_string())?;
@@ -200,11 +200,11 @@ pub struct Applied {
 impl Applied {
     /// Summarises the result for the user. It omits the individual changes, which `on_change` has already reported.
     pub fn summary(&self) -> Summary {
-        let Plan { cannot, kept, missing_tables, notes, .. } = &self.plan;
-        let exit = if cannot.is_empty() { Exit::Done } else { Exit::Partly }.number();
+        let Plan { unresolved, kept, missing_tables, notes, .. } = &self.plan;
+        let exit = if unresolved.is_empty() { Exit::Done } else { Exit::Partly }.number();
         let mut summary = Summary { exit, plan: Some(self.id.clone()), ..Summary::default() };
-        summary = notes.iter().fold(summary, Summary::talk);
-        for why in cannot {
+        summary = notes.iter().fold(summary, Summary::notify);
+        for why in unresolved {
             summary = summary.hint(format!("cannot: {why}"));
         }
         for (kind, what) in kept {
@@ -216,7 +216,7 @@ impl Applied {
             ));
         }
 
-        let still_differs = !cannot.is_empty() || kept.iter().any(|(kind, _)| *kind == Removal::Messages);
+        let still_differs = !unresolved.is_empty() || kept.iter().any(|(kind, _)| *kind == Removal::Messages);
         summary.hint(match self.done.len() {
             0 if !still_differs => "nothing to change".into(),
             made @ 1.. if !self.dry_run => format!("{} made", count(made as u64, "change")),

@@ -10,7 +10,7 @@ use super::check;
 use super::file::{Consumer, GrantedRight, Grants, MemberRole, Org, Role, Room, Table, User, entries, get};
 use super::filters::{self, ScopedConsumer};
 use super::schedules::Schedule;
-use crate::operations::rooms::retention_words;
+use crate::operations::rooms::describe_retention;
 
 /// Things that `apply` removes only when told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -70,7 +70,7 @@ pub struct Plan {
     /// The changes to make, ordered so that each comes after those that it depends on.
     pub changes: Vec<Change>,
     /// The differences that `apply` cannot resolve, each with the reason or with the command that a person must run.
-    pub cannot: Vec<String>,
+    pub unresolved: Vec<String>,
     /// The objects that the file would remove, but that are kept because `--remove` does not name their kind.
     pub kept: Vec<(Removal, String)>,
     /// The tables that the file omits. Their objects are kept even though `--remove` names their kind.
@@ -142,9 +142,9 @@ impl Differ<'_> {
                     "the key of user {user} in the file differs from the key in the cluster; to replace the key in \
                      the cluster, run: unibusctl user rekey {user} --key FILE"
                 );
-                self.plan.cannot.push(why);
+                self.plan.unresolved.push(why);
             } else if user == self.me && (new_role.is_some() || known.revoked != *revoked) {
-                self.plan.cannot.push(format!(
+                self.plan.unresolved.push(format!(
                     "you are signed in as {user}, and you cannot change your own access; ask another admin to apply \
                      this change"
                 ));
@@ -156,7 +156,7 @@ impl Differ<'_> {
                 if known.revoked && !*revoked {
                     // The file may be older than the revocation, and the key stolen.
                     if !self.reinstates.iter().any(|named| named.as_str() == user) {
-                        self.plan.cannot.push(format!(
+                        self.plan.unresolved.push(format!(
                             "user {user} was revoked and stays revoked, although the file lists the user as active; \
                              either write `revoked = true` in the file, or restore the user's access with --reinstate \
                              {user}"
@@ -212,7 +212,7 @@ impl Differ<'_> {
                 .find(|other| filters::covers(filter, other.filter) && other.consumer.key != consumer.key),
         };
         if let Some(other) = other_key.filter(|_| !consumer.key.is_empty()) {
-            self.plan.cannot.push(format!(
+            self.plan.unresolved.push(format!(
                 "consumer {name} over {filter}: found the key {:?} in the file and {:?} for {} in the cluster, but the \
                  key cannot be changed after a consumer is created; create another consumer",
                 consumer.key, other.consumer.key, other.filter
@@ -231,7 +231,7 @@ impl Differ<'_> {
     fn remove_filter(&mut self, wanted: &Org, filter: &str, name: &str) {
         let listed = filters::of_name(wanted, name).find(|other| filters::overlap(filter, other.filter));
         if let Some(listed) = listed.filter(|_| self.removes.contains(&Removal::Consumers)) {
-            self.plan.cannot.push(format!(
+            self.plan.unresolved.push(format!(
                 "consumer {name} over {filter} stays, because removing it would also delete the position of consumer \
                  {name} in {}, which the file lists; either list both, or give up the position with: unibusctl consumer \
                  remove '{filter}' {name}",
@@ -248,7 +248,7 @@ impl Differ<'_> {
             match get(&present.rooms, subject) {
                 Some(known) => {
                     if let Err(why) = check::fits_kind(room, known.policy()) {
-                        self.plan.cannot.push(format!("room {subject}: {why}, or make another room instead"));
+                        self.plan.unresolved.push(format!("room {subject}: {why}, or make another room instead"));
                         self.members(subject, &known.members, &room.members);
                         continue;
                     }
@@ -278,7 +278,7 @@ impl Differ<'_> {
         let before = known.policy();
         let after = wanted.settings_over(before).policy;
         if (before.encrypt, before.persist) != (after.encrypt, after.persist) {
-            self.plan.cannot.push(format!(
+            self.plan.unresolved.push(format!(
                 "room {subject}: `encrypted` and `stored` cannot be changed after a room is created; make another \
                  room instead"
             ));
@@ -288,7 +288,7 @@ impl Differ<'_> {
             let why = format!(
                 "room {subject}: `signed` cannot be changed after a room is created; make another room instead"
             );
-            self.plan.cannot.push(why);
+            self.plan.unresolved.push(why);
             return;
         }
         let is_work = wanted.retain_work.unwrap_or(known.is_work());
@@ -314,7 +314,7 @@ impl Differ<'_> {
             None => "",
         };
         let guests = guests.map_or("", |guests| if guests { ", guests" } else { ", no guests" });
-        let result = format!("{}{history}{keys}{guests}", retention_words(&after, is_work));
+        let result = format!("{}{history}{keys}{guests}", describe_retention(&after, is_work));
         let change = Change::UpdateRoom { subject: subject.into(), room: wanted.clone(), result };
         match drops {
             true => self.remove(
@@ -337,7 +337,7 @@ impl Differ<'_> {
                         "you are signed in as {user}, and you cannot change your own role in room {subject}; ask \
                          another admin of the room"
                     );
-                    self.plan.cannot.push(why);
+                    self.plan.unresolved.push(why);
                 }
                 Some(_) => self.plan.changes.push(Change::SetMember { subject, user, role }),
             }
@@ -354,7 +354,7 @@ impl Differ<'_> {
         for (name, consumer) in entries(wanted) {
             let present = get(known, name);
             if let Some(present) = present.filter(|present| !consumer.key.is_empty() && consumer.key != present.key) {
-                self.plan.cannot.push(format!(
+                self.plan.unresolved.push(format!(
                     "consumer {name} of room {subject}: found the key {:?} in the file and {:?} in the cluster, but \
                      the key cannot be changed after a consumer is created; create another consumer",
                     consumer.key, present.key
@@ -389,7 +389,7 @@ impl Differ<'_> {
                     schedule,
                     is_new: present.is_none(),
                 }),
-                Err(why) => self.plan.cannot.push(format!("schedule {name:?} of room {subject}: {why}")),
+                Err(why) => self.plan.unresolved.push(format!("schedule {name:?} of room {subject}: {why}")),
             }
         }
         for (name, _) in unlisted(known, wanted) {
@@ -532,7 +532,7 @@ mod tests {
         table(&mut table(&mut wanted.rooms).get_mut("ops.log").unwrap().members)
             .insert("alice".into(), MemberRole::Reader);
         let plan = Plan::of(&org(), &wanted, &ALL, &[], "alice");
-        assert_eq!((plan.changes, plan.cannot.len()), (Vec::new(), 4));
+        assert_eq!((plan.changes, plan.unresolved.len()), (Vec::new(), 4));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use super::plan_id::ObjectIdentities;
 use super::schedules::{self, Schedule};
 use crate::base::exit::{Exit, Failure, Result};
 use crate::operations::Context;
-use crate::operations::rooms::own_rooms::is_own;
+use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::{During, sealer};
 
 /// Maximum number of rooms that are read concurrently.
@@ -57,7 +57,7 @@ pub async fn present(cx: &Context, wanted: Option<&Org>) -> Result<(Org, ObjectI
 
     let rooms = client.list_rooms(None).await.during("list rooms")?;
     let is_named = |room: &v1::Room| wanted.is_some_and(|wanted| get(&wanted.rooms, &room.subject).is_some());
-    let rooms = rooms.into_iter().filter(|room| !is_own(&room.subject) || is_named(room));
+    let rooms = rooms.into_iter().filter(|room| !is_scratch_room(&room.subject) || is_named(room));
     let read = rooms.map(|room| {
         let is_read = wanted.is_none()
             || is_named(&room)
@@ -132,7 +132,7 @@ async fn room_of(
     let lists_members = wanted.and_then(|it| get(&it.rooms, &room.subject)).is_some_and(|it| it.members.is_some());
     let found = match read_verified_room(client, &subject).await {
         Err(failure) if !lists_members && !matches!(failure.exit, Exit::Unavailable | Exit::Unknown) => {
-            cx.talk(format!("warning: left out the {}", failure.message));
+            cx.notify(format!("warning: left out the {}", failure.message));
             unread
         }
         found => found?,
@@ -166,7 +166,7 @@ async fn schedules_of(cx: &Context, room: &v1::Room, is_listed: bool) -> Result<
     let client = &cx.client;
     match Box::pin(schedules::present(client, room)).await {
         Err(failure) if !is_listed && !matches!(failure.exit, Exit::Unavailable | Exit::Unknown) => {
-            cx.talk(format!("warning: left out the schedules of room {}: {}", room.subject, failure.message));
+            cx.notify(format!("warning: left out the schedules of room {}: {}", room.subject, failure.message));
             Ok(None)
         }
         found => found.map(Some),

@@ -9,7 +9,7 @@ use super::plan::{Change, Plan};
 use crate::base::exit::Result;
 use crate::operations::Context;
 use crate::operations::people::root::warn_if_missing;
-use crate::operations::state::some_names;
+use crate::operations::state::abbreviated_names;
 use crate::session::During;
 
 const STEP: &str = "look up the root";
@@ -17,8 +17,8 @@ const STEP: &str = "look up the root";
 /// Adds the root of trust's user to the `wanted` state, as a user and as a room member, so that `apply` keeps it.
 /// Returns a message for each part of the file that contradicts this.
 pub async fn keep_root_user(client: &Client, present: &Org, wanted: &mut Org) -> Result<Vec<String>> {
-    let mut cannot = Vec::new();
-    let Some(root) = client.root_certificate().await.during(STEP)? else { return Ok(cannot) };
+    let mut unresolved = Vec::new();
+    let Some(root) = client.root_certificate().await.during(STEP)? else { return Ok(unresolved) };
     let name = root.user.as_str();
 
     // The key in the file does not count, because the export of another cluster has that cluster's root.
@@ -26,7 +26,7 @@ pub async fn keep_root_user(client: &Client, present: &Org, wanted: &mut Org) ->
         && let Some(listed) = users.insert(name.into(), known.clone())
         && (listed.revoked || listed.role == Some(Role::Member))
     {
-        cannot.push(format!("user {name} is the root, and stays an admin until: unibusctl trust init --replace"));
+        unresolved.push(format!("user {name} is the root, and stays an admin until: unibusctl trust init --replace"));
     }
 
     for (subject, room) in wanted.rooms.iter_mut().flatten() {
@@ -44,13 +44,13 @@ pub async fn keep_root_user(client: &Client, present: &Org, wanted: &mut Org) ->
             members.insert(name.into(), *role);
         }
         if room.private {
-            cannot.push(format!(
+            unresolved.push(format!(
                 "room {subject} is private in the file, but has the member {name}; run: unibusctl room member remove \
                  {subject} {name}"
             ));
         }
     }
-    Ok(cannot)
+    Ok(unresolved)
 }
 
 /// Blocks the planned removals of the user whom the nodes report as the root of trust, for a caller whose credentials
@@ -59,7 +59,7 @@ pub async fn block_root_removals(client: &Client, plan: &mut Plan) -> Result<()>
     let Some(root) = client.cluster_root().await.during(STEP)? else { return Ok(()) };
     let removes_root = |change: &mut Change| matches!(change, Change::Revoke { user } | Change::RemoveMember { user, .. } if *user == root.user);
     for change in plan.changes.extract_if(.., removes_root) {
-        plan.cannot.push(format!(
+        plan.unresolved.push(format!(
             "{change}: the nodes call this user the root, which `apply` keeps; run: unibusctl trust root FINGERPRINT"
         ));
     }
@@ -74,9 +74,9 @@ pub async fn complete_rooms(cx: &Context, present: &Org, wanted: &Org) -> Result
         let is_alone = get(&present.rooms, subject).is_some_and(|known| entries(&known.members).count() == 1);
         let Some(subject) = subject.parse::<Subject>().ok().filter(|_| is_alone && !room.private) else { continue };
         match client.complete_room(&subject).await {
-            Ok(true) => cx.talk(format!("note: finished the creation of room {subject} by adding {spare}")),
+            Ok(true) => cx.notify(format!("note: finished the creation of room {subject} by adding {spare}")),
             Ok(false) => {}
-            Err(error) => cx.talk(format!("warning: room {subject} may lack the spare admin: {}", error.message)),
+            Err(error) => cx.notify(format!("warning: room {subject} may lack the spare admin: {}", error.message)),
         }
     }
     Ok(())
@@ -92,7 +92,7 @@ pub async fn warn_of_uncertified(cx: &Context) {
     }
     let users = client.list_uncertified().await.unwrap_or_default();
     if !users.is_empty() {
-        let names = some_names(users.iter().map(|it| &it.user), "unibusctl status");
-        cx.talk(format!("warning: only the nodes vouch for the key or rights of {names}; run: unibusctl trust init"));
+        let names = abbreviated_names(users.iter().map(|it| &it.user), "unibusctl status");
+        cx.notify(format!("warning: only the nodes vouch for the key or rights of {names}; run: unibusctl trust init"));
     }
 }

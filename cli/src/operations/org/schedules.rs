@@ -19,7 +19,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::time::now_ms;
 use crate::operations::state::schedules::{ZONE_RULES_REPLACED, has_other_zone_rules};
 use crate::operations::state::state_of;
-use crate::operations::state::times::{ZONE_DEFAULT, describe_upcoming, times_in_words};
+use crate::operations::state::times::{ZONE_DEFAULT, describe_times, describe_upcoming};
 use crate::session::During;
 
 /// A repeating schedule in the organisation file. If the file gives no body, the schedule keeps its body in the
@@ -142,9 +142,9 @@ impl Schedule {
         }
 
         let (Ok(when), Ok(_)) = (self.when(), self.change_from(known)) else { return Vec::new() };
-        let mut times = times_in_words(&when);
+        let mut times = describe_times(&when);
         if let Some(before) = known.and_then(|known| known.when().ok()) {
-            times = format!("{times} instead of {}", times_in_words(&before));
+            times = format!("{times} instead of {}", describe_times(&before));
         }
         let upcoming = describe_upcoming(&when, when.timetable().next_after(now_ms()));
         let mut notes = vec![format!("note: {what}: {times}; upcoming: {upcoming}")];

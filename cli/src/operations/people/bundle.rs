@@ -20,7 +20,7 @@ use crate::session::During;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The failure for a file that cannot be read or written.
-pub fn local(error: FileError) -> Failure {
+pub fn file_failure(error: FileError) -> Failure {
     Failure::local(error.to_string())
 }
 
@@ -46,7 +46,7 @@ pub fn load_keeper(name: &Handle, path: &Path, output: Option<&Path>) -> Result<
     if path.symlink_metadata().is_err() {
         return Ok(None);
     }
-    let keeper = CredentialBundle::load(path).map_err(local)?;
+    let keeper = CredentialBundle::load(path).map_err(file_failure)?;
     if keeper.identity.handle != *name || !is_keeper(&keeper.identity) {
         let kind = if is_keeper(&keeper.identity) { "the keeper" } else { "a bundle" };
         let user = &keeper.identity.handle;
@@ -106,7 +106,7 @@ pub async fn addresses(cx: &Context, step: &str) -> Result<Vec<String>> {
 
 /// Builds a bundle for `identity` with the caller's node addresses, certificate authorities and root of trust, but
 /// without pins.
-pub async fn around(cx: &Context, identity: Identity) -> Result<CredentialBundle> {
+pub async fn build_without_pins(cx: &Context, identity: Identity) -> Result<CredentialBundle> {
     let Context { client, credentials, .. } = cx;
     let nodes = addresses(cx, "list the nodes").await?;
     let root = client.root().or(identity.root());
@@ -116,7 +116,7 @@ pub async fn around(cx: &Context, identity: Identity) -> Result<CredentialBundle
 /// Builds a bundle for `identity` with the current node addresses, certificate authorities and root of trust, and with
 /// a renewed copy of the `earlier` trust file.
 pub async fn renewed(cx: &Context, identity: Identity, earlier: Trust) -> Result<CredentialBundle> {
-    let mut bundle = around(cx, identity).await?;
+    let mut bundle = build_without_pins(cx, identity).await?;
     let name = &bundle.identity.handle;
     let service = client_of(&cx.client, &bundle.identity);
     service.who_am_i().await.during(format!("sign in as {name}"))?;
@@ -139,12 +139,12 @@ pub async fn warn_of_refusals(cx: &Context, bundle: &CredentialBundle, rooms: &[
     let Ok(bus) = bus_of(&cx.client, bundle) else { return };
     for subject in rooms {
         match bus.keys().resolve(subject).await {
-            Err(error) if error.code == ErrorCode::Corrupt => cx.talk(format!(
+            Err(error) if error.code == ErrorCode::Corrupt => cx.notify(format!(
                 "warning: the service will refuse room {subject}, which contradicts the trust file in its bundle. If the room \
                  was created again on purpose, run: unibusctl service refresh --forget-pins FILE"
             )),
             Err(error) if error.code == ErrorCode::Forbidden && bundle.identity.root().is_some() => {
-                cx.talk(format!("warning: {} will refuse room {subject}: {}", bundle.identity.handle, error.message));
+                cx.notify(format!("warning: {} will refuse room {subject}: {}", bundle.identity.handle, error.message));
             }
             _ => {}
         }

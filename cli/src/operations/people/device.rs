@@ -6,7 +6,7 @@ use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, DeviceList};
 
-use super::with_reach;
+use super::with_confirmation_status;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::hex;
 use crate::base::time::{now_ms, rfc3339};
@@ -14,7 +14,7 @@ use crate::operations::{Context, Summary};
 use crate::session::{During, sealer};
 
 /// Returns the devices of `user`, and what this device knows about that user's key.
-pub async fn look_up<'a>(client: &Client, user: &'a Handle) -> Result<(Vec<Device>, Trust<'a>)> {
+pub async fn look_up<'a>(client: &Client, user: &'a Handle) -> Result<(Vec<Device>, KeyTrust<'a>)> {
     let step = format!("list the devices of {user}");
     let sealer = sealer(client.clone())?;
     let known = sealer.known(user).await.during(&step)?;
@@ -22,7 +22,7 @@ pub async fn look_up<'a>(client: &Client, user: &'a Handle) -> Result<(Vec<Devic
     let (found, fingerprint) = devices(client, user, &step).await?;
     let is_own = *user == client.identity().handle;
     let is_certified = client.certified(user, fingerprint).await.during(&step)?.is_some();
-    Ok((found, Trust { user, fingerprint, is_own, is_certified, known, replaced }))
+    Ok((found, KeyTrust { user, fingerprint, is_own, is_certified, known, replaced }))
 }
 
 /// A device of a user, which may be live, expired, retired or revoked.
@@ -43,7 +43,7 @@ impl Device {
 }
 
 /// The evidence that this device has for or against a user's key.
-pub struct Trust<'a> {
+pub struct KeyTrust<'a> {
     /// The user whose key is assessed.
     pub user: &'a Handle,
     /// SHA-256 of the key that a node reports.
@@ -55,7 +55,7 @@ pub struct Trust<'a> {
     replaced: Option<ReplacedKey>,
 }
 
-impl Trust<'_> {
+impl KeyTrust<'_> {
     /// Returns the trust status of the key, such as `verified` or `contradicted`, and a sentence that explains it.
     pub fn reason(&self) -> (&'static str, String) {
         let known = self.known.as_ref();
@@ -194,7 +194,11 @@ pub struct DisabledDevice {
 impl DisabledDevice {
     /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
-        with_reach(Summary::line(format!("{} is {}", self.device, self.state)), &self.missing, "unibusctl device list")
+        with_confirmation_status(
+            Summary::line(format!("{} is {}", self.device, self.state)),
+            &self.missing,
+            "unibusctl device list",
+        )
     }
 }
 

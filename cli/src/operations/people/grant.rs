@@ -7,7 +7,7 @@ use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{CheckAccessResponse, Grant, Right, Room};
 
-use super::{root, with_reach};
+use super::{root, with_confirmation_status};
 use crate::base::exit::Result;
 use crate::operations::{Context, Summary};
 use crate::session::During;
@@ -40,7 +40,7 @@ impl From<RightArg> for Right {
 }
 
 /// The rights to grant to, or withdraw from, a user or a role.
-pub struct Change {
+pub struct GrantChange {
     /// The user or role whose grants are changed.
     pub principal: Principal,
     /// The rights to grant or withdraw.
@@ -49,7 +49,7 @@ pub struct Change {
     pub filter: SubjectFilter,
 }
 
-impl Change {
+impl GrantChange {
     fn rights(&self) -> Vec<Right> {
         self.rights.iter().map(|&right| right.into()).collect()
     }
@@ -73,13 +73,17 @@ impl ChangedGrants {
             [] => vec![format!("{who}\t-\t-")],
             grants => rows(&who, grants).iter().map(|row| row.join("\t")).collect(),
         };
-        with_reach(Summary { lines, ..Summary::default() }, &self.missing, &format!("unibusctl grant list {who}"))
+        with_confirmation_status(
+            Summary { lines, ..Summary::default() },
+            &self.missing,
+            &format!("unibusctl grant list {who}"),
+        )
     }
 }
 
 /// Grants rights to a user or a role.
-pub async fn add(cx: &Context, change: Change) -> Result<ChangedGrants> {
-    let Change { principal, rights, filter } = &change;
+pub async fn add(cx: &Context, change: GrantChange) -> Result<ChangedGrants> {
+    let GrantChange { principal, rights, filter } = &change;
     let step = format!("grant {filter} to {principal}");
     let answer = cx.client.add_grant(principal, filter, &change.rights()).await.during(step)?;
     if rights.contains(&RightArg::Create) {
@@ -92,8 +96,8 @@ pub async fn add(cx: &Context, change: Change) -> Result<ChangedGrants> {
 }
 
 /// Withdraws rights from a user or a role.
-pub async fn remove(cx: &Context, change: Change) -> Result<ChangedGrants> {
-    let Change { principal, rights, filter } = &change;
+pub async fn remove(cx: &Context, change: GrantChange) -> Result<ChangedGrants> {
+    let GrantChange { principal, rights, filter } = &change;
     let step = format!("take {filter} from {principal}");
     let answer = cx.client.remove_grant(principal, filter, &change.rights()).await.during(step)?;
     if let Principal::User(user) = principal

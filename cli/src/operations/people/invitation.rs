@@ -20,7 +20,7 @@ use crate::session::{During, sealer};
 pub const EXPIRES_DEFAULT: &str = "24h";
 
 /// The terms of a new invitation.
-pub struct Invite {
+pub struct NewInvitation {
     /// The name of the new user.
     pub handle: Handle,
     /// The rooms that the user joins.
@@ -52,7 +52,7 @@ impl IssuedInvitation {
 }
 
 /// Invites a new user.
-pub async fn invite(cx: &Context, input: Invite) -> Result<IssuedInvitation> {
+pub async fn invite(cx: &Context, input: NewInvitation) -> Result<IssuedInvitation> {
     let handle = &input.handle;
     let step = format!("invite {handle}");
     let Context { client, credentials, .. } = cx;
@@ -90,7 +90,7 @@ pub async fn withdraw(cx: &Context, handle: &Handle) -> Result<Summary> {
 }
 
 /// An invitation as the nodes report it.
-pub struct Listed {
+pub struct ListedInvitation {
     /// The terms of the invitation.
     pub invitation: Invitation,
     /// The rooms that the user joins.
@@ -101,7 +101,7 @@ pub struct Listed {
     pub accepted_ms: Option<u64>,
 }
 
-impl Listed {
+impl ListedInvitation {
     fn of(stored: StoredInvitation, now_ms: u64) -> Self {
         let invitation: Invitation = stored.invitation.and_then(|it| it.decode_unverified().ok()).unwrap_or_default();
         let rooms = invitation.rooms.iter().filter_map(|room| room.decode_unverified().ok()).collect();
@@ -116,9 +116,9 @@ impl Listed {
 }
 
 /// All invitations, by handle.
-pub async fn listed(client: &Client) -> Result<Vec<Listed>> {
+pub async fn listed(client: &Client) -> Result<Vec<ListedInvitation>> {
     const STEP: &str = "list invitations";
     let stored = client.list_invitations().await.during(STEP)?;
     let now_ms = client.node_time_ms().await.during(STEP)?;
-    Ok(stored.into_iter().map(|stored| Listed::of(stored, now_ms)).collect())
+    Ok(stored.into_iter().map(|stored| ListedInvitation::of(stored, now_ms)).collect())
 }

@@ -36,10 +36,10 @@ pub fn membership(text: &str) -> Result<Membership, String> {
 
 /// Adds to `summary` whether a change of access has reached every node. If so, it suggests the command `next`. If some
 /// nodes are `missing`, it lists them and marks the result as partly done.
-pub fn with_reach(summary: Summary, missing: &[String], next: &str) -> Summary {
+pub fn with_confirmation_status(summary: Summary, missing: &[String], next: &str) -> Summary {
     if missing.is_empty() {
         return summary.hint(format!("the change is in effect on every node\nnext: {next}"));
     }
     Summary { exit: Exit::Partly.number(), ..summary }
-        .talk(format!("the change was made, but not every node has confirmed it:\n  {}", missing.join("\n  ")))
+        .notify(format!("the change was made, but not every node has confirmed it:\n  {}", missing.join("\n  ")))
 }

@@ -14,7 +14,7 @@ use crate::operations::Context;
 
 /// The advice on how to add the root of trust to a user's credentials. It deliberately omits the fingerprint that a
 /// node reports.
-pub const ADOPT: &str =
+pub const ADOPT_ROOT_ADVICE: &str =
     "ask an admin for the fingerprint that `unibusctl trust root` prints, and run: unibusctl trust root FINGERPRINT";
 
 /// Warns if the cluster has a root that the caller's credentials lack. This is only advice, so a failure is ignored.
@@ -24,11 +24,13 @@ pub async fn warn_if_missing(cx: &Context) {
     match client.root() {
         Some(own) if reported.fingerprint[..] == own.0 => {}
         Some(_) => {
-            cx.talk(format!("warning: the cluster reports another root than your credentials; {ADOPT} --replace"));
+            cx.notify(format!(
+                "warning: the cluster reports another root than your credentials; {ADOPT_ROOT_ADVICE} --replace"
+            ));
         }
-        None => cx.talk(format!(
+        None => cx.notify(format!(
             "warning: the cluster has a root, but your credentials lack it, so your commands neither check nor sign \
-             certificates, and add no spare admin; {ADOPT}"
+             certificates, and add no spare admin; {ADOPT_ROOT_ADVICE}"
         )),
     }
 }

@@ -35,7 +35,7 @@ pub struct NewService {
 }
 
 /// The result of creating a service.
-pub struct Created<'a> {
+pub struct CreatedService<'a> {
     input: &'a NewService,
     /// The service's secret credentials.
     pub bundle: CredentialBundle,
@@ -46,7 +46,7 @@ pub struct Created<'a> {
     forward_secret: Vec<&'a Subject>,
 }
 
-impl Created<'_> {
+impl CreatedService<'_> {
     /// Summarises the new service for the user. The summary contains the secret bundle, unless that was saved to a
     /// file.
     pub fn summary(&self) -> Summary {
@@ -60,7 +60,7 @@ impl Created<'_> {
         for (Membership { subject, role: wanted }, role) in rooms.iter().zip(&self.roles) {
             summary = summary.hint(format!("its role in {subject} is {}", role_name(*role)));
             if role != wanted {
-                summary = summary.talk(format!(
+                summary = summary.notify(format!(
                     "warning: an existing role is not changed; run: unibusctl room member role {subject} {name} {}",
                     role_name(*wanted)
                 ));
@@ -90,10 +90,10 @@ impl Created<'_> {
         Box::pin(bundle::warn_of_refusals(cx, &self.bundle, &rooms)).await;
         root::warn_if_missing(cx).await;
         if cx.client.node_addresses().iter().any(|address| !self.bundle.nodes.contains(address)) {
-            cx.talk("warning: the bundle lacks the current address of a node; run: unibusctl service refresh FILE");
+            cx.notify("warning: the bundle lacks the current address of a node; run: unibusctl service refresh FILE");
         }
         for subject in &self.forward_secret {
-            cx.talk(format!(
+            cx.notify(format!(
                 "warning: room {subject} is forward-secret, so the credentials alone are not enough to use it. Set \
                  UNIBUS_KEY_STORE to a directory that outlives the service, or run: unibusctl room update {subject} \
                  --keyrings"
@@ -104,12 +104,12 @@ impl Created<'_> {
 
 /// Creates a service, or finishes an interrupted creation. If it fails midway and has no output file, it passes the
 /// bundle to `rescue`. The caller must then show the bundle, which has the only copy of the user's keys.
-pub async fn create<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str)) -> Result<Created<'a>> {
+pub async fn create<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str)) -> Result<CreatedService<'a>> {
     let created = Box::pin(run_steps(cx, input, rescue)).await;
     created.map_err(|failure| failure.during(format!("create the service {}", input.name)))
 }
 
-async fn run_steps<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str)) -> Result<Created<'a>> {
+async fn run_steps<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str)) -> Result<CreatedService<'a>> {
     let client = &cx.client;
     let output = input.file.as_deref();
     let deployed = output.map(|path| earlier_bundle(cx, input, path)).transpose()?.flatten();
@@ -128,10 +128,10 @@ async fn run_steps<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str
     let is_new_bundle = earlier.is_none();
     let mut bundle = match earlier {
         Some(bundle) => bundle,
-        None => bundle::around(cx, generate(input)).await?,
+        None => bundle::build_without_pins(cx, generate(input)).await?,
     };
     if let Some(path) = file.filter(|_| is_new_bundle) {
-        bundle.save(path).map_err(bundle::local)?;
+        bundle.save(path).map_err(bundle::file_failure)?;
     }
     if let Err(failure) = client.add_user(&bundle.identity.public_card(), UserRole::Member).await.during("add user") {
         if failure.happened != Happened::No {
@@ -155,7 +155,7 @@ async fn run_steps<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str
         };
     }
 
-    Ok(Created { input, bundle, roles, user_existed, forward_secret })
+    Ok(CreatedService { input, bundle, roles, user_existed, forward_secret })
 }
 
 /// The bundle that an earlier run wrote for this service; `None` if the file does not exist.
@@ -198,7 +198,7 @@ fn earlier_keeper(
 async fn issue(cx: &Context, keeper: &CredentialBundle, output: Option<&Path>) -> Result<CredentialBundle> {
     let identity = bundle::keeper(&cx.client, keeper)?.current().await.during("add the service's device")?;
     let bundle = bundle::renewed(cx, identity, bundle::trust_of(keeper)?).await?;
-    output.map_or(Ok(()), |path| bundle.save(path)).map_err(bundle::local)?;
+    output.map_or(Ok(()), |path| bundle.save(path)).map_err(bundle::file_failure)?;
     Ok(bundle)
 }
 
@@ -311,7 +311,7 @@ async fn join(
             added.during(format!("add {} to room {subject}", input.name))?;
         }
         let shared = bus(client.clone())?.share_history(subject.as_str(), input.name.as_str()).await;
-        shared.during(member::sharing(subject, &input.name))?;
+        shared.during(member::sharing_step(subject, &input.name))?;
         roles.push(known.map_or(*role, |member| member.role()));
     }
 
@@ -319,7 +319,7 @@ async fn join(
         let rooms = input.rooms.iter().map(|room| room.subject.clone()).collect();
         bundle.trust = Some(trust::of_new_user(client, service, rooms).await?.to_text());
         if let Some(path) = file {
-            bundle.replace(path).map_err(bundle::local)?;
+            bundle.replace(path).map_err(bundle::file_failure)?;
         }
     }
     Ok(roles)

@@ -8,10 +8,10 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Dependency, RoomPolicy, RoomRole, User};
 
 use super::user::record;
-use super::{root, with_reach};
+use super::{root, with_confirmation_status};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{count, preview};
-use crate::operations::rooms::own_rooms::is_own;
+use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::operations::rooms::role_name;
 use crate::operations::{Context, Summary};
 use crate::session::{During, sealer};
@@ -40,10 +40,10 @@ impl RevokedUser {
             summary = summary.hint(format!(
                 "these rooms depend on {user}:{}\nto keep them working, another admin of each runs: unibusctl user \
                  hand-over {user} --to SUCCESSOR",
-                in_lines(&rooms)
+                describe_dependencies(&rooms)
             ));
         }
-        with_reach(summary, &self.missing, &format!("to undo: unibusctl user reinstate {user}"))
+        with_confirmation_status(summary, &self.missing, &format!("to undo: unibusctl user reinstate {user}"))
     }
 }
 
@@ -76,7 +76,7 @@ impl ReinstatedUser {
         for (subject, message) in &self.left {
             summary = summary.hint(format!("left: {subject}: {message}"));
         }
-        with_reach(summary, &self.missing, "unibusctl status")
+        with_confirmation_status(summary, &self.missing, "unibusctl status")
     }
 }
 
@@ -84,11 +84,11 @@ impl ReinstatedUser {
 pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
     let client = &cx.client;
     if let Some(warning) = root::former_root_warning(client, user).await {
-        cx.talk(warning);
+        cx.notify(warning);
     }
     let answer = client.reinstate_user(user).await.during(format!("reinstate user {user}"))?;
     let keys = sealer(client.clone())?.share_with_returned(user).await.unwrap_or_else(|error| {
-        cx.talk(format!(
+        cx.notify(format!(
             "warning: {user} was not given the missed keys; run the command again. The cause was: {}",
             error.message
         ));
@@ -124,7 +124,7 @@ pub async fn warn_of_earlier_key(cx: &Context) {
         return;
     }
     for room in list(client, user).await.unwrap_or_default().iter().filter(|room| room.has_earlier_key) {
-        let remedy = ask_admins(room, user, &format!("unibusctl user readmit {user} --key {user}.pub"));
+        let remedy = ask_admins_advice(room, user, &format!("unibusctl user readmit {user} --key {user}.pub"));
         cx.hint(format!("warning: {}: your role belongs to your earlier key; {remedy}", room.subject));
     }
 }
@@ -134,7 +134,7 @@ pub async fn warn_of_earlier_key(cx: &Context) {
 pub async fn list(client: &Client, user: &Handle) -> Result<Vec<Dependency>> {
     let mut rooms = client.dependencies(user).await.during(format!("list the rooms of {user}"))?;
     let allows_successor = |subject: Subject| RoomSettings::new(RoomPolicy::default()).takes_spare_admin(&subject);
-    rooms.retain(|room| !is_own(&room.subject) && room.subject.parse().is_ok_and(allows_successor));
+    rooms.retain(|room| !is_scratch_room(&room.subject) && room.subject.parse().is_ok_and(allows_successor));
     Ok(rooms)
 }
 
@@ -163,7 +163,7 @@ pub fn needs_successor(room: &Dependency) -> bool {
 
 /// Returns advice for a room that the caller cannot change: which admins to ask to run `command`, or what to do if
 /// there are none.
-pub fn ask_admins(room: &Dependency, user: &Handle, command: &str) -> String {
+pub fn ask_admins_advice(room: &Dependency, user: &Handle, command: &str) -> String {
     if !room.other_admins.is_empty() {
         return format!("ask {} to run: {command}", room.other_admins.join(" or "));
     }
@@ -184,7 +184,7 @@ pub fn schedule_names(room: &Dependency) -> String {
 
 /// Formats one indented line for each room, with the user's role, the other admins, and the user's schedules and
 /// consumers.
-pub fn in_lines(rooms: &[Dependency]) -> String {
+pub fn describe_dependencies(rooms: &[Dependency]) -> String {
     let line = |room: &Dependency| {
         let mut parts = vec![format!("role {}", role_name(room.role()))];
         parts.push(match &room.other_admins[..] {

@@ -6,7 +6,7 @@ use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{KeyChange, User, UserRole, UserStatus};
 
-use super::{root, with_reach};
+use super::{root, with_confirmation_status};
 use crate::base::exit::Result;
 use crate::base::output::hex;
 use crate::operations::{Context, Summary};
@@ -46,9 +46,9 @@ impl RoleChanged {
         let user = &self.user;
         let summary =
             Summary::line(record(user)).hint(format!("{} is {} of the cluster", user.handle, role_name(user.role())));
-        let summary = self.former_root_warning.iter().fold(summary, Summary::talk);
+        let summary = self.former_root_warning.iter().fold(summary, Summary::notify);
         let summary = self.withdrawal_note.iter().fold(summary, Summary::hint);
-        with_reach(summary, &self.missing, "unibusctl user list")
+        with_confirmation_status(summary, &self.missing, "unibusctl user list")
     }
 }
 
@@ -75,7 +75,7 @@ pub fn record(user: &User) -> String {
 pub async fn pin_key(cx: &Context, card: &PublicCard) -> Result<()> {
     if let Err(error) = sealer(cx.client.clone())?.pin_key(card).await {
         let user = &card.handle;
-        cx.talk(format!(
+        cx.notify(format!(
             "warning: the key of {user} was not pinned: {}\nonce that is repaired, run: unibusctl device verify ID {user}",
             error.message
         ));

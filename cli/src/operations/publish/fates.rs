@@ -3,8 +3,8 @@
 use unibus_client::ResumePoint;
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
 
-use super::{Publish, Source};
-use crate::base::again::Again;
+use super::{InputSource, PublishOptions};
+use crate::base::again::CommandLine;
 
 /// Tracks which input lines of a publish run have failed, and whether they may be stored anyway.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ impl FailedLines {
 
     /// Returns the first line whose id was already used for different content, if no line failed for another reason.
     /// Each line has its own id, so the other lines are unaffected.
-    pub fn changed_line(&self, input: &Publish) -> Option<u64> {
+    pub fn changed_line(&self, input: &PublishOptions) -> Option<u64> {
         let (first, _) = self.missing.filter(|_| input.lines && input.id.is_some() && !self.has_other_failure)?;
         Some(first)
     }
@@ -54,7 +54,7 @@ impl FailedLines {
 
     /// Returns a clause for the error message that says which lines are not stored, or may not be. It is empty if none
     /// failed.
-    pub fn words(&self, input: &Publish) -> String {
+    pub fn words(&self, input: &PublishOptions) -> String {
         match self.missing {
             None => String::new(),
             Some(_) if !input.lines => match self.is_doubtful {
@@ -70,13 +70,14 @@ impl FailedLines {
     }
 
     /// The command that continues the run and stores nothing twice.
-    pub fn remedy(&self, input: &Publish, again: Again, resume: ResumePoint) -> String {
+    pub fn remedy(&self, input: &PublishOptions, again: CommandLine, resume: ResumePoint) -> String {
         let redirection = input.source.redirection();
-        let may_be_live = input.lines && input.source == Source::Pipe;
-        let from = if input.source == Source::Argument { "" } else { ", with the same input from its beginning" };
+        let may_be_live = input.lines && input.source == InputSource::Pipe;
+        let from = if input.source == InputSource::Argument { "" } else { ", with the same input from its beginning" };
         let if_live = if may_be_live { self.live_input_advice(input) } else { String::new() };
-        let repeat =
-            |again: Again| format!("{}{redirection}   continues{from}: nothing is stored twice{if_live}", again.line());
+        let repeat = |again: CommandLine| {
+            format!("{}{redirection}   continues{from}: nothing is stored twice{if_live}", again.line())
+        };
         match self.missing {
             _ if input.id.is_some() && !self.is_refused => repeat(again),
             Some((first, _)) if self.is_doubtful && self.is_refused => {
@@ -105,7 +106,7 @@ impl FailedLines {
     }
 
     /// Returns the advice on how to continue if the input came from a pipe and cannot be replayed.
-    fn live_input_advice(&self, input: &Publish) -> String {
+    fn live_input_advice(&self, input: &PublishOptions) -> String {
         let new_run = match (&input.id, &input.producer) {
             (Some(_), _) => "with another --id",
             (_, Some(_)) => "with another --producer name",

@@ -23,9 +23,9 @@ use unibus_proto::subject::Subject;
 
 use self::repeat::ReplayProgress;
 pub use self::report::{Report, Tally};
-use crate::base::again::Again;
+use crate::base::again::CommandLine;
 use crate::base::exit::{Failure, Result};
-use crate::base::input::Limit;
+use crate::base::input::SizeLimit;
 use crate::base::output::bytes;
 use crate::base::stop::interrupted;
 use crate::operations::Context;
@@ -37,9 +37,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The options of one run of `unibusctl pub`.
 #[derive(Clone)]
-pub struct Publish {
+pub struct PublishOptions {
     pub subject: Subject,
-    pub source: Source,
+    pub source: InputSource,
     /// If true, each line of the input is published as a separate message.
     pub lines: bool,
     pub headers: Vec<(String, String)>,
@@ -54,12 +54,12 @@ pub struct Publish {
     pub resume: Option<ResumePoint>,
 }
 
-impl Publish {
+impl PublishOptions {
     /// Returns the default options for publishing a single message to `subject`.
     pub fn to(subject: Subject) -> Self {
         Self {
             subject,
-            source: Source::Argument,
+            source: InputSource::Argument,
             lines: false,
             headers: Vec::new(),
             ttl: None,
@@ -79,14 +79,14 @@ impl Publish {
 
 /// Where the input of a publish run comes from. It determines how a suggested command can replay that input.
 #[derive(Clone, PartialEq, Eq)]
-pub enum Source {
+pub enum InputSource {
     Argument,
     File(PathBuf),
     /// A pipe or a terminal, whose earlier input may be gone.
     Pipe,
 }
 
-impl Source {
+impl InputSource {
     /// The redirection of standard input in shell syntax, if it is a file.
     fn redirection(&self) -> String {
         let Self::File(path) = self else { return String::new() };
@@ -95,7 +95,7 @@ impl Source {
 }
 
 /// Returns the error for an input line that exceeds the message size limit. `stored` is appended to its message.
-pub fn too_long(line: u64, size: u64, stored: &str, again: Again, source: &Source) -> Failure {
+pub fn line_too_long_error(line: u64, size: u64, stored: &str, again: CommandLine, source: &InputSource) -> Failure {
     let message = format!(
         "line {line} has {size} bytes ({}), but a message may have at most {BODY_BYTES_MAX}{stored}",
         bytes(size)
@@ -106,7 +106,10 @@ pub fn too_long(line: u64, size: u64, stored: &str, again: Again, source: &Sourc
 }
 
 /// Configures `publisher` to continue the earlier run that `input` names, or to start a run that can be resumed.
-fn configure_producer(publisher: PublisherBuilder<TokioPlatform>, input: &Publish) -> PublisherBuilder<TokioPlatform> {
+fn configure_producer(
+    publisher: PublisherBuilder<TokioPlatform>,
+    input: &PublishOptions,
+) -> PublisherBuilder<TokioPlatform> {
     let publisher = if let Some(ttl) = input.ttl { publisher.ttl(ttl) } else { publisher };
     match (input.resume, &input.producer) {
         (Some(point), _) => publisher.resume(point),
@@ -118,11 +121,11 @@ fn configure_producer(publisher: PublisherBuilder<TokioPlatform>, input: &Publis
 }
 
 /// A publish run in progress. It sends messages, while a task collects their acknowledgements in order.
-pub struct Flow {
+pub struct PublishRun {
     pub publisher: Arc<RoomPublisher>,
     pub tally: Arc<Mutex<Tally>>,
     cx: Context,
-    input: Publish,
+    input: PublishOptions,
     repeat: ReplayProgress,
     receipts: mpsc::Sender<InFlightMessage>,
     collector: JoinHandle<Option<Failure>>,
@@ -143,7 +146,7 @@ struct InFlightMessage {
 }
 
 /// The reason why reading the input ended.
-pub enum Ended {
+pub enum InputEnd {
     /// All input was read.
     Input,
     /// The user pressed Ctrl-C.
@@ -156,9 +159,13 @@ pub enum Ended {
     Bad(Failure),
 }
 
-impl Flow {
+impl PublishRun {
     /// Starts a publish run. `progress` is called after each message is acknowledged or has failed.
-    pub async fn open(cx: &Context, input: &Publish, progress: impl FnMut(&Tally) + Send + 'static) -> Result<Self> {
+    pub async fn open(
+        cx: &Context,
+        input: &PublishOptions,
+        progress: impl FnMut(&Tally) + Send + 'static,
+    ) -> Result<Self> {
         let publisher = publisher(&cx.client, &input.subject, |publisher| configure_producer(publisher, input)).await?;
         let repeat = ReplayProgress::of(&publisher, input).await.during(format!("publish to {}", input.subject))?;
 
@@ -188,17 +195,17 @@ impl Flow {
     }
 
     /// Sends the only message of a run, unless an earlier run has stored it.
-    pub async fn send_one(&mut self, body: Vec<u8>) -> Ended {
-        if let Err(failure) = Limit::MESSAGE.check(&body) {
-            return Ended::Bad(failure);
+    pub async fn send_one(&mut self, body: Vec<u8>) -> InputEnd {
+        if let Err(failure) = SizeLimit::MESSAGE.check(&body) {
+            return InputEnd::Bad(failure);
         }
         if self.publisher.published_before() > 0 {
             self.tally.lock().known = 1;
-            return self.check_earlier(1, body).await.unwrap_or(Ended::Input);
+            return self.check_earlier(1, body).await.unwrap_or(InputEnd::Input);
         }
         tokio::select! {
-            refused = self.send(1, vec![body]) => refused.unwrap_or(Ended::Input),
-            () = interrupted() => Ended::Interrupted,
+            refused = self.send(1, vec![body]) => refused.unwrap_or(InputEnd::Input),
+            () = interrupted() => InputEnd::Interrupted,
         }
     }
 
@@ -208,7 +215,7 @@ impl Flow {
 
     /// Checks that `body`, the last of `count` skipped messages, equals what the earlier run stored. Returns `Some` if
     /// the run must end because the input differs or the check failed.
-    pub async fn check_earlier(&self, count: u64, body: Vec<u8>) -> Option<Ended> {
+    pub async fn check_earlier(&self, count: u64, body: Vec<u8>) -> Option<InputEnd> {
         let compared = self.publisher.check_earlier(count, &self.message(body)).await;
         if compared == Ok(false) && self.publisher.room().policy.is_some_and(|policy| policy.encrypt) {
             self.cx.hint(format!(
@@ -218,11 +225,11 @@ impl Flow {
         }
         let error = compared.err()?;
         self.tally.lock().known = 0;
-        Some(Ended::Bad(error.into()))
+        Some(InputEnd::Bad(error.into()))
     }
 
     /// Sends consecutive input lines, starting with the line number `first`. Returns `Some` if the run must end.
-    pub async fn send(&mut self, first: u64, bodies: Vec<Vec<u8>>) -> Option<Ended> {
+    pub async fn send(&mut self, first: u64, bodies: Vec<Vec<u8>>) -> Option<InputEnd> {
         let sizes: Vec<u64> = bodies.iter().map(|body| body.len() as u64).collect();
         let at = Instant::now();
         let messages = bodies.into_iter().map(|body| self.message(body));
@@ -250,7 +257,7 @@ impl Flow {
                 let mut tally = self.tally.lock();
                 tally.unanswered -= sizes.len() as u64;
                 (first..).zip(&sizes).for_each(|(line, _)| tally.failed_lines.failed(line, error.code, outcome));
-                return Some(Ended::Bad(error.into()));
+                return Some(InputEnd::Bad(error.into()));
             }
         };
         for ((line, bytes), receipt) in (first..).zip(sizes).zip(receipts) {
@@ -262,7 +269,7 @@ impl Flow {
                 .is_err()
             {
                 // The publisher has failed, and this message with it.
-                return Some(Ended::Refused);
+                return Some(InputEnd::Refused);
             }
             if let Some(verdict) = verdict {
                 let _ = verdict.await;
@@ -272,14 +279,14 @@ impl Flow {
     }
 
     /// Waits for the results of all sent messages, or for Ctrl-C, and returns the run's report.
-    pub async fn finish(self, ended: Ended) -> Report {
+    pub async fn finish(self, ended: InputEnd) -> Report {
         let Self { publisher, receipts, mut collector, tally, started, repeat, input, .. } = self;
         drop(receipts);
         let (failure, ended) = tokio::select! {
             joined = &mut collector => (flatten(joined), ended),
-            () = interrupted() => (None, Ended::Interrupted),
+            () = interrupted() => (None, InputEnd::Interrupted),
         };
-        let failure = failure.or_else(|| repeat.short_input_error().filter(|_| matches!(ended, Ended::Input)));
+        let failure = failure.or_else(|| repeat.short_input_error().filter(|_| matches!(ended, InputEnd::Input)));
         let tally = tally.lock().clone();
         let report = Report { tally, failure, ended, resume: publisher.resume_point(), took: started.elapsed() };
 

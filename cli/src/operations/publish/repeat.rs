@@ -7,7 +7,7 @@ use unibus_client::{Error, RoomPublisher};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::PRODUCER_WINDOW;
 
-use super::Publish;
+use super::PublishOptions;
 use crate::base::exit::Failure;
 use crate::base::output::count;
 
@@ -19,7 +19,7 @@ pub(super) struct ReplayProgress {
 }
 
 impl ReplayProgress {
-    pub async fn of(publisher: &RoomPublisher, input: &Publish) -> Result<Self, Error> {
+    pub async fn of(publisher: &RoomPublisher, input: &PublishOptions) -> Result<Self, Error> {
         if input.producer.is_none() || publisher.room().policy.is_some_and(|policy| policy.encrypt) {
             return Ok(Self::default());
         }

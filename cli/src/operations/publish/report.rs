@@ -6,11 +6,11 @@ use unibus_client::{Ack, Comparison, ResumePoint};
 use unibus_proto::code::ErrorCode;
 
 use super::fates::FailedLines;
-use super::{Ended, Publish, Source, too_long};
-use crate::base::again::Again;
+use super::{InputEnd, InputSource, PublishOptions, line_too_long_error};
+use crate::base::again::CommandLine;
 use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::{bytes, count, thousands};
-use crate::base::time::human;
+use crate::base::time::format_duration;
 use crate::operations::Summary;
 
 /// The counters and statistics of a publish run.
@@ -54,7 +54,7 @@ impl LineCount {
         self.count += 1;
     }
 
-    fn warn(self, summary: Summary, content: Comparison, input: &Publish) -> Summary {
+    fn warn(self, summary: Summary, content: Comparison, input: &PublishOptions) -> Summary {
         let Some(first) = self.first else { return summary };
         let what = match self.count - 1 {
             _ if !input.lines => "the message".into(),
@@ -135,7 +135,7 @@ impl Tally {
 pub struct Report {
     pub tally: Tally,
     pub failure: Option<Failure>,
-    pub ended: Ended,
+    pub ended: InputEnd,
     pub resume: ResumePoint,
     pub took: Duration,
 }
@@ -143,43 +143,47 @@ pub struct Report {
 impl Report {
     /// Returns whether the whole input is stored.
     pub fn is_done(&self) -> bool {
-        self.failure.is_none() && matches!(self.ended, Ended::Input)
+        self.failure.is_none() && matches!(self.ended, InputEnd::Input)
     }
 
     /// The failure of a message or of the input, apart from a line that is too long.
     fn refusal(&self) -> Option<&Failure> {
         match &self.ended {
             // A publisher that has ended refuses the next message; the collector has the reason.
-            Ended::Bad(failure) => self.failure.as_ref().or(Some(failure)),
+            InputEnd::Bad(failure) => self.failure.as_ref().or(Some(failure)),
             _ => self.failure.as_ref(),
         }
     }
 
     /// Returns whether a producer name was reused with different input. Such a run cannot be resumed, because lines
     /// that the nodes treated as duplicates may differ too.
-    fn has_other_input(&self, input: &Publish) -> bool {
+    fn has_other_input(&self, input: &PublishOptions) -> bool {
         let is_reused = self.refusal().is_some_and(|failure| failure.code == ErrorCode::IdReused.as_str());
         is_reused && input.producer.is_some() && self.tally.stored == 0
     }
 
     /// Returns whether there are counts to show, which a failed run may have too.
-    pub fn has_result(&self, input: &Publish) -> bool {
-        let has_failed = self.refusal().is_some() || matches!(self.ended, Ended::TooLong { .. });
+    pub fn has_result(&self, input: &PublishOptions) -> bool {
+        let has_failed = self.refusal().is_some() || matches!(self.ended, InputEnd::TooLong { .. });
         !has_failed || (self.tally.total() > 0 && !self.has_other_input(input))
     }
 
     /// Fails unless the whole input is stored. `again` is the command of this run.
-    pub fn verdict(&self, input: &Publish, again: Again) -> Result<()> {
+    pub fn verdict(&self, input: &PublishOptions, again: CommandLine) -> Result<()> {
         let failure = match (self.refusal().cloned(), &self.ended) {
             (Some(failure), _) if self.has_other_input(input) => {
                 failure.remedy("publish different input under another --producer name")
             }
             (Some(failure), _) => self.with_resume_advice(failure, input, again),
-            (None, Ended::TooLong { line, bytes }) => {
+            (None, InputEnd::TooLong { line, bytes }) => {
                 let stored = if self.tally.total() == 0 { "; nothing was stored" } else { "" };
-                self.with_resume_advice(too_long(*line, *bytes, stored, again.clone(), &input.source), input, again)
+                self.with_resume_advice(
+                    line_too_long_error(*line, *bytes, stored, again.clone(), &input.source),
+                    input,
+                    again,
+                )
             }
-            (None, Ended::Interrupted) => Failure::interrupted(),
+            (None, InputEnd::Interrupted) => Failure::interrupted(),
             (None, _) => return Ok(()),
         };
         Err(failure.during(format!("publish to {}", input.subject)))
@@ -187,11 +191,11 @@ impl Report {
 
     /// Returns the number of messages that were still unacknowledged when Ctrl-C ended the run.
     pub fn in_doubt(&self) -> u64 {
-        if matches!(self.ended, Ended::Interrupted) { self.tally.unanswered } else { 0 }
+        if matches!(self.ended, InputEnd::Interrupted) { self.tally.unanswered } else { 0 }
     }
 
     /// Summarises the run for the user, with its counts, its rate and any warnings.
-    pub fn summary(&self, input: &Publish, again: Again) -> Summary {
+    pub fn summary(&self, input: &PublishOptions, again: CommandLine) -> Summary {
         let tally = &self.tally;
         let mut summary = Summary::default();
         if tally.total() > 0 || self.in_doubt() == 0 {
@@ -217,15 +221,15 @@ impl Report {
                 "published {}, {} in {} ({}/s), longest time without an acknowledgement {}",
                 count(tally.total(), "message"),
                 bytes(tally.bytes),
-                human(self.took),
+                format_duration(self.took),
                 thousands((tally.total() as f64 / seconds) as u64),
-                human(tally.longest_gap),
+                format_duration(tally.longest_gap),
             ));
         }
 
         // Ctrl-C is the normal end of a stream, but a file was to be published completely.
-        let is_interrupted = self.failure.is_none() && matches!(self.ended, Ended::Interrupted);
-        if is_interrupted && input.lines && tally.sent.is_none() && matches!(input.source, Source::File(_)) {
+        let is_interrupted = self.failure.is_none() && matches!(self.ended, InputEnd::Interrupted);
+        if is_interrupted && input.lines && tally.sent.is_none() && matches!(input.source, InputSource::File(_)) {
             summary =
                 summary.hint(format!("interrupted\nnext: {}", tally.failed_lines.remedy(input, again, self.resume)));
         }
@@ -233,7 +237,7 @@ impl Report {
     }
 
     /// Extends `failure` with a note on which messages are stored, and with the command that resumes the run.
-    pub(super) fn with_resume_advice(&self, failure: Failure, input: &Publish, again: Again) -> Failure {
+    pub(super) fn with_resume_advice(&self, failure: Failure, input: &PublishOptions, again: CommandLine) -> Failure {
         let (before, failed_lines) = (self.tally.total(), &self.tally.failed_lines);
         if let Some(line) = failed_lines.changed_line(input) {
             let message = format!(
@@ -263,7 +267,7 @@ impl Report {
         let what = if self.tally.sent.is_some() { "sent" } else { "stored" };
         failure.message =
             format!("{}{}; {what} before it: {}", failure.message, failed_lines.words(input), count(before, "message"));
-        let again = if matches!(self.ended, Ended::TooLong { .. }) { again.with_flag("--skip-long") } else { again };
+        let again = if matches!(self.ended, InputEnd::TooLong { .. }) { again.with_flag("--skip-long") } else { again };
         match self.tally.sent {
             // The state of messages to an ephemeral room is unknown, and sending them again would deliver them again.
             Some(_) => Failure { remedy: None, ..failure },

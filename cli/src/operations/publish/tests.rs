@@ -17,22 +17,22 @@ fn tally(acks: impl IntoIterator<Item = Ack>) -> Tally {
     tally
 }
 
-fn report(tally: Tally, ended: Ended) -> Report {
+fn report(tally: Tally, ended: InputEnd) -> Report {
     Report { tally, failure: None, ended, resume: RUN.parse().unwrap(), took: Duration::from_secs(1) }
 }
 
-fn input() -> Publish {
-    Publish { lines: true, source: Source::Pipe, ..Publish::to("ops.dpkg".parse().unwrap()) }
+fn input() -> PublishOptions {
+    PublishOptions { lines: true, source: InputSource::Pipe, ..PublishOptions::to("ops.dpkg".parse().unwrap()) }
 }
 
 const RUN: &str = "abababababababab-19b4c0a1f2e-0";
 
-fn again(line: &str) -> Again {
-    Again::of(line.split(' ').map(Into::into))
+fn again(line: &str) -> CommandLine {
+    CommandLine::of(line.split(' ').map(Into::into))
 }
 
 fn failed(tally: Tally, code: ErrorCode) -> Report {
-    Report { failure: Some(Failure::of_code(code, "why")), ..report(tally, Ended::Refused) }
+    Report { failure: Some(Failure::of_code(code, "why")), ..report(tally, InputEnd::Refused) }
 }
 
 const COMMAND: &str = "unibusctl pub ops.dpkg --lines";
@@ -71,14 +71,14 @@ fn what_was_sent_is_not_said_to_be_stored() {
     assert_eq!(tally([sent(1), sent(2), sent(1)]).words(), "sent to 2 nodes, not stored");
     assert_eq!(tally([sent(1)]).words(), "sent to 1 node, not stored");
     assert_eq!(tally([sent(0)]).words(), "nobody is subscribed: sent to no node, not stored");
-    let line = Ended::TooLong { line: 2, bytes: 2_000_000 };
+    let line = InputEnd::TooLong { line: 2, bytes: 2_000_000 };
     let failure = report(tally([sent(1)]), line).verdict(&input(), again(COMMAND)).unwrap_err();
     assert!(failure.message.ends_with("; sent before it: 1 message"), "{}", failure.message);
 }
 
 #[test]
 fn failure_after_some_were_stored_is_partly_done() {
-    let line = || Ended::TooLong { line: 3, bytes: 2_000_000 };
+    let line = || InputEnd::TooLong { line: 3, bytes: 2_000_000 };
     let failure = report(tally([ack(1, false), ack(2, false)]), line()).verdict(&input(), again(COMMAND)).unwrap_err();
     assert!(failure.message.contains("line 3 has 2000000 bytes"), "{}", failure.message);
     assert!(failure.message.contains("at most 1048576"), "{}", failure.message);
@@ -110,7 +110,7 @@ fn advice_names_what_is_in_doubt_and_goes_on_there() {
     assert!(remedy.starts_with(&format!("unibusctl pub ops.dpkg --lines --resume {RUN}")), "{remedy}");
 
     // A named run continues under its name.
-    let named = Publish { producer: Some("imp".into()), ..input() };
+    let named = PublishOptions { producer: Some("imp".into()), ..input() };
     let line = "unibusctl pub ops.dpkg --lines --producer imp";
     let lost = failed(doubt(3..=3), ErrorCode::NoLeader);
     let remedy = lost.with_resume_advice(lost.failure.clone().unwrap(), &named, again(line)).remedy.unwrap();
@@ -121,7 +121,7 @@ fn advice_names_what_is_in_doubt_and_goes_on_there() {
     refused.failed_lines.failed(3, ErrorCode::Forbidden, Outcome::None);
     let refused = failed(refused, ErrorCode::Forbidden);
     let judged =
-        |input: &Publish, line| refused.with_resume_advice(refused.failure.clone().unwrap(), input, again(line));
+        |input: &PublishOptions, line| refused.with_resume_advice(refused.failure.clone().unwrap(), input, again(line));
     let remedy = judged(&input(), "unibusctl pub ops.dpkg --lines").remedy.unwrap();
     assert!(remedy.starts_with("unibusctl pub ops.dpkg --lines --from-line 3"), "{remedy}");
     let remedy = judged(&named, line).remedy.unwrap();
@@ -131,35 +131,35 @@ fn advice_names_what_is_in_doubt_and_goes_on_there() {
 
 #[test]
 fn refusal_keeps_its_own_exit_code_when_nothing_was_stored() {
-    let mut refused = report(tally([]), Ended::Refused);
+    let mut refused = report(tally([]), InputEnd::Refused);
     refused.failure = Some(Failure::of_code(ErrorCode::NoLeader, "no quorum"));
     assert_eq!(refused.verdict(&input(), again(COMMAND)).unwrap_err().exit, Exit::Unavailable);
-    let mut unknown = report(tally([]), Ended::Refused);
+    let mut unknown = report(tally([]), InputEnd::Refused);
     unknown.failure = Some(Failure::of_code(ErrorCode::OutcomeUnknown, "answer lost"));
     assert_eq!(unknown.verdict(&input(), again(COMMAND)).unwrap_err().exit, Exit::Unknown);
 }
 
 #[test]
 fn interrupt_ends_with_130_after_the_summary() {
-    let failure = report(tally([ack(1, false)]), Ended::Interrupted).verdict(&input(), again(COMMAND)).unwrap_err();
+    let failure = report(tally([ack(1, false)]), InputEnd::Interrupted).verdict(&input(), again(COMMAND)).unwrap_err();
     assert_eq!(failure.exit, Exit::Interrupted);
     assert!(failure.silent);
-    assert!(report(tally([ack(1, false)]), Ended::Input).verdict(&input(), again(COMMAND)).is_ok());
+    assert!(report(tally([ack(1, false)]), InputEnd::Input).verdict(&input(), again(COMMAND)).is_ok());
 }
 
 #[test]
 fn a_pipe_gets_advice_for_input_that_cannot_be_repeated() {
-    let remedy = |code, input: &Publish| {
+    let remedy = |code, input: &PublishOptions| {
         let mut tally = tally([ack(1, false)]);
         tally.failed_lines.failed(2, code, Outcome::None);
         failed(tally, code).verdict(input, again(COMMAND)).unwrap_err().remedy.unwrap()
     };
     assert!(remedy(ErrorCode::NoLeader, &input()).contains("start a new run without --resume; a longer --timeout"));
     assert!(remedy(ErrorCode::Forbidden, &input()).contains("omit --from-line"));
-    let named = Publish { producer: Some("imp".into()), ..input() };
+    let named = PublishOptions { producer: Some("imp".into()), ..input() };
     assert!(remedy(ErrorCode::NoLeader, &named).contains("new run with another --producer name"));
 
-    let file = Publish { source: Source::File("/a".into()), ..input() };
+    let file = PublishOptions { source: InputSource::File("/a".into()), ..input() };
     let repeated = "< '/a'   continues, with the same input from its beginning: nothing is stored twice";
     assert_eq!(remedy(ErrorCode::NoLeader, &file), format!("{COMMAND} --resume {RUN} {repeated}"));
 }

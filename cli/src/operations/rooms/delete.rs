@@ -20,11 +20,11 @@ use crate::session::During;
 pub struct Deleted {
     pub subject: Subject,
     pub room_id: RoomId,
-    pub part: Part,
+    pub part: DeletedPart,
 }
 
 /// The deleted part of a room.
-pub enum Part {
+pub enum DeletedPart {
     /// The whole room was removed. The value describes the room before its removal.
     Room(Room),
     /// The oldest `count` entries were purged. `room` describes the room after the purge.
@@ -43,9 +43,9 @@ impl Deleted {
     pub fn line(&self) -> String {
         let subject = &self.subject;
         match &self.part {
-            Part::Room(_) => format!("{subject}\tremoved"),
-            Part::Entries { room, .. } => format!("{subject}\tfrom sequence {}", room.floor),
-            Part::Message { sequence, .. } => format!("{subject}\t{sequence}\terased"),
+            DeletedPart::Room(_) => format!("{subject}\tremoved"),
+            DeletedPart::Entries { room, .. } => format!("{subject}\tfrom sequence {}", room.floor),
+            DeletedPart::Message { sequence, .. } => format!("{subject}\t{sequence}\terased"),
         }
     }
 
@@ -54,19 +54,19 @@ impl Deleted {
     pub fn hint(&self, is_wiped: bool) -> String {
         let bytes = match self.part {
             _ if is_wiped => "the deleted bytes are gone from the files of every node",
-            Part::Message { .. } => "the nodes are removing its bytes from their files now",
+            DeletedPart::Message { .. } => "the nodes are removing its bytes from their files now",
             _ => "the deleted bytes leave the nodes' files within an hour",
         };
         match &self.part {
-            Part::Room(room) => {
+            DeletedPart::Room(room) => {
                 let bytes = unwiped_values_note(room, is_wiped).unwrap_or_else(|| bytes.to_owned());
                 format!("{bytes}; the subject is free for a new room\nnext: unibusctl room list")
             }
-            Part::Entries { count, .. } => {
+            DeletedPart::Entries { count, .. } => {
                 let noun = if *count == 1 { "entry" } else { "entries" };
                 format!("{} {noun} deleted; {bytes}\nnext: unibusctl room info {}", thousands(*count), self.subject)
             }
-            Part::Message { .. } => {
+            DeletedPart::Message { .. } => {
                 format!("{bytes}; earlier backups, and programs that have received the message, still have it")
             }
         }
@@ -107,7 +107,7 @@ pub async fn remove(cx: &Context, subject: &Subject, force: bool) -> Result<Dele
              {subject}`, and services need `unibusctl service refresh --forget-pins FILE`"
         ));
     }
-    Ok(Deleted { subject: subject.clone(), room_id: id, part: Part::Room(room) })
+    Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Room(room) })
 }
 
 /// Returns a phrase such as "3 keys" for a room's keys or schedules, or "all its keys" if they cannot be counted.
@@ -165,7 +165,7 @@ pub async fn purge(cx: &Context, subject: &Subject, before: Place) -> Result<Del
     cx.confirm_loss(&consequence, subject.as_str())?;
     let purged = client.purge_room(id, before).await.during(step)?;
     let count = purged.floor.saturating_sub(room.floor);
-    Ok(Deleted { subject: subject.clone(), room_id: id, part: Part::Entries { room: purged, count } })
+    Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Entries { room: purged, count } })
 }
 
 /// Erases one message.
@@ -177,7 +177,7 @@ pub async fn erase(cx: &Context, subject: &Subject, message: MessageRef) -> Resu
     let consequence = format!("message {sequence} in {subject} will be erased for every reader");
     cx.confirm_loss(&consequence, subject.as_str())?;
     let wipe = client.erase_message(id, Sequence(sequence)).await.during(step)?;
-    Ok(Deleted { subject: subject.clone(), room_id: id, part: Part::Message { sequence, wipe } })
+    Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Message { sequence, wipe } })
 }
 
 fn id_of(room: &Room, step: &str) -> Result<RoomId> {

@@ -11,7 +11,7 @@ use unibus_proto::v1::{Consumer, RoomRole, StateKind};
 use super::role_name;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::count;
-use crate::operations::state::{some_names, state_of};
+use crate::operations::state::{abbreviated_names, state_of};
 use crate::operations::{Context, Summary};
 use crate::session::{During, bus};
 
@@ -22,7 +22,7 @@ pub struct Member {
 }
 
 /// The result of adding or removing a room's member, or of changing a member's role.
-pub struct Changed {
+pub struct ChangedMember {
     pub member: Member,
     /// The new role; unspecified after a removal.
     pub role: RoomRole,
@@ -32,7 +32,7 @@ pub struct Changed {
     pub history: Result<Option<GivenHistory>>,
 }
 
-impl Changed {
+impl ChangedMember {
     /// Summarises the change for the user. The caller must report an error in `history` separately.
     pub fn summary(&self) -> Summary {
         let Self { member: Member { subject, user }, role, sequence, history } = self;
@@ -48,14 +48,14 @@ impl Changed {
 }
 
 /// Adds a member, and warns of the user's schedules that stay suspended.
-pub async fn add(cx: &Context, member: Member, role: RoomRole) -> Result<Changed> {
+pub async fn add(cx: &Context, member: Member, role: RoomRole) -> Result<ChangedMember> {
     let Member { subject, user } = &member;
     let done = admit(&cx.client, subject, user, role).await?;
-    let history = done.history.during(sharing(subject, user));
+    let history = done.history.during(sharing_step(subject, user));
     if history.is_ok() {
         Box::pin(warn_of_suspended(cx, subject, user)).await;
     }
-    Ok(Changed { member, role, sequence: done.sequence.0, history })
+    Ok(ChangedMember { member, role, sequence: done.sequence.0, history })
 }
 
 /// Adds a member, who also gets the keys of earlier messages if the room shares its history.
@@ -65,16 +65,16 @@ pub async fn admit(client: &Client, subject: &Subject, user: &Handle, role: Room
 }
 
 /// Changes the role of a member.
-pub async fn set_role(cx: &Context, member: Member, role: RoomRole) -> Result<Changed> {
+pub async fn set_role(cx: &Context, member: Member, role: RoomRole) -> Result<ChangedMember> {
     let Member { subject, user } = &member;
     let step = format!("make {user} {} of room {subject}", role_name(role));
     let done = cx.client.set_member_role(subject, user, role).await.during(step)?;
     Box::pin(warn_of_suspended(cx, subject, user)).await;
-    Ok(Changed { member, role, sequence: done.sequence, history: Ok(None) })
+    Ok(ChangedMember { member, role, sequence: done.sequence, history: Ok(None) })
 }
 
 /// Removes a member, and warns of the jobs, values and schedules that this affects.
-pub async fn remove(cx: &Context, member: Member) -> Result<Changed> {
+pub async fn remove(cx: &Context, member: Member) -> Result<ChangedMember> {
     let Member { subject, user } = &member;
     let client = &cx.client;
     let consequence = format!("{user} will no longer be able to read or publish in {subject}");
@@ -82,7 +82,7 @@ pub async fn remove(cx: &Context, member: Member) -> Result<Changed> {
     let unfinished = unfinished_consumers(client, subject, user).await.unwrap_or_default();
     let done = client.remove_member(subject, user).await.during(format!("remove {user} from room {subject}"))?;
     for name in unfinished {
-        cx.talk(format!(
+        cx.notify(format!(
             "warning: consumer {name} of {user} has unfinished jobs, which the work queue keeps for only one more \
              hour\nto take them over: unibusctl consumer put {subject} {name}"
         ));
@@ -92,7 +92,7 @@ pub async fn remove(cx: &Context, member: Member) -> Result<Changed> {
         Box::pin(warn_of_known_values(cx, subject, user)).await;
         Box::pin(warn_of_schedules(cx, subject, user)).await;
     }
-    Ok(Changed { member, role: RoomRole::Unspecified, sequence: done.sequence, history: Ok(None) })
+    Ok(ChangedMember { member, role: RoomRole::Unspecified, sequence: done.sequence, history: Ok(None) })
 }
 
 /// The result of sharing the keys of earlier messages with a member.
@@ -108,7 +108,7 @@ pub async fn share(cx: &Context, member: Member, earlier_key: bool) -> Result<Sh
     let Member { subject, user } = &member;
     let client = &cx.client;
     let given = bus(client.clone())?.keys().share_with_member(subject, user, earlier_key).await;
-    let given = given.during(sharing(subject, user))?.ok_or_else(|| {
+    let given = given.during(sharing_step(subject, user))?.ok_or_else(|| {
         Failure::of_code(
             ErrorCode::Forbidden,
             format!(
@@ -121,7 +121,7 @@ pub async fn share(cx: &Context, member: Member, earlier_key: bool) -> Result<Sh
              unibusctl room update {subject} --share-history true"
         ))
     })?;
-    let room = client.room(subject).await.during(sharing(subject, user))?;
+    let room = client.room(subject).await.during(sharing_step(subject, user))?;
     Ok(SharedHistory { given, member, shares_history: room.policy.is_some_and(|policy| policy.share_history) })
 }
 
@@ -145,13 +145,13 @@ async fn warn_of_known_values(cx: &Context, subject: &Subject, user: &Handle) {
     let keys = match entries(&cx.client, subject, StateKind::Key).await {
         Ok(keys) if keys.is_empty() => return,
         Ok(keys) => keys,
-        Err(failure) => return cx.talk(format!("warning: {}; {user} may know their values", failure.message)),
+        Err(failure) => return cx.notify(format!("warning: {}; {user} may know their values", failure.message)),
     };
-    cx.talk(format!(
+    cx.notify(format!(
         "warning: {user} may know the values of {}: {}\nchange those that are secrets, and then run: unibusctl kv \
          reseal {subject}",
         count(keys.len() as u64, "key"),
-        some_names(keys.iter().map(|key| &key.name), &format!("unibusctl kv list {subject}"))
+        abbreviated_names(keys.iter().map(|key| &key.name), &format!("unibusctl kv list {subject}"))
     ));
 }
 
@@ -160,9 +160,12 @@ async fn warn_of_suspended(cx: &Context, subject: &Subject, user: &Handle) {
     let mut schedules = entries(&cx.client, subject, StateKind::Schedule).await.unwrap_or_default();
     schedules.retain(|schedule| schedule.user == user.as_str() && schedule.suspended().is_some());
     if !schedules.is_empty() {
-        cx.talk(format!(
+        cx.notify(format!(
             "warning: these schedules of {user} are suspended: {}\nany member can run: unibusctl schedule resume {subject} NAME",
-            some_names(schedules.iter().map(|schedule| &schedule.name), &format!("unibusctl schedule list {subject}"))
+            abbreviated_names(
+                schedules.iter().map(|schedule| &schedule.name),
+                &format!("unibusctl schedule list {subject}")
+            )
         ));
     }
 }
@@ -171,18 +174,18 @@ async fn warn_of_suspended(cx: &Context, subject: &Subject, user: &Handle) {
 async fn warn_of_schedules(cx: &Context, subject: &Subject, user: &Handle) {
     let mut schedules = match entries(&cx.client, subject, StateKind::Schedule).await {
         Ok(schedules) => schedules,
-        Err(failure) => return cx.talk(format!("warning: {}; those of {user} may stop firing", failure.message)),
+        Err(failure) => return cx.notify(format!("warning: {}; those of {user} may stop firing", failure.message)),
     };
     schedules.retain(|schedule| schedule.user == user.as_str());
     if schedules.is_empty() {
         return;
     }
     let list = format!("unibusctl schedule list {subject} --bodies");
-    cx.talk(format!(
+    cx.notify(format!(
         "warning: {user} has put {}, which cannot fire unless {user} may publish in the room: {}\nto keep a schedule, run \
          `unibusctl schedule resume {subject} NAME`; to see them, run: {list}",
         count(schedules.len() as u64, "schedule"),
-        some_names(schedules.iter().map(|schedule| &schedule.name), &list)
+        abbreviated_names(schedules.iter().map(|schedule| &schedule.name), &list)
     ));
 }
 
@@ -208,7 +211,7 @@ async fn unfinished_consumers(client: &Client, subject: &Subject, user: &Handle)
 }
 
 /// Returns the step "share SUBJECT with USER", with which errors about sharing a room's history begin.
-pub fn sharing(subject: &Subject, user: &Handle) -> String {
+pub fn sharing_step(subject: &Subject, user: &Handle) -> String {
     format!("share {subject} with {user}")
 }
 

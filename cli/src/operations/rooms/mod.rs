@@ -13,10 +13,10 @@ use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Room, RoomPolicy, RoomRole};
 
-use self::own_rooms::is_own;
+use self::own_rooms::is_scratch_room;
 use crate::base::exit::Result;
 use crate::base::output::{bytes, hex, thousands};
-use crate::base::time::age_words;
+use crate::base::time::exact_duration;
 use crate::session::During;
 
 /// One page of the list of rooms.
@@ -45,7 +45,7 @@ pub async fn page(
         let wanted = limit.saturating_sub(rooms.len() as u32).clamp(1, PAGE_MAX);
         let (mut page, next) = client.list_rooms_page(filter, wanted, &token).await.during("list rooms")?;
         let found = page.len();
-        page.retain(|room| with_own || !is_own(&room.subject));
+        page.retain(|room| with_own || !is_scratch_room(&room.subject));
         left_out += found - page.len();
         rooms.extend(page);
         token = next;
@@ -63,7 +63,7 @@ fn names_scratch_rooms(filter: &SubjectFilter) -> bool {
 }
 
 /// Describes a room's retention limits for the user. `until_acked` is true for a work queue.
-pub fn retention_words(policy: &RoomPolicy, until_acked: bool) -> String {
+pub fn describe_retention(policy: &RoomPolicy, until_acked: bool) -> String {
     if !policy.persist {
         return "nothing but the roster: messages go to the current subscribers".into();
     }
@@ -73,7 +73,7 @@ pub fn retention_words(policy: &RoomPolicy, until_acked: bool) -> String {
         words.push("until acknowledged".into());
     }
     if retention.max_age_ms > 0 {
-        words.push(age_words(retention.max_age_ms));
+        words.push(exact_duration(retention.max_age_ms));
     }
     if retention.max_bytes > 0 {
         words.push(bytes(retention.max_bytes));

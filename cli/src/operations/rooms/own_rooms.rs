@@ -64,7 +64,7 @@ pub async fn must_encrypt(client: &Client, subjects: &[Subject]) -> Result<bool,
 }
 
 /// Returns whether `subject` has the form of a room that `check` or `bench` creates for itself.
-pub fn is_own(subject: &str) -> bool {
+pub fn is_scratch_room(subject: &str) -> bool {
     CheckRoom::of(subject).is_some() || is_of_bench(subject)
 }
 
@@ -87,7 +87,7 @@ pub async fn remove(client: &Client, subject: &Subject) {
 
 /// Sets a retention limit on this user's check rooms that earlier versions created without one. Errors are ignored,
 /// because the check does not depend on the limit.
-pub async fn bound_earlier(client: &Client) {
+pub async fn limit_unbounded_rooms(client: &Client) {
     let filter: SubjectFilter = "check.>".parse().expect("a filter");
     let Ok((rooms, _)) = client.list_rooms_page(Some(&filter), PAGE_MAX, "").await else { return };
     for room in &rooms {
@@ -116,11 +116,11 @@ mod tests {
         }
         let device = device.to_string();
         for own in [format!("check.{device}"), "bench.19b4c0a1f2e".into(), "bench.19b4c0a1f2e.17".into()] {
-            assert!(is_own(&own), "{own}");
+            assert!(is_scratch_room(&own), "{own}");
         }
         for other in ["check.disk", "check.sealed", "bench.sealed", "bench.1", "bench.19b4c0a1f2e.in", "ops.dpkg"] {
-            assert!(!is_own(other), "{other}");
+            assert!(!is_scratch_room(other), "{other}");
         }
-        assert!(!is_own(&format!("check.{device}.in")));
+        assert!(!is_scratch_room(&format!("check.{device}.in")));
     }
 }

@@ -6,7 +6,7 @@ use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomPolicy, RoomRetention};
 
-use super::{only_admin_advice, retention_words};
+use super::{describe_retention, only_admin_advice};
 use crate::base::exit::{Failure, Result};
 use crate::operations::people::root;
 use crate::operations::{Context, Summary};
@@ -14,7 +14,7 @@ use crate::session::During;
 
 /// Changes of a room's retention. `None` keeps a setting, and 0 removes a limit.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct Retain {
+pub struct RetentionChange {
     /// Whether the room is a work queue. `None` keeps the current setting.
     pub work: Option<bool>,
     pub age_ms: Option<u64>,
@@ -23,7 +23,7 @@ pub struct Retain {
 }
 
 /// The subject and settings of a new room, as the options of `room create` give them.
-pub struct Create {
+pub struct NewRoom {
     pub subject: Subject,
     pub plaintext: bool,
     pub sign: bool,
@@ -32,15 +32,15 @@ pub struct Create {
     pub forward_secret: bool,
     pub guests: bool,
     pub private: bool,
-    pub retain: Retain,
+    pub retain: RetentionChange,
 }
 
-impl Create {
+impl NewRoom {
     fn settings(&self) -> Result<RoomSettings> {
         let Self { plaintext, sign, ephemeral, share_history, forward_secret, guests, private, retain, .. } = *self;
         let rules = [
             (sign && !plaintext, "--sign needs --plaintext"),
-            (ephemeral && retain != Retain::default(), "--ephemeral cannot be used with any --retain option"),
+            (ephemeral && retain != RetentionChange::default(), "--ephemeral cannot be used with any --retain option"),
             (share_history && plaintext, "--share-history cannot be used with --plaintext"),
             (share_history && ephemeral, "--share-history cannot be used with --ephemeral"),
             (forward_secret && plaintext, "--forward-secret cannot be used with --plaintext"),
@@ -71,14 +71,14 @@ pub struct CreatedRoom {
 }
 
 /// Creates a room with the caller as its admin.
-pub async fn create(cx: &Context, input: Create) -> Result<CreatedRoom> {
+pub async fn create(cx: &Context, input: NewRoom) -> Result<CreatedRoom> {
     let client = &cx.client;
     let subject = &input.subject;
     let settings = input.settings()?;
     let made = client.create_room_with(subject, settings).await;
     let exists = made.as_ref().is_err_and(|error| error.code == ErrorCode::AlreadyExists);
     if exists && settings.takes_spare_admin(subject) && client.complete_room(subject).await.unwrap_or(false) {
-        cx.talk(format!("note: finished the earlier creation of room {subject} by adding the spare admin"));
+        cx.notify(format!("note: finished the earlier creation of room {subject} by adding the spare admin"));
     }
     let made = made.during(format!("create room {subject}")).map_err(|failure| {
         if failure.code == ErrorCode::AlreadyExists.as_str() {
@@ -138,15 +138,15 @@ impl CreatedRoom {
 
 /// Changes of a room's settings, with the options of `room update`.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct Update {
+pub struct RoomUpdate {
     pub share_history: Option<bool>,
     pub keyrings: bool,
     pub forward_secret: bool,
     pub guests: Option<bool>,
-    pub retain: Retain,
+    pub retain: RetentionChange,
 }
 
-impl Update {
+impl RoomUpdate {
     /// Refuses an update that is empty or contradicts itself. It needs no credentials.
     pub fn check(self) -> Result<()> {
         if self == Self::default() {
@@ -166,14 +166,14 @@ impl Update {
 /// A room whose settings were changed.
 pub struct UpdatedRoom {
     pub room: Room,
-    requested: Update,
+    requested: RoomUpdate,
     sequence: u64,
 }
 
 /// Changes the settings of a room.
-pub async fn update(cx: &Context, subject: &Subject, input: Update) -> Result<UpdatedRoom> {
+pub async fn update(cx: &Context, subject: &Subject, input: RoomUpdate) -> Result<UpdatedRoom> {
     input.check()?;
-    let Update { share_history, guests, retain, .. } = input;
+    let RoomUpdate { share_history, guests, retain, .. } = input;
     let keyrings = (input.keyrings || input.forward_secret).then_some(input.keyrings);
     let client = &cx.client;
     let step = format!("update room {subject}");
@@ -202,9 +202,9 @@ impl UpdatedRoom {
     pub fn summary(&self) -> Summary {
         let Self { room, requested, sequence } = self;
         let subject = &room.subject;
-        let kept = retention_words(&room.policy.unwrap_or_default(), room.until_acked);
+        let kept = describe_retention(&room.policy.unwrap_or_default(), room.until_acked);
         let mut summary = Summary::line(format!("{subject}\t{kept}"));
-        if requested.retain != Retain::default() {
+        if requested.retain != RetentionChange::default() {
             summary = warn_of_lost_jobs(summary, room);
         }
         if requested.keyrings {
@@ -241,7 +241,7 @@ fn warn_of_lost_jobs(mut summary: Summary, room: &Room) -> Summary {
 }
 
 /// The policy with the given limits changed.
-fn with_retention(policy: RoomPolicy, retain: Retain) -> RoomPolicy {
+fn with_retention(policy: RoomPolicy, retain: RetentionChange) -> RoomPolicy {
     let before = policy.retention.unwrap_or_default();
     let retention = RoomRetention {
         max_age_ms: retain.age_ms.unwrap_or(before.max_age_ms),
@@ -257,16 +257,16 @@ mod tests {
 
     #[test]
     fn what_is_not_given_stays_and_none_lifts_a_bound() {
-        let given = |age_ms, bytes, messages| Retain { work: None, age_ms, bytes, messages };
+        let given = |age_ms, bytes, messages| RetentionChange { work: None, age_ms, bytes, messages };
         let policy = RoomPolicy { persist: true, ..RoomPolicy::default() };
-        assert_eq!(with_retention(policy, Retain::default()), policy);
+        assert_eq!(with_retention(policy, RetentionChange::default()), policy);
         let week = with_retention(policy, given(Some(604_800_000), Some(1 << 30), None));
-        assert_eq!(retention_words(&week, false), "7d, 1.0 GiB");
+        assert_eq!(describe_retention(&week, false), "7d, 1.0 GiB");
         let more = with_retention(week, given(Some(0), None, Some(100_000)));
-        assert_eq!(retention_words(&more, false), "1.0 GiB, 100,000 entries");
+        assert_eq!(describe_retention(&more, false), "1.0 GiB, 100,000 entries");
         assert_eq!(with_retention(more, given(None, Some(0), Some(0))), policy);
-        assert_eq!(retention_words(&policy, false), "everything");
-        assert_eq!(retention_words(&week, true), "until acknowledged, 7d, 1.0 GiB");
-        assert!(retention_words(&RoomPolicy::default(), false).starts_with("nothing but the roster"));
+        assert_eq!(describe_retention(&policy, false), "everything");
+        assert_eq!(describe_retention(&week, true), "until acknowledged, 7d, 1.0 GiB");
+        assert!(describe_retention(&RoomPolicy::default(), false).starts_with("nothing but the roster"));
     }
 }

@@ -6,17 +6,17 @@ use bytes::Bytes;
 use unibus_client::state::{Entry, RoomState, Write};
 use unibus_proto::subject::Subject;
 
-use super::{Conditions, Refused, Source};
+use super::{Conditions, StateFailure, StateSource};
 use crate::operations::Summary;
 
 /// Returns a key, or `None` if it is absent. A value that cannot be read is an error.
-pub async fn get(source: Source<'_>, name: &str) -> Result<Option<Entry>, Refused> {
+pub async fn get(source: StateSource<'_>, name: &str) -> Result<Option<Entry>, StateFailure> {
     let step = format!("get {name:?} from {}", source.subject());
     source.call(step, |state| async move { state.get(name).await }).await
 }
 
 /// A request to set the value of a key.
-pub struct Put {
+pub struct PutKey {
     /// The name of the key.
     pub name: String,
     /// The value, which is stored byte for byte.
@@ -43,7 +43,10 @@ impl StoredKey {
 }
 
 /// Sets the value of a key.
-pub async fn put(source: Source<'_>, Put { name, value, ttl, conditions }: Put) -> Result<StoredKey, Refused> {
+pub async fn put(
+    source: StateSource<'_>,
+    PutKey { name, value, ttl, conditions }: PutKey,
+) -> Result<StoredKey, StateFailure> {
     let put = |state: RoomState| {
         let put = ttl.into_iter().fold(state.put(&name, value.clone()), Write::ttl);
         conditions.add_to(put).into_future()
@@ -72,7 +75,7 @@ impl DeletedKey {
 }
 
 /// Deletes a key. An absent key is not an error.
-pub async fn delete(source: Source<'_>, name: &str, conditions: Conditions) -> Result<DeletedKey, Refused> {
+pub async fn delete(source: StateSource<'_>, name: &str, conditions: Conditions) -> Result<DeletedKey, StateFailure> {
     let subject = source.subject().clone();
     let delete = |state: RoomState| conditions.add_to(state.delete(name)).into_future();
     let written = source.call(format!("delete {name:?} from {subject}"), delete).await?;

@@ -9,7 +9,7 @@ use unibus_client::state::{Entry, Fence, Lock, RoomState, StateError, StateKind}
 use unibus_proto::code::ErrorCode;
 use unibus_proto::subject::Subject;
 
-use super::{Refused, Source, shown, state_of};
+use super::{StateFailure, StateSource, escape_for_display, state_of};
 use crate::base::exit::Failure;
 use crate::operations::{Context, Summary};
 use crate::session::During;
@@ -69,7 +69,10 @@ pub struct AcquireLock {
 }
 
 /// Acquires a lock, which is renewed until it is dropped or detached.
-pub async fn acquire(source: Source<'_>, AcquireLock { name, value, ttl, wait }: AcquireLock) -> Result<Lock, Refused> {
+pub async fn acquire(
+    source: StateSource<'_>,
+    AcquireLock { name, value, ttl, wait }: AcquireLock,
+) -> Result<Lock, StateFailure> {
     let acquire = |state: RoomState| {
         let acquire = state.lock(&name).value(value.clone()).wait(wait);
         ttl.into_iter().fold(acquire, |acquire, ttl| acquire.ttl(ttl)).into_future()
@@ -78,14 +81,14 @@ pub async fn acquire(source: Source<'_>, AcquireLock { name, value, ttl, wait }:
 }
 
 /// Renews a held lock, which restarts its time to live.
-pub async fn renew(source: Source<'_>, fence: &Fence) -> Result<(), Refused> {
+pub async fn renew(source: StateSource<'_>, fence: &Fence) -> Result<(), StateFailure> {
     let renew = |state: RoomState| async move { state.renew_lock(fence.clone()).await };
     source.call(format!("renew {}/{}", source.subject(), fence.lock), renew).await
 }
 
 /// Releases a lock, but only if this user holds it. Without that check, the callers of a server whose user is a room
 /// admin could break any lock.
-pub async fn release(source: Source<'_>, fence: &Fence) -> Result<(), Refused> {
+pub async fn release(source: StateSource<'_>, fence: &Fence) -> Result<(), StateFailure> {
     let user = source.client().identity().handle.as_str();
     let release = |state: RoomState| async move {
         let held = state.get_of(StateKind::Lock, &fence.lock).await?;
@@ -110,7 +113,11 @@ impl BrokenLock {
         let place = &self.place;
         Summary::line(match &self.holder {
             Some(holder) => {
-                format!("broke lock {place}, which {} held with token {}", shown(&holder.user), holder.revision)
+                format!(
+                    "broke lock {place}, which {} held with token {}",
+                    escape_for_display(&holder.user),
+                    holder.revision
+                )
             }
             None => format!("lock {place} was not held"),
         })
@@ -132,7 +139,8 @@ pub async fn break_lock(cx: &Context, place: LockPlace, if_token: Option<u64>) -
     if if_token.is_some_and(|token| token != holder.revision) {
         return Err(passed_on(holder.revision));
     }
-    let consequence = format!("the command that {} runs under lock {place} will be stopped", shown(&holder.user));
+    let consequence =
+        format!("the command that {} runs under lock {place} will be stopped", escape_for_display(&holder.user));
     cx.confirm(&consequence, &place.name)?;
 
     // The lock of a later holder is left alone.

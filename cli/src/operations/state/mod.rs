@@ -12,7 +12,7 @@ use unibus_client::Client;
 use unibus_client::state::{Entry, Fence, RoomState, Snapshot, StateError, StateKind, Write};
 use unibus_proto::subject::Subject;
 
-pub use refused::{Refused, failure};
+pub use refused::{StateFailure, failure};
 
 use super::open_rooms::room::Rooms;
 use crate::base::exit::Failure;
@@ -27,14 +27,14 @@ const LISTED_NAMES_MAX: usize = 20;
 
 /// The room on whose keys, locks or schedules an operation works, and whether its handle is opened anew or cached.
 #[derive(Clone, Copy)]
-pub enum Source<'a> {
+pub enum StateSource<'a> {
     /// The operation opens the room's state itself, with this client.
     Direct(&'a Client, &'a Subject),
     /// The operation uses the state that a server keeps open between requests.
     Cached(&'a Rooms, &'a Subject),
 }
 
-impl<'a> Source<'a> {
+impl<'a> StateSource<'a> {
     fn subject(self) -> &'a Subject {
         match self {
             Self::Direct(_, subject) | Self::Cached(_, subject) => subject,
@@ -50,7 +50,7 @@ impl<'a> Source<'a> {
 
     /// Runs `call` on the room's state. `step` describes it in errors. With a cached room, a call that had no effect
     /// may be retried.
-    async fn call<T, F>(self, step: String, call: impl Fn(RoomState) -> F) -> Result<T, Refused>
+    async fn call<T, F>(self, step: String, call: impl Fn(RoomState) -> F) -> Result<T, StateFailure>
     where
         F: Future<Output = Result<T, StateError>>,
     {
@@ -61,7 +61,7 @@ impl<'a> Source<'a> {
             }
             Self::Cached(rooms, subject) => Box::pin(rooms.with_state(subject, call)).await?,
         };
-        called.map_err(|error| Refused::State { step, error: error.into() })
+        called.map_err(|error| StateFailure::State { step, error: error.into() })
     }
 }
 
@@ -78,13 +78,13 @@ pub async fn state_of(client: &Client, subject: &Subject) -> Result<RoomState, F
 }
 
 /// Returns a key, a held lock or a schedule, even if its value cannot be read.
-pub async fn get(source: Source<'_>, kind: StateKind, name: &str) -> Result<Option<Entry>, Refused> {
+pub async fn get(source: StateSource<'_>, kind: StateKind, name: &str) -> Result<Option<Entry>, StateFailure> {
     let step = format!("get {name:?} from {}", source.subject());
     source.call(step, |state| async move { state.get_of(kind, name).await }).await
 }
 
 /// Returns the entries whose names begin with a prefix, as they were at one moment.
-pub async fn list(source: Source<'_>, kind: StateKind, prefix: &str) -> Result<Snapshot, Refused> {
+pub async fn list(source: StateSource<'_>, kind: StateKind, prefix: &str) -> Result<Snapshot, StateFailure> {
     let step = format!("list the {}s of {}", kind.noun(), source.subject());
     source.call(step, |state| async move { state.list_of(kind, prefix).await }).await
 }
@@ -131,7 +131,7 @@ pub fn describe(entry: &Entry) -> Value {
 }
 
 /// Makes text from a node safe to print on one line, by escaping control characters, including bidirectional overrides.
-pub fn shown(text: &str) -> String {
+pub fn escape_for_display(text: &str) -> String {
     let mut shown = String::new();
     for c in preview(text.as_bytes(), None).chars() {
         match c {
@@ -144,7 +144,7 @@ pub fn shown(text: &str) -> String {
 
 /// Formats the first 20 `names` as a quoted list. If there are more, it appends `list`, the command that shows all of
 /// them.
-pub fn some_names<'a>(mut names: impl Iterator<Item = &'a String>, list: &str) -> String {
+pub fn abbreviated_names<'a>(mut names: impl Iterator<Item = &'a String>, list: &str) -> String {
     let mut named: Vec<_> = names.by_ref().take(LISTED_NAMES_MAX).map(|name| format!("{name:?}")).collect();
     named.extend(names.next().map(|_| format!("... ({list})")));
     named.join(", ")

@@ -8,7 +8,7 @@ use crate::session::During;
 /// The error of an operation on a key, lock or schedule. It keeps the SDK's error, from which the gate derives its HTTP
 /// status.
 #[derive(Debug)]
-pub enum Refused {
+pub enum StateFailure {
     /// The room was opened, but the operation itself failed.
     State {
         /// A description of the operation, with which the error message begins.
@@ -20,26 +20,26 @@ pub enum Refused {
     Other(Box<Failure>),
 }
 
-impl Refused {
+impl StateFailure {
     /// Returns the entry's current revision if a conditional write failed because it required a different revision.
-    pub fn other_revision(&self) -> Option<u64> {
+    pub fn conflicting_revision(&self) -> Option<u64> {
         let Self::State { error, .. } = self else { return None };
         let StateError::ConditionFailed { revision, .. } = **error else { return None };
         Some(revision)
     }
 }
 
-impl From<Failure> for Refused {
+impl From<Failure> for StateFailure {
     fn from(failure: Failure) -> Self {
         Self::Other(failure.into())
     }
 }
 
-impl From<Refused> for Failure {
-    fn from(refused: Refused) -> Self {
+impl From<StateFailure> for Failure {
+    fn from(refused: StateFailure) -> Self {
         match refused {
-            Refused::State { step, error } => failure(*error).during_once(step),
-            Refused::Other(failure) => *failure,
+            StateFailure::State { step, error } => failure(*error).during_once(step),
+            StateFailure::Other(failure) => *failure,
         }
     }
 }

@@ -10,8 +10,8 @@ use unibus_proto::input::text::shell_word;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::timetable::Times;
 
-use super::times::{ResolvedTiming, TimingRule, ZONE_DEFAULT, describe_upcoming, times_in_words, upcoming};
-use super::{Conditions, IMPOSSIBLE_REVISION, Refused, Source, list, shown, state_of};
+use super::times::{ResolvedTiming, TimingRule, ZONE_DEFAULT, describe_times, describe_upcoming, upcoming};
+use super::{Conditions, IMPOSSIBLE_REVISION, StateFailure, StateSource, escape_for_display, list, state_of};
 use crate::base::exit::Failure;
 use crate::base::time::{now_ms, rfc3339};
 use crate::operations::{Context, Summary};
@@ -24,7 +24,7 @@ pub const ZONE_RULES_REPLACED: &str = "this machine's rules for the time zone re
 
 /// A request to create or replace a schedule.
 #[derive(Clone)]
-pub struct Put {
+pub struct PutSchedule {
     /// The name of the schedule.
     pub name: String,
     /// The times at which the schedule publishes.
@@ -41,7 +41,7 @@ pub struct Put {
     pub accepts_past: bool,
 }
 
-impl Put {
+impl PutSchedule {
     /// Creates a request without headers, id or conditions.
     pub fn new(name: impl Into<String>, rule: TimingRule, body: impl Into<Bytes>) -> Self {
         let conditions = Conditions::default();
@@ -76,7 +76,7 @@ impl Scheduled {
             summary = summary.hint(format!("scheduled: nothing new, known already; the first was put for {next}"));
             return summary.warn_of_duplicate("the message", content);
         }
-        summary = summary.hint(format!("scheduled: {}; due at {next}", times_in_words(&self.when)));
+        summary = summary.hint(format!("scheduled: {}; due at {next}", describe_times(&self.when)));
         if self.when.timetable().repeats() {
             summary = summary.hint(format!("upcoming: {}", describe_upcoming(&self.when, self.written.due_ms)));
         }
@@ -97,8 +97,8 @@ impl Scheduled {
 
 /// Creates a schedule, which makes the cluster publish a message later, once or repeatedly. It replaces any schedule
 /// with the same name.
-pub async fn put(source: Source<'_>, input: Put) -> Result<Scheduled, Refused> {
-    let Put { name, rule, body, headers, id, mut conditions, accepts_past } = input;
+pub async fn put(source: StateSource<'_>, input: PutSchedule) -> Result<Scheduled, StateFailure> {
+    let PutSchedule { name, rule, body, headers, id, mut conditions, accepts_past } = input;
     let ResolvedTiming { when, mut warnings, mut past } = Box::pin(rule.resolve(source.client())).await?;
     if accepts_past && past.take().is_some() {
         warnings.push("the time is in the past, so the message is published at once".into());
@@ -119,7 +119,7 @@ pub async fn put(source: Source<'_>, input: Put) -> Result<Scheduled, Refused> {
     };
     let step = format!("put schedule {name:?} into {}", source.subject());
     let (has_other_rules, written) = match (source.call(step, put).await, past) {
-        (Err(refused), Some(refusal)) if refused.other_revision().is_some() => return Err(refusal.into()),
+        (Err(refused), Some(refusal)) if refused.conflicting_revision().is_some() => return Err(refusal.into()),
         (called, _) => called?,
     };
     warnings.extend(has_other_rules.then(|| ZONE_RULES_REPLACED.to_owned()));
@@ -182,7 +182,11 @@ impl RemovedSchedule {
 }
 
 /// Removes a schedule.
-pub async fn remove(source: Source<'_>, name: &str, conditions: Conditions) -> Result<RemovedSchedule, Refused> {
+pub async fn remove(
+    source: StateSource<'_>,
+    name: &str,
+    conditions: Conditions,
+) -> Result<RemovedSchedule, StateFailure> {
     let subject = source.subject().clone();
     let remove = |state: RoomState| conditions.add_to(state.unschedule(name)).into_future();
     let written = source.call(format!("remove schedule {name:?} from {subject}"), remove).await?;
@@ -206,10 +210,11 @@ pub async fn resume(cx: &Context, subject: Option<&Subject>, names: &[String]) -
     // A new signature does not help in a room that is still full.
     let signed: BTreeSet<_> = done.schedules.iter().cloned().collect();
     for room in signed.iter().map(|(room, _)| room).collect::<BTreeSet<_>>() {
-        let mut schedules = list(Source::Direct(client, room), StateKind::Schedule, "").await?.entries;
+        let mut schedules = list(StateSource::Direct(client, room), StateKind::Schedule, "").await?.entries;
         schedules.retain(|entry| signed.contains(&(room.clone(), entry.name.clone())));
         if let Some(reason) = schedules.iter().find_map(Entry::suspended) {
-            let message = format!("still suspended: {}; purge the room or raise its quota first", shown(reason));
+            let message =
+                format!("still suspended: {}; purge the room or raise its quota first", escape_for_display(reason));
             done.schedules.retain(|(other, _)| other != room);
             done.left.push((room.clone(), Error::new(ErrorCode::QuotaExceeded, message)));
         }

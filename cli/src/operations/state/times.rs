@@ -9,9 +9,9 @@ use unibus_client::{Client, Received};
 use unibus_proto::state::{DUE_HEADER, PROOF_HEADER};
 use unibus_proto::v1::timetable::Times;
 
-use super::shown;
+use super::escape_for_display;
 use crate::base::exit::Failure;
-use crate::base::time::{self, Moment, Twice, age_words, now_ms, rfc3339};
+use crate::base::time::{self, Disambiguation, Moment, exact_duration, now_ms, rfc3339};
 
 /// The zone of a cron expression for which none is given.
 pub const ZONE_DEFAULT: &str = "UTC";
@@ -47,7 +47,7 @@ pub struct FieldNames {
 }
 
 /// The names of the command-line options for a schedule's times.
-pub const OPTIONS: FieldNames = FieldNames { at: "--at", choices: "--every, --cron, --in and --at" };
+pub const CLI_FIELD_NAMES: FieldNames = FieldNames { at: "--at", choices: "--every, --cron, --in and --at" };
 
 /// The times of a schedule after local validation, but before any comparison with a node's clock.
 #[derive(Clone)]
@@ -120,8 +120,9 @@ impl TimingRule {
 /// machine's clock, because a node must not choose a time that the device signs. That clock may be wrong too, so a time
 /// without a date is refused if the nodes have another date.
 fn time_to_sign(moment: Moment, field: &str, own_ms: u64, nodes_ms: u64) -> Result<(u64, Option<String>), Failure> {
-    let resolve =
-        |now_ms| moment.resolve(now_ms, Twice::AsCron).map_err(|why| Failure::usage(format!("{field}: {why}")));
+    let resolve = |now_ms| {
+        moment.resolve(now_ms, Disambiguation::AsCron).map_err(|why| Failure::usage(format!("{field}: {why}")))
+    };
     let resolved = resolve(own_ms)?;
     if matches!(moment, Moment::DaysAgo(..)) && resolve(nodes_ms)?.0 != resolved.0 {
         let message = format!(
@@ -155,10 +156,10 @@ pub fn parse_timestamp(text: &str) -> Result<Moment, String> {
 }
 
 /// Describes the times of a schedule, as in `every 1h`.
-pub fn times_in_words(when: &When) -> String {
+pub fn describe_times(when: &When) -> String {
     match &when.timetable().times {
-        Some(Times::EveryMs(period)) => format!("every {}", age_words(*period)),
-        Some(Times::Calendar(calendar)) => shown(&format!("{} in {}", calendar.expression, calendar.zone)),
+        Some(Times::EveryMs(period)) => format!("every {}", exact_duration(*period)),
+        Some(Times::Calendar(calendar)) => escape_for_display(&format!("{} in {}", calendar.expression, calendar.zone)),
         _ => "once".into(),
     }
 }
@@ -199,7 +200,7 @@ mod tests {
         let today = Moment::DaysAgo(0, jiff::civil::time(9, 0, 0, 0));
         let signed = |moment, nodes_ms| time_to_sign(moment, "--at", own_ms, nodes_ms).ok().map(|(ms, _)| ms);
 
-        assert_eq!(signed(today, own_ms), Some(today.resolve(own_ms, Twice::AsCron).unwrap().0));
+        assert_eq!(signed(today, own_ms), Some(today.resolve(own_ms, Disambiguation::AsCron).unwrap().0));
         assert_eq!(signed(today, later_ms), None);
         assert_eq!(signed(Moment::Ago(Duration::ZERO), later_ms), Some(own_ms));
     }

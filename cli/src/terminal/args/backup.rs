@@ -73,13 +73,13 @@ pub struct BackupCreateArgs {
     #[arg(long, value_name = "SIZE", value_parser = parse::retain_bytes)]
     pub rate: Option<u64>,
     #[command(flatten)]
-    pub keep: KeepArgs,
+    pub keep: BackupRetentionArgs,
 }
 
 /// Retention rules for a backup folder. After a new backup, the backups that no rule keeps are deleted. If no rule is
 /// given, all backups are kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::Args)]
-pub struct KeepArgs {
+pub struct BackupRetentionArgs {
     /// Keep the newest N backups in the folder. Older backups are deleted, unless another option such as --keep-daily
     /// keeps them. Backups that you have renamed are never deleted
     #[arg(long, value_name = "N")]

@@ -49,12 +49,12 @@ pub struct BenchCommon {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub earlier: BenchEarlier,
+    pub earlier: BenchCompareArgs,
 }
 
 /// Options that compare a benchmark's results with those of an earlier run.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct BenchEarlier {
+pub struct BenchCompareArgs {
     /// Compare the results with an earlier run whose --json output was saved in this file, and exit with code 1 if a
     /// result is worse by more than --tolerance
     #[arg(long, value_name = "FILE")]
@@ -80,7 +80,7 @@ pub struct BenchDurationArgs {
 
 /// Options of the benchmarks that run for a fixed duration.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct BenchRun {
+pub struct TimedBenchArgs {
     #[command(flatten)]
     #[allow(missing_docs)]
     pub time: BenchDurationArgs,
@@ -103,7 +103,7 @@ pub struct BenchLoadArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub run: BenchRun,
+    pub run: TimedBenchArgs,
 }
 
 /// Measures publish throughput and the latency of each message
@@ -198,7 +198,7 @@ pub struct BenchE2eArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub run: BenchRun,
+    pub run: TimedBenchArgs,
 }
 
 /// Measures the rate at which a room's history is read
@@ -278,11 +278,11 @@ pub struct BenchFanoutArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub run: BenchRun,
+    pub run: TimedBenchArgs,
 }
 
 /// Size in bytes of the timestamp at the start of a benchmark message's body, which holds its scheduled send time.
-pub const STAMP_BYTES: usize = 8;
+pub const TIMESTAMP_BYTES: usize = 8;
 
 pub(super) fn body_size(text: &str) -> Result<usize, String> {
     match parse::size(text)? {
@@ -293,8 +293,8 @@ pub(super) fn body_size(text: &str) -> Result<usize, String> {
 
 fn body_size_with_timestamp(text: &str) -> Result<usize, String> {
     match body_size(text)? {
-        size if size < STAMP_BYTES => {
-            Err(format!("found {size} bytes, expected at least {STAMP_BYTES} to hold a timestamp"))
+        size if size < TIMESTAMP_BYTES => {
+            Err(format!("found {size} bytes, expected at least {TIMESTAMP_BYTES} to hold a timestamp"))
         }
         size => Ok(size),
     }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::BenchRun;
+use super::TimedBenchArgs;
 use super::bench::body_size;
 
 /// Measures the throughput of publishing over HTTP through `unibusctl gate`
@@ -36,5 +36,5 @@ pub struct BenchGateArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub run: BenchRun,
+    pub run: TimedBenchArgs,
 }

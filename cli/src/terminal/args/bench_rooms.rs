@@ -1,6 +1,6 @@
 //! Arguments and help pages of `bench rooms`.
 
-use super::BenchEarlier;
+use super::BenchCompareArgs;
 
 /// Measures the rate at which rooms are created
 ///
@@ -32,5 +32,5 @@ pub struct BenchRoomsArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub earlier: BenchEarlier,
+    pub earlier: BenchCompareArgs,
 }

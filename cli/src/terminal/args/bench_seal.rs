@@ -1,6 +1,6 @@
 //! Arguments and help pages of `bench seal`.
 
-use super::BenchEarlier;
+use super::BenchCompareArgs;
 
 /// Measures encrypted rooms: encryption, decryption, and sending a new key to many devices
 ///
@@ -36,5 +36,5 @@ pub struct BenchSealArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub earlier: BenchEarlier,
+    pub earlier: BenchCompareArgs,
 }

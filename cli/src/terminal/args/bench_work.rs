@@ -2,7 +2,7 @@
 
 use unibus_proto::limits::UNACKED_MAX;
 
-use super::bench::{BenchDurationArgs, BenchEarlier, body_size};
+use super::bench::{BenchCompareArgs, BenchDurationArgs, body_size};
 
 /// Measures the rate at which a worker takes and acknowledges jobs
 ///
@@ -81,5 +81,5 @@ pub struct BenchNewRoomArgs {
 
     #[command(flatten)]
     #[allow(missing_docs)]
-    pub earlier: BenchEarlier,
+    pub earlier: BenchCompareArgs,
 }

@@ -180,7 +180,7 @@ const COMMANDS: &[(&str, Effect, &str, &str)] = &[
 const BENCH_PREFIX: &str = "bench ";
 
 /// Returns whether the program's arguments are exactly `help --json` or `--json help`.
-pub fn is_asked(mut arguments: impl Iterator<Item = std::ffi::OsString>) -> bool {
+pub fn is_catalogue_requested(mut arguments: impl Iterator<Item = std::ffi::OsString>) -> bool {
     let words = [arguments.next(), arguments.next()].map(|word| word.and_then(|word| word.into_string().ok()));
     let [Some(first), Some(second)] = words else { return false };
     let is_help = matches!((&*first, &*second), ("help", "--json") | ("--json", "help"));
@@ -253,8 +253,12 @@ mod tests {
 
     #[test]
     fn only_the_whole_manual_is_asked_for_as_json() {
-        let is_asked = |line: &str| is_asked(line.split(' ').map(Into::into));
-        assert!(is_asked("help --json") && is_asked("--json help"));
-        assert!(!is_asked("help pub") && !is_asked("help --json pub") && !is_asked("help"));
+        let is_catalogue_requested = |line: &str| is_catalogue_requested(line.split(' ').map(Into::into));
+        assert!(is_catalogue_requested("help --json") && is_catalogue_requested("--json help"));
+        assert!(
+            !is_catalogue_requested("help pub")
+                && !is_catalogue_requested("help --json pub")
+                && !is_catalogue_requested("help")
+        );
     }
 }

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::subject::Subject;
 
-use crate::base::parse::{self, Bounds};
+use crate::base::parse::{self, Thresholds};
 
 /// Tests that the cluster works by signing in, publishing and receiving messages
 ///
@@ -65,12 +65,12 @@ pub struct CheckArgs {
 
     #[allow(missing_docs)]
     #[command(subcommand)]
-    pub probe: Option<Probe>,
+    pub probe: Option<CheckCommand>,
 }
 
 /// Subcommands of `unibusctl check`.
 #[derive(Debug, Subcommand)]
-pub enum Probe {
+pub enum CheckCommand {
     /// Checks how long ago a room received its last message
     ///
     /// The exit code is 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), as for a Nagios plugin. Give --silent-for
@@ -88,8 +88,8 @@ pub enum Probe {
         subject: Subject,
         /// Report a warning or a critical result if the room has received no message for longer than this, such as
         /// `25h,50h`. A single value is the critical threshold
-        #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::positive_duration))]
-        silent_for: Bounds<Duration>,
+        #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::thresholds_of(parse::positive_duration))]
+        silent_for: Thresholds<Duration>,
     },
     /// Checks the backlog of a consumer
     ///
@@ -116,14 +116,14 @@ pub enum Probe {
         user: Option<Handle>,
         /// Report a warning or a critical result if more than this many messages are waiting to be delivered to a
         /// worker, including messages that wait for a retry
-        #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::number))]
-        waiting: Option<Bounds<u64>>,
+        #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::thresholds_of(parse::number))]
+        waiting: Option<Thresholds<u64>>,
         /// Report a warning or a critical result if the oldest unacknowledged message is older than this
-        #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::duration))]
-        oldest: Option<Bounds<Duration>>,
+        #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::thresholds_of(parse::duration))]
+        oldest: Option<Thresholds<Duration>>,
         /// Report a warning or a critical result if the consumer has more than this many dead letters
-        #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::bounds_of(parse::number))]
-        dead: Option<Bounds<u64>>,
+        #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::thresholds_of(parse::number))]
+        dead: Option<Thresholds<u64>>,
         /// Report a warning if retention has deleted unfinished messages within this time; `0s` turns the warning off. A
         /// purge causes no warning [default: 24h]
         #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
@@ -156,8 +156,8 @@ pub enum Probe {
     )]
     Cert {
         /// Report a warning or a critical result if a certificate expires in fewer than this many days
-        #[arg(long, value_name = "[WARNING,]CRITICAL", default_value = "21,7", value_parser = parse::bounds_of(parse::number))]
-        days: Bounds<u64>,
+        #[arg(long, value_name = "[WARNING,]CRITICAL", default_value = "21,7", value_parser = parse::thresholds_of(parse::number))]
+        days: Thresholds<u64>,
     },
     /// Checks that each node refuses unauthorized callers, and lists the plaintext rooms (cluster admins only)
     ///
@@ -177,7 +177,7 @@ pub enum Probe {
 impl CheckArgs {
     /// Returns the first option of the publish-and-receive test, such as `--count`, that was given together with a
     /// subcommand. The subcommand would silently ignore it.
-    pub fn misplaced(&self) -> Option<&'static str> {
+    pub fn ignored_option(&self) -> Option<&'static str> {
         let given = [
             (self.count != 10, "--count"),
             (self.encrypted, "--encrypted"),

@@ -164,7 +164,7 @@ pub enum ConsumerCommand {
   unibusctl consumer dead retry jobs.in workers",
         after_help = "Next: unibusctl consumer dead show SUBJECT NAME SEQ"
     )]
-    Dead(DeadCommand),
+    Dead(DeadLetterCommand),
     /// Removes a consumer and its saved read position
     ///
     /// A work queue (`--retain work`) keeps the consumer's unfinished jobs for an hour, so that you can create the
@@ -187,7 +187,7 @@ pub enum ConsumerCommand {
 
 /// Subcommands of `unibusctl consumer dead`.
 #[derive(Debug, Subcommand)]
-pub enum DeadCommand {
+pub enum DeadLetterCommand {
     /// Lists the dead letters, and why each one failed
     #[command(
         before_help = "Examples:\n  unibusctl consumer dead list jobs.in workers\n  unibusctl consumer dead list 'jobs.>' workers",

@@ -64,12 +64,12 @@ pub struct IdentityNewArgs {
     pub from: Option<PathBuf>,
     #[allow(missing_docs)]
     #[command(flatten)]
-    pub about: AboutArgs,
+    pub about: DeviceDetailsArgs,
 }
 
 /// Options that describe a new device: its kind, its owner and its expiry.
 #[derive(Debug, clap::Args)]
-pub struct AboutArgs {
+pub struct DeviceDetailsArgs {
     /// Whether a person, a service or an agent uses the device
     #[arg(long, value_enum, default_value_t = IdentityKind::Person)]
     pub kind: IdentityKind,
@@ -138,7 +138,7 @@ pub enum DeviceCommand {
         out: PathBuf,
         #[allow(missing_docs)]
         #[command(flatten)]
-        about: AboutArgs,
+        about: DeviceDetailsArgs,
     },
     /// Marks a user's key as verified, using a device id that the user gave you
     ///

@@ -8,7 +8,7 @@ use unibus_client::state::Fence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::StateKind;
 
-use super::Reading;
+use super::InputArgs;
 use crate::base::parse;
 use crate::operations::state::parse_fence;
 
@@ -56,7 +56,7 @@ pub enum KvCommand {
         key: String,
         /// Conditions that must be met for the key to be deleted.
         #[command(flatten)]
-        conditions: Conditions,
+        conditions: ConditionArgs,
     },
     /// Lists the keys of a room, from a consistent snapshot
     #[command(
@@ -93,7 +93,7 @@ pub enum KvCommand {
         subject: Subject,
         /// Options that select the keys and changes to print.
         #[command(flatten)]
-        range: WatchRange,
+        range: WatchArgs,
     },
     /// Sets keys from a .env file or a JSON object
     ///
@@ -213,13 +213,13 @@ pub struct KvPutArgs {
     pub file: Option<PathBuf>,
     /// Options that trim the value or keep its final newline.
     #[command(flatten)]
-    pub reading: Reading,
+    pub reading: InputArgs,
     /// Write only if the key does not exist yet
     #[arg(long, conflicts_with = "if_revision")]
     pub if_absent: bool,
     /// Conditions that must be met for the key to be written.
     #[command(flatten)]
-    pub conditions: Conditions,
+    pub conditions: ConditionArgs,
     /// Time to live, such as 30s or 1h: the key is deleted after this time, unless it is written again
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
     pub ttl: Option<Duration>,
@@ -227,7 +227,7 @@ pub struct KvPutArgs {
 
 /// Options that make `kv put` or `kv delete` conditional on a revision or a lock.
 #[derive(Debug, clap::Args)]
-pub struct Conditions {
+pub struct ConditionArgs {
     /// Change the key only if its current revision is this one; 0 means that the key must not exist
     #[arg(long, value_name = "REVISION", value_parser = parse::number)]
     pub if_revision: Option<u64>,
@@ -241,7 +241,7 @@ pub struct Conditions {
 
 /// Options of `kv watch` and `lock watch`: which names to print, where to start and when to stop.
 #[derive(Debug, clap::Args)]
-pub struct WatchRange {
+pub struct WatchArgs {
     /// Print only the keys or locks whose names begin with this text
     pub prefix: Option<String>,
     /// Resume an earlier watch after this revision. Take the revision from the `ready` line or from any later line

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use unibus_proto::limits::{LOCK_TTL_MAX, LOCK_TTL_MIN};
 use unibus_proto::subject::Subject;
 
-use super::WatchRange;
+use super::WatchArgs;
 use crate::base::parse;
 use crate::operations::state::locks::{LOCKS_ROOM, LockPlace, parse_place};
 
@@ -90,7 +90,7 @@ pub enum LockCommand {
         subject: Subject,
         /// Options that select the locks and changes to print.
         #[command(flatten)]
-        range: WatchRange,
+        range: WatchArgs,
     },
     /// Takes a lock away from its holder
     ///

@@ -50,31 +50,31 @@ use unibus_proto::input::text;
 
 pub use agent::AgentCommand;
 pub use audit::AuditCommand;
-pub use backup::{BackupCommand, BackupCreateArgs, BackupExtractArgs, KeepArgs};
+pub use backup::{BackupCommand, BackupCreateArgs, BackupExtractArgs, BackupRetentionArgs};
 pub use bench::{
-    BenchCommand, BenchCommon, BenchE2eArgs, BenchEarlier, BenchFanoutArgs, BenchLatencyArgs, BenchPublishArgs,
-    BenchReplayArgs, BenchRun, STAMP_BYTES,
+    BenchCommand, BenchCommon, BenchCompareArgs, BenchE2eArgs, BenchFanoutArgs, BenchLatencyArgs, BenchPublishArgs,
+    BenchReplayArgs, TIMESTAMP_BYTES, TimedBenchArgs,
 };
 pub use bench_gate::BenchGateArgs;
 pub use bench_rooms::BenchRoomsArgs;
 pub use bench_seal::BenchSealArgs;
 pub use bench_work::{BenchRequestArgs, BenchWorkArgs};
 pub use blob::BlobCommand;
-pub use catalogue::{catalogue, is_asked as is_catalogue_asked};
+pub use catalogue::{catalogue, is_catalogue_requested};
 pub use chat::ChatArgs;
-pub use check::{CheckArgs, Probe};
+pub use check::{CheckArgs, CheckCommand};
 pub use cluster::{CertCommand, CertRotateArgs, CertSignRestoreArgs, StatusArgs};
 pub use console::ConsoleArgs;
-pub use consumer::{ConsumeArgs, ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadCommand};
-pub use device::{AboutArgs, DeviceArgs, DeviceCommand, IdentityCommand, IdentityNewArgs};
+pub use consumer::{ConsumeArgs, ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadLetterCommand};
+pub use device::{DeviceArgs, DeviceCommand, DeviceDetailsArgs, IdentityCommand, IdentityNewArgs};
 pub use gate::{GateArgs, GateCommand};
 pub use grant::{AuthCommand, GrantArgs, GrantCommand};
 pub use group::{ConfigCommand, GroupCommand, VerifyArgs};
 pub use invitation::{InvitationCommand, InviteArgs, JoinArgs};
 pub use key::{KeyBackupCommand, KeyCommand};
 pub use kv::{
-    Conditions, ExportFormat, KvCommand, KvExportArgs, KvGetArgs, KvImportArgs, KvPutArgs, KvRunArgs, ReloadSignal,
-    WatchRange,
+    ConditionArgs, ExportFormat, KvCommand, KvExportArgs, KvGetArgs, KvImportArgs, KvPutArgs, KvRunArgs, ReloadSignal,
+    WatchArgs,
 };
 pub use lock::{LockArgs, LockCommand};
 pub use mcp::McpArgs;
@@ -83,10 +83,10 @@ pub use org::ApplyArgs;
 pub use people::{HandOverArgs, RekeyArgs, UserAddArgs, UserCommand};
 pub use policy::{PlaintextCommand, PolicyCommand};
 pub use publish::{IdScope, PubArgs};
-pub use reading::Reading;
+pub use reading::InputArgs;
 pub use request::{ReplyArgs, RequestArgs};
 pub use room::{MemberCommand, RetainArgs, RoomCommand};
-pub use schedule::{Once, ScheduleCommand, SchedulePutArgs};
+pub use schedule::{DelayArgs, ScheduleCommand, SchedulePutArgs};
 pub use service::{ServiceCommand, ServiceNewArgs, ServiceRefreshArgs, ServiceRotateArgs};
 pub use subscribe::{ExplainArgs, SubArgs};
 pub use tools::{CompletionsArgs, ManArgs, ProfileAddArgs, ProfileCommand};

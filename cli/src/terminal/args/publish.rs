@@ -6,7 +6,7 @@ use std::time::Duration;
 use unibus_client::{MessageId, ResumePoint};
 use unibus_proto::subject::Subject;
 
-use super::{Once, Reading};
+use super::{DelayArgs, InputArgs};
 use crate::base::parse;
 
 /// Publishes messages to a room
@@ -54,7 +54,7 @@ pub struct PubArgs {
 
     /// Options that trim the body or keep its final newline.
     #[command(flatten)]
-    pub reading: Reading,
+    pub reading: InputArgs,
 
     /// Publish each line of standard input as a message
     ///
@@ -88,7 +88,7 @@ pub struct PubArgs {
 
     /// Options that delay the message until a later time.
     #[command(flatten)]
-    pub once: Once,
+    pub once: DelayArgs,
 
     /// Maximum number of messages per second
     #[arg(long, value_name = "MESSAGES", value_parser = parse::rate)]

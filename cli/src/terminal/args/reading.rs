@@ -13,7 +13,7 @@ const PLACEHOLDER: &str = "\0";
 
 /// Options that control how a message body or value is read: whether it is trimmed, and what `-` means.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
-pub struct Reading {
+pub struct InputArgs {
     /// Remove line endings at the end of the input, such as the newline that `echo` adds, and a UTF-8 byte-order mark
     #[arg(long)]
     pub trim: bool,
@@ -27,7 +27,7 @@ pub struct Reading {
 
 /// Returns the command's body or value argument and its input options; `None` if the command was given no such
 /// argument.
-fn value_argument(command: &mut Command) -> Option<(&mut String, &mut Reading)> {
+fn value_argument(command: &mut Command) -> Option<(&mut String, &mut InputArgs)> {
     let (value, reading) = match command {
         Command::Publish(args) => (&mut args.body, &mut args.reading),
         Command::Request(args) => (&mut args.body, &mut args.reading),
@@ -38,7 +38,7 @@ fn value_argument(command: &mut Command) -> Option<(&mut String, &mut Reading)> 
     Some((value.as_mut()?, reading))
 }
 
-/// Sets [`Reading::is_literal`] if the body or value was given after `--`. The value is the last positional argument,
+/// Sets [`InputArgs::is_literal`] if the body or value was given after `--`. The value is the last positional argument,
 /// so it is after `--` whenever any argument is.
 pub(super) fn mark_literal_value(command: &mut Command, args: &[OsString]) {
     if let Some((_, reading)) = value_argument(command) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use unibus_proto::subject::Subject;
 
-use super::Reading;
+use super::InputArgs;
 use crate::base::parse;
 
 /// Sends a request to a room and prints the reply
@@ -36,7 +36,7 @@ pub struct RequestArgs {
     pub body: Option<String>,
     /// Options that trim the body or keep its final newline.
     #[command(flatten)]
-    pub reading: Reading,
+    pub reading: InputArgs,
 }
 
 /// Answers each request sent to a room by running a command and returning its output

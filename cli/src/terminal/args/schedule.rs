@@ -6,7 +6,7 @@ use clap::{ArgGroup, Subcommand};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::StateKind;
 
-use super::Reading;
+use super::InputArgs;
 use crate::base::parse;
 use crate::base::time::Moment;
 use crate::operations::state::times::parse_moment;
@@ -101,7 +101,7 @@ pub struct SchedulePutArgs {
     pub body: Option<String>,
     /// Options that trim the body or keep its final newline.
     #[command(flatten)]
-    pub reading: Reading,
+    pub reading: InputArgs,
     /// Publish repeatedly at this interval, of at least 1s. The times are multiples of the interval: 1h fires on the
     /// hour, and 1d at midnight UTC
     #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
@@ -118,7 +118,7 @@ pub struct SchedulePutArgs {
     pub zone: Option<String>,
     /// Options that publish the message only once, at a later time.
     #[command(flatten)]
-    pub once: Once,
+    pub once: DelayArgs,
     /// Add this header to every message; may be repeated. Headers are never encrypted
     #[arg(long, short = 'H', value_name = "NAME:VALUE", value_parser = parse::header)]
     pub header: Vec<(String, String)>,
@@ -127,7 +127,7 @@ pub struct SchedulePutArgs {
 /// The options `--in` and `--at`, which publish a message once at a later time.
 #[derive(Debug, clap::Args)]
 #[group(multiple = false)]
-pub struct Once {
+pub struct DelayArgs {
     /// Publish once, after this delay, such as 10m
     #[arg(long = "in", value_name = "DURATION", value_parser = parse::duration)]
     pub delay: Option<Duration>,

@@ -17,7 +17,7 @@ use super::{CommandEnd, Process, Variables, watchdog_command};
 use crate::base::exit::{Failure, Result};
 use crate::base::os;
 use crate::base::output::Output;
-use crate::base::time::human;
+use crate::base::time::format_duration;
 
 /// The signals that are passed on to the command.
 const FORWARDED_SIGNALS: [Signal; 6] =
@@ -121,7 +121,7 @@ impl ForegroundCommand {
         if self.was_killed() {
             out.hint(format!(
                 "warning: killed processes of the command that had not ended {} after SIGTERM; --grace sets that time",
-                human(self.grace)
+                format_duration(self.grace)
             ));
         }
     }

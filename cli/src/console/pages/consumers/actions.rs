@@ -11,8 +11,8 @@ use crate::base::parse;
 use crate::console::action::{Action, Effect, Field, Form, Question, RunFn, Values};
 use crate::console::page::Page;
 use crate::console::pages::rooms::{SUBJECT, make_position_absolute, room_tab_link};
-use crate::operations::consumers::settings::{self, Put};
-use crate::operations::consumers::{Each, Selection, control, dead, of_owner};
+use crate::operations::consumers::settings::{self, PutConsumer};
+use crate::operations::consumers::{ConsumerSelection, OnRoomChanged, control, dead, of_owner};
 use crate::operations::{Context, Summary, place};
 
 const NAME: Field = Field::argument("name", "Name");
@@ -236,7 +236,7 @@ pub const DROP: Action = Action {
     ..existing_consumer_action(|cx, values| {
         Box::pin(run_in_rooms(cx, values, async move |selection, each| {
             let messages: Vec<_> = values.repeated("sequence", str::parse)?;
-            dead::give_up(selection, &messages, false, each).await
+            dead::drop_letters(selection, &messages, false, each).await
         }))
     })
 };
@@ -259,9 +259,9 @@ pub const ACTIONS: &[&Action] = &[
     &DROP_ALL,
 ];
 
-fn selection(cx: &Context, values: &Values) -> Result<Selection> {
+fn selection(cx: &Context, values: &Values) -> Result<ConsumerSelection> {
     let owner = values.optional(OWNER.name, str::parse)?;
-    Ok(Selection {
+    Ok(ConsumerSelection {
         client: of_owner(cx.client.clone(), owner.as_ref()),
         rooms: values.required(SUBJECT.name, str::parse)?,
         name: values.required(NAME.name, str::parse)?,
@@ -273,22 +273,22 @@ fn selection(cx: &Context, values: &Values) -> Result<Selection> {
 async fn run_in_rooms(
     cx: &Context,
     values: &Values,
-    operation: impl AsyncFnOnce(&Selection, Each<'_>) -> Result<()>,
+    operation: impl AsyncFnOnce(&ConsumerSelection, OnRoomChanged<'_>) -> Result<()>,
 ) -> Result<Summary> {
     let lines = RefCell::new(Vec::new());
-    let each: Each<'_> = &|changed| {
+    let each: OnRoomChanged<'_> = &|changed| {
         lines.borrow_mut().push(changed.line());
         Ok(())
     };
     let ended = operation(&selection(cx, values)?, each).await;
     let lines: Vec<String> = lines.take();
-    ended.inspect_err(|_| lines.iter().for_each(|line| cx.talk(line)))?;
+    ended.inspect_err(|_| lines.iter().for_each(|line| cx.notify(line)))?;
     Ok(Summary { lines, ..Summary::default() })
 }
 
 async fn put(cx: &Context, values: &Values) -> Result<Summary> {
     let users = |text: &str| text.split(',').map(str::parse).collect::<std::result::Result<Vec<_>, _>>();
-    let input = Put {
+    let input = PutConsumer {
         from: values.optional("from", parse::start_at)?,
         ack_wait: values.optional(ACK_WAIT.name, parse::positive_duration)?,
         deliveries_max: values.optional(DELIVERIES_MAX.name, str::parse)?,

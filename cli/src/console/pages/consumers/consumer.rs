@@ -8,7 +8,7 @@ use super::actions::{CHANGE, PAUSE, REMOVE, RESUME, RETRY_NOW, REWIND, form, oth
 use super::{dead, in_progress, oldest_age, status_badges};
 use crate::base::exit::Result;
 use crate::base::output::{count, thousands};
-use crate::base::time::age_words;
+use crate::base::time::exact_duration;
 use crate::console::page::{Page, View};
 use crate::console::ui::{self, Tone};
 use crate::operations::consumers::{of_owner, pick, with_workers};
@@ -109,8 +109,8 @@ fn position(page: &Page, consumer: &Consumer) -> Markup {
 
 fn settings(page: &Page, consumer: &Consumer) -> Markup {
     let settings = consumer.settings.unwrap_or_default();
-    let ack_wait = age_words(settings.ack_wait_ms);
-    let retry = age_words(settings.retry_ms);
+    let ack_wait = exact_duration(settings.ack_wait_ms);
+    let retry = exact_duration(settings.retry_ms);
     let or = |text: &str, instead: &str| ui::text(if text.is_empty() { instead } else { text });
     let facts = [
         ("Time to acknowledge", html! { (ack_wait) }),

@@ -18,7 +18,7 @@ use crate::console::action::Action;
 use crate::console::page::{Page, View, link};
 use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
-use crate::operations::consumers::age;
+use crate::operations::consumers::oldest_message_age;
 use crate::session::During;
 
 /// Number of consumers per page in a room's list.
@@ -198,5 +198,9 @@ pub fn in_progress(consumer: &Consumer) -> u64 {
 
 /// The age of the oldest message that is not acknowledged.
 fn oldest_age(consumer: &Consumer) -> String {
-    if consumer.oldest_ms == 0 { "none".into() } else { ui::rough_duration(age(consumer).as_millis() as u64) }
+    if consumer.oldest_ms == 0 {
+        "none".into()
+    } else {
+        ui::rough_duration(oldest_message_age(consumer).as_millis() as u64)
+    }
 }

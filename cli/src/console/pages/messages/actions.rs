@@ -9,8 +9,8 @@ use crate::base::output::preview;
 use crate::base::parse;
 use crate::console::action::{Action, Effect, Field, Values};
 use crate::console::page::Page;
-use crate::operations::files::{self, Put};
-use crate::operations::publish::{Flow, Publish};
+use crate::operations::files::{self, FileUpload};
+use crate::operations::publish::{PublishOptions, PublishRun};
 use crate::operations::request::request;
 use crate::operations::rooms::delete;
 use crate::operations::{Context, Summary};
@@ -93,13 +93,13 @@ pub const ERASE: Action = Action {
 pub const ACTIONS: &[&Action] = &[&PUBLISH, &SEND_TO_CONVERSATION, &UPLOAD, &REQUEST, &ERASE];
 
 async fn publish(cx: &Context, values: &Values) -> Result<Summary> {
-    let input = Publish {
+    let input = PublishOptions {
         headers: values.repeated(HEADERS.name, parse::header)?,
         id: values.optional("id", parse::message_id)?,
         ttl: values.optional("ttl", parse::positive_duration)?,
-        ..Publish::to(values.required("subject", str::parse)?)
+        ..PublishOptions::to(values.required("subject", str::parse)?)
     };
-    let mut flow = Flow::open(cx, &input, |_| {}).await?;
+    let mut flow = PublishRun::open(cx, &input, |_| {}).await?;
     let ended = flow.send_one(values.input("body").into()).await;
     let report = flow.finish(ended).await;
     report.verdict(&input, cx.again())?;
@@ -112,7 +112,8 @@ async fn put_file(cx: &Context, values: &Values) -> Result<Summary> {
     let name = Some(values.get("name")).filter(|name| !name.is_empty()).or(values.file_name()).unwrap_or_default();
     let content = values.input("file");
     let step = format!("put a file into {subject}");
-    let input = Put { subject: &subject, name, id: id.as_deref(), size: Some(content.len() as u64), step: &step };
+    let input =
+        FileUpload { subject: &subject, name, id: id.as_deref(), size: Some(content.len() as u64), step: &step };
 
     let bus = bus(cx.client.clone())?;
     let publisher = publisher_on(&bus, &subject, |publisher| publisher).await?;

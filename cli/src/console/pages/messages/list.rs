@@ -7,7 +7,7 @@ use unibus_proto::position::Sequence;
 
 use super::{ViewedRoom, actions, row, scan, search, tail};
 use crate::base::exit::{Failure, Result};
-use crate::base::time::Twice;
+use crate::base::time::Disambiguation;
 use crate::console::page::{Page, View, link};
 use crate::console::ui;
 use crate::operations::place::{self, Place};
@@ -94,7 +94,7 @@ async fn start(page: &Page, room: &ViewedRoom) -> Result<Option<Start>> {
         },
         Some(Place::Time(moment)) => {
             let now_ms = page.client().node_time_ms().await.during(STEP)?;
-            Some(Start::TimeMs(moment.resolve(now_ms, Twice::First).map_err(invalid)?.0))
+            Some(Start::TimeMs(moment.resolve(now_ms, Disambiguation::First).map_err(invalid)?.0))
         }
     })
 }

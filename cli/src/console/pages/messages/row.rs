@@ -10,7 +10,7 @@ use crate::base::output::bytes;
 use crate::base::parse::message_place;
 use crate::console::page::{Page, link};
 use crate::console::ui::{self, Tone};
-use crate::operations::envelope::{Envelope, FAILED, LATER, outcome_of};
+use crate::operations::envelope::{Envelope, OUTCOME_FAILED, OUTCOME_LATER, outcome_of};
 
 /// Maximum number of characters of a body that a row shows: about one line on a wide screen.
 const PREVIEW_CHARACTERS: usize = 160;
@@ -112,8 +112,8 @@ pub fn conversation_entry(
                     }
                 }
                 @match outcome_of(message) {
-                    Some(LATER) => (ui::badge(Tone::Warning, "will answer later")),
-                    Some(FAILED) => (ui::badge(Tone::Bad, "has given up")),
+                    Some(OUTCOME_LATER) => (ui::badge(Tone::Warning, "will answer later")),
+                    Some(OUTCOME_FAILED) => (ui::badge(Tone::Bad, "has given up")),
                     _ => {}
                 }
                 @if !message.ephemeral {

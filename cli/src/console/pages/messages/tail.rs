@@ -96,7 +96,7 @@ impl Tail {
         let error = tokio::select! {
             Err(error) = Box::pin(self.follow()) => error,
             () = self.events.closed() => return,
-            () = self.page.console.stop.wanted() => return,
+            () = self.page.console.stop.requested() => return,
         };
         if error.is_transient() {
             return self.send("state", json!("waiting")).await;

@@ -12,7 +12,7 @@ use crate::console::action::{Action, Field, Values};
 use crate::console::page::{Page, View};
 use crate::console::pages::paging::paginate;
 use crate::console::ui::{self, Tone};
-use crate::operations::people::invitation::{self, EXPIRES_DEFAULT, Invite, Listed};
+use crate::operations::people::invitation::{self, EXPIRES_DEFAULT, ListedInvitation, NewInvitation};
 use crate::operations::people::membership;
 use crate::operations::rooms::role_name;
 
@@ -56,8 +56,8 @@ pub const WITHDRAW: Action = Action {
     })
 };
 
-fn parse_invite(values: &Values) -> Result<Invite> {
-    Ok(Invite {
+fn parse_invite(values: &Values) -> Result<NewInvitation> {
+    Ok(NewInvitation {
         handle: values.required("handle", str::parse)?,
         rooms: values.repeated("room", membership)?,
         expires: match values.optional("expires", parse::positive_duration)? {
@@ -92,8 +92,8 @@ pub async fn invitations(page: Page) -> Result<View> {
     Ok(view(SUMMARY, body).actions(INVITE.form_for(&page).primary()).command(&["user", "invitation", "list"]))
 }
 
-fn row(page: &Page, listed: &Listed) -> Markup {
-    let Listed { invitation, rooms, state, accepted_ms } = listed;
+fn row(page: &Page, listed: &ListedInvitation) -> Markup {
+    let ListedInvitation { invitation, rooms, state, accepted_ms } = listed;
     let tone = match *state {
         "open" => Tone::Accent,
         "used" => Tone::Good,

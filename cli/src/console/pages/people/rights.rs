@@ -76,8 +76,8 @@ pub const FORBID_PLAINTEXT: Action = Action {
     })
 };
 
-fn parse_grant_change(values: &Values) -> Result<grant::Change> {
-    Ok(grant::Change {
+fn parse_grant_change(values: &Values) -> Result<grant::GrantChange> {
+    Ok(grant::GrantChange {
         principal: values.required("principal", str::parse)?,
         rights: values.required("rights", parse::list_of(parse::one_of))?,
         filter: values.required("filter", str::parse)?,
@@ -204,7 +204,7 @@ async fn plaintext(page: &Page, may_manage: bool) -> Result<Markup> {
     let forbid = FORBID_PLAINTEXT.form_for(page).suggest("except", policy.plaintext_exceptions.join("\n"));
     let forbid = forbid.with(SHOWN_FIELD, policy.plaintext_exceptions.join(" "));
     Ok(html! {
-        p { "The policy: " strong { (ui::text(&policy::in_words(&policy))) } }
+        p { "The policy: " strong { (ui::text(&policy::describe_policy(&policy))) } }
         p.help { "The nodes can read the messages and values of a plaintext room. The policy applies to new rooms." }
         @if may_manage {
             p.buttons {

@@ -15,11 +15,11 @@ use crate::base::parse;
 use crate::console::action::{Action, Effect, Field};
 use crate::console::page::{Page, View};
 use crate::console::ui::{self, Tone};
-use crate::operations::people::device::{self, Device, Trust};
+use crate::operations::people::device::{self, Device, KeyTrust};
 use crate::operations::people::succession;
 use crate::operations::people::user::{fingerprint, key_change, role_name, set_role};
 use crate::operations::rooms;
-use crate::operations::rooms::own_rooms::is_own;
+use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::During;
 
 const HANDLE: Field = Field::argument("handle", "User");
@@ -142,7 +142,7 @@ pub async fn user(page: Page) -> Result<View> {
     Ok(view.actions(actions).command(&["user", "info", handle.as_str()]))
 }
 
-fn key(page: &Page, user: &User, trust: &Trust<'_>) -> Markup {
+fn key(page: &Page, user: &User, trust: &KeyTrust<'_>) -> Markup {
     let (kind, why) = trust.reason();
     let tone = match kind {
         "own" | "verified" | "certified" => Tone::Good,
@@ -217,7 +217,7 @@ async fn rooms(page: &Page, handle: &Handle) -> Result<Markup> {
     let client = page.client();
     let token = page.query("rooms").unwrap_or_default();
     let (mut rooms, next) = client.list_rooms_page(None, ROWS_MAX as u32, token).await.during("list rooms")?;
-    rooms.retain(|room| !is_own(&room.subject));
+    rooms.retain(|room| !is_scratch_room(&room.subject));
     let roles: Vec<_> = rooms.iter().map(|room| role_in(page, room, handle)).collect();
     let roles: Vec<_> = stream::iter(roles).buffered(CONCURRENCY).collect().await;
     let joined: Vec<_> = rooms.iter().zip(roles).filter_map(|(room, role)| Some((room, role?))).collect();

@@ -36,7 +36,7 @@ async fn new_service(cx: &Context, values: &Values) -> Result<Summary> {
     let name = values.required("name", str::parse)?;
     let rooms = values.repeated("room", membership)?;
     let input = NewService { name, rooms, file: None, keeper: None, creates: Vec::new() };
-    let created = service::create(cx, &input, &|bundle| cx.talk(bundle)).await?;
+    let created = service::create(cx, &input, &|bundle| cx.notify(bundle)).await?;
     created.warn_of_obstacles(cx).await;
     Ok(created.summary())
 }

@@ -42,7 +42,7 @@ pub(super) const ADD: Action = Action {
             let role = values.optional("role", parse_role)?.unwrap_or(RoomRole::Member);
             let added = member::add(cx, parse_member(values)?, role).await?;
             let summary = added.summary();
-            added.history.inspect_err(|_| cx.talk(format!("{} was added to the room", added.member.user)))?;
+            added.history.inspect_err(|_| cx.notify(format!("{} was added to the room", added.member.user)))?;
             Ok(summary)
         })
     })

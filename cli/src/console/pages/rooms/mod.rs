@@ -16,9 +16,9 @@ use crate::console::action::{Action, Field, Values};
 use crate::console::page::{Page, View, link};
 use crate::console::route::{Routes, error_page, page_handler};
 use crate::console::ui::{self, Tone};
-use crate::operations::rooms::own_rooms::is_own;
-use crate::operations::rooms::settings::{Create, create};
-use crate::operations::rooms::{self, RoomPage, retention_words, role_name};
+use crate::operations::rooms::own_rooms::is_scratch_room;
+use crate::operations::rooms::settings::{NewRoom, create};
+use crate::operations::rooms::{self, RoomPage, describe_retention, role_name};
 
 /// Number of rooms per page.
 const PAGE_SIZE: u32 = 50;
@@ -52,7 +52,7 @@ const CREATE: Action = Action {
     next: Some(|values| room_tab_link(values, "messages").unwrap_or_else(|| "rooms".into())),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
-            let input = Create {
+            let input = NewRoom {
                 subject: values.required("subject", str::parse)?,
                 plaintext: values.flag("plaintext"),
                 sign: values.flag("sign"),
@@ -172,7 +172,7 @@ fn row(room: &Room) -> Markup {
         tr {
             td { a href={ "rooms/" (room.subject) "/messages" } { (ui::text(&room.subject)) } }
             td { (badges(room)) }
-            td { @if policy.persist { (retention_words(&policy, room.until_acked)) } @else { "nothing" } }
+            td { @if policy.persist { (describe_retention(&policy, room.until_acked)) } @else { "nothing" } }
             td.number { (thousands(room.head)) }
             td.number { (bytes(room.size_bytes)) }
             td.number { (thousands(room.members.into())) }
@@ -189,7 +189,7 @@ pub fn badges(room: &Room) -> Markup {
         (!policy.persist, "ephemeral"),
         (room.until_acked, "work queue"),
         (room.guests, "guests"),
-        (is_own(&room.subject), "test room"),
+        (is_scratch_room(&room.subject), "test room"),
     ];
     html! {
         @if policy.encrypt { (ui::badge(Tone::Accent, "encrypted")) } @else { (ui::badge(Tone::Neutral, "plaintext")) }

@@ -7,12 +7,12 @@ use super::{SUBJECT, badges};
 use crate::base::exit::Result;
 use crate::base::output::{bytes, thousands};
 use crate::base::parse;
-use crate::base::time::{Twice, age_words, now_ms, rfc3339};
+use crate::base::time::{Disambiguation, exact_duration, now_ms, rfc3339};
 use crate::console::action::{Action, Effect, Field, Question, Values};
 use crate::console::page::{Page, View};
 use crate::console::ui;
 use crate::operations::place::{self, Place};
-use crate::operations::rooms::settings::{Retain, Update, update};
+use crate::operations::rooms::settings::{RetentionChange, RoomUpdate, update};
 use crate::operations::rooms::{delete, kind_of_keys, role_name, room_id};
 use crate::session::During;
 
@@ -44,7 +44,7 @@ pub(super) const RETENTION: Action = Action {
     }),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
-            let input = Update { retain: parse_retention(values)?, ..Update::default() };
+            let input = RoomUpdate { retain: parse_retention(values)?, ..RoomUpdate::default() };
             Ok(update(cx, &values.required("subject", str::parse)?, input).await?.summary())
         })
     })
@@ -66,12 +66,12 @@ pub(super) const ACCESS: Action = Action {
     ],
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
-            let input = Update {
+            let input = RoomUpdate {
                 share_history: values.optional("share-history", str::parse)?,
                 guests: values.optional("guests", str::parse)?,
                 keyrings: values.flag("keyrings"),
                 forward_secret: values.flag("forward-secret"),
-                ..Update::default()
+                ..RoomUpdate::default()
             };
             Ok(update(cx, &values.required("subject", str::parse)?, input).await?.summary())
         })
@@ -114,8 +114,8 @@ pub(super) const REMOVE: Action = Action {
 };
 
 /// Parses the retention fields of a form.
-pub(super) fn parse_retention(values: &Values) -> Result<Retain> {
-    Ok(Retain {
+pub(super) fn parse_retention(values: &Values) -> Result<RetentionChange> {
+    Ok(RetentionChange {
         work: values.optional(RETAIN.name, parse::retain_work)?,
         age_ms: values.optional(RETAIN_AGE.name, parse::retain_age)?,
         bytes: values.optional(RETAIN_BYTES.name, parse::retain_bytes)?,
@@ -128,7 +128,7 @@ pub(super) fn parse_retention(values: &Values) -> Result<Retain> {
 pub fn make_position_absolute(values: &mut Values, field: &str, room: &Room) {
     let pinned = match place::any(values.get(field)) {
         Ok(Place::Latest) => (room.head + 1).to_string(),
-        Ok(Place::Time(moment)) => match moment.resolve(now_ms(), Twice::First) {
+        Ok(Place::Time(moment)) => match moment.resolve(now_ms(), Disambiguation::First) {
             Ok((ms, _)) => rfc3339(ms),
             Err(_) => return,
         },
@@ -194,7 +194,7 @@ fn retention(room: &Room) -> Markup {
     let limit = |value: u64, words: fn(u64) -> String| html! { @if value == 0 { "no limit" } @else { (words(value)) } };
     let acknowledged = if room.until_acked { "deleted, once every consumer is done with them" } else { "kept" };
     ui::facts(&[
-        (RETAIN_AGE.label, limit(retention.max_age_ms, age_words)),
+        (RETAIN_AGE.label, limit(retention.max_age_ms, exact_duration)),
         (RETAIN_BYTES.label, limit(retention.max_bytes, bytes)),
         ("Maximum messages", limit(retention.max_messages, thousands)),
         ("Finished messages", html! { (acknowledged) }),

@@ -13,13 +13,13 @@ use crate::base::exit::{Failure, Result};
 use crate::base::input::{assigned_name, has_stray_newline};
 use crate::base::output::bytes;
 use crate::base::parse;
-use crate::base::time::age_words;
+use crate::base::time::exact_duration;
 use crate::console::action::{Action, Effect, Field, Form, Question, Values};
 use crate::console::page::{Page, View, link};
 use crate::console::route;
 use crate::console::ui::{self, Tone};
 use crate::http::attachment;
-use crate::operations::state::{Conditions, Source, failure, keys, state_of};
+use crate::operations::state::{Conditions, StateSource, failure, keys, state_of};
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
@@ -70,7 +70,7 @@ pub const DELETE: Action = Action {
 /// Stores the form's value if the key is at `revision`. Revision 0 means that the key must not exist.
 pub async fn put(cx: &Context, values: &Values, revision: u64) -> Result<Summary> {
     let subject = subject_of(values)?;
-    let put = keys::Put {
+    let put = keys::PutKey {
         name: values.required("key", parse::state_name(StateKind::Key))?,
         value: values.input("value"),
         ttl: values.optional("ttl", parse::positive_duration)?,
@@ -82,14 +82,14 @@ pub async fn put(cx: &Context, values: &Values, revision: u64) -> Result<Summary
     if has_stray_newline(&put.value) {
         cx.hint("warning: the value ends with a newline, which is stored with it");
     }
-    Ok(keys::put(Source::Direct(&cx.client, &subject), put).await?.summary())
+    Ok(keys::put(StateSource::Direct(&cx.client, &subject), put).await?.summary())
 }
 
 async fn delete(cx: &Context, values: &Values) -> Result<Summary> {
     let subject = subject_of(values)?;
     let name = values.required("key", parse::state_name(StateKind::Key))?;
     let conditions = Conditions { if_revision: Some(values.required("if-revision", parse::number)?), fence: None };
-    Ok(keys::delete(Source::Direct(&cx.client, &subject), &name, conditions).await?.summary())
+    Ok(keys::delete(StateSource::Direct(&cx.client, &subject), &name, conditions).await?.summary())
 }
 
 /// The link to the page of a key.
@@ -231,7 +231,7 @@ fn editable_text(value: &[u8]) -> Option<&str> {
 
 /// Formats the entry's time to live in the syntax of `--ttl`.
 fn ttl(entry: &Entry) -> Option<String> {
-    entry.ttl().map(|ttl| age_words(ttl.as_millis() as u64))
+    entry.ttl().map(|ttl| exact_duration(ttl.as_millis() as u64))
 }
 
 fn changes(page: &Page, history: &History) -> Markup {

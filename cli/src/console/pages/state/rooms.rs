@@ -12,7 +12,7 @@ use crate::base::exit::Result;
 use crate::base::output::thousands;
 use crate::console::page::{Page, View};
 use crate::console::ui::{self, Tone};
-use crate::operations::rooms::own_rooms::is_own;
+use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::During;
 
 /// Number of rooms per page. Each room takes three requests.
@@ -50,7 +50,7 @@ pub async fn rooms(page: Page) -> Result<View> {
     let filter: Option<SubjectFilter> = page.parse_query("filter")?;
     let token = page.query("page").unwrap_or_default();
     let (mut rooms, next) = client.list_rooms_page(filter.as_ref(), ROOMS_MAX, token).await.during("list rooms")?;
-    rooms.retain(|room| room.policy.is_some_and(|policy| policy.persist) && !is_own(&room.subject));
+    rooms.retain(|room| room.policy.is_some_and(|policy| policy.persist) && !is_scratch_room(&room.subject));
 
     let counting: Vec<_> = rooms.into_iter().map(|room| RoomCounts::of(client.clone(), room)).collect();
     let mut rooms: Vec<RoomCounts> = stream::iter(counting).buffered(CONCURRENCY).collect().await;

@@ -15,9 +15,9 @@ use crate::console::action::{Action, Effect, Field, Question, Values, outdated_f
 use crate::console::page::{Page, View};
 use crate::console::ui::{self, Tone};
 use crate::operations::people::succession::{check_none_left, handover_summary};
-use crate::operations::state::schedules::{self, Put, has_other_zone_rules};
-use crate::operations::state::times::{OPTIONS, Timing, parse_moment, times_in_words};
-use crate::operations::state::{self, Conditions, Source};
+use crate::operations::state::schedules::{self, PutSchedule, has_other_zone_rules};
+use crate::operations::state::times::{CLI_FIELD_NAMES, Timing, describe_times, parse_moment};
+use crate::operations::state::{self, Conditions, StateSource};
 use crate::operations::{Context, Summary};
 
 /// Maximum number of characters of a header value that a table row shows.
@@ -92,8 +92,9 @@ async fn put(cx: &Context, values: &Values) -> Result<Summary> {
         zone: values.optional("zone", str::parse::<String>)?,
     };
     let headers = values.repeated("header", parse::header)?;
-    let put = Put { headers, ..Put::new(name, timing.compile(&OPTIONS)?, values.input("body")) };
-    Ok(schedules::put(Source::Direct(&cx.client, &subject), put).await?.summary())
+    let put =
+        PutSchedule { headers, ..PutSchedule::new(name, timing.compile(&CLI_FIELD_NAMES)?, values.input("body")) };
+    Ok(schedules::put(StateSource::Direct(&cx.client, &subject), put).await?.summary())
 }
 
 async fn resume(cx: &Context, values: &Values) -> Result<Summary> {
@@ -105,7 +106,7 @@ async fn resume(cx: &Context, values: &Values) -> Result<Summary> {
 async fn remove(cx: &Context, values: &Values) -> Result<Summary> {
     let subject = subject_of(values)?;
     let conditions = Conditions { if_revision: values.optional("if-revision", parse::number)?, fence: None };
-    let removed = schedules::remove(Source::Direct(&cx.client, &subject), &name_of(values)?, conditions).await?;
+    let removed = schedules::remove(StateSource::Direct(&cx.client, &subject), &name_of(values)?, conditions).await?;
     Ok(removed.require_found()?.summary())
 }
 
@@ -114,7 +115,7 @@ fn same_revision<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result
     let compare = async {
         let Ok(subject) = values.get("subject").parse::<Subject>() else { return Ok(()) };
         let name = values.get("name");
-        let found = state::get(Source::Direct(page.client(), &subject), StateKind::Schedule, name).await?;
+        let found = state::get(StateSource::Direct(page.client(), &subject), StateKind::Schedule, name).await?;
         match found.is_some_and(|schedule| schedule.revision.to_string() == values.get(REVISION_FIELD)) {
             true => Ok(()),
             false => Err(outdated_form_error(&format!("schedule {name:?} was changed"))),
@@ -164,7 +165,7 @@ fn row(page: &Page, subject: &str, schedule: &Entry) -> Markup {
         tr {
             td.name.mono { (ui::text(&schedule.name)) }
             td {
-                @if let Some(when) = schedule.when() { (ui::text(&times_in_words(&when))) }
+                @if let Some(when) = schedule.when() { (ui::text(&describe_times(&when))) }
                 @if has_other_zone_rules(schedule) {
                     p.help { "This machine has other rules for the time zone. Put the schedule again to use them." }
                 }

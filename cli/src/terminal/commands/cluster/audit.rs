@@ -63,7 +63,7 @@ async fn follow(client: &Client, count: u32, out: Output) -> Result<()> {
             page => page.during("follow the audit log")?.entries,
         };
         let Some(new) = entries.strip_prefix(last.as_slice()) else {
-            out.talk("warning: the log has lost the last printed entry, as after a restore; continuing with its newest entries");
+            out.notify("warning: the log has lost the last printed entry, as after a restore; continuing with its newest entries");
             last = tail(client, count, out).await?;
             continue;
         };

@@ -19,7 +19,7 @@ use crate::base::output::{Output, hex};
 use crate::base::time::rfc3339;
 use crate::operations::cluster::node::is_member;
 use crate::operations::cluster::status::days_left;
-use crate::session::profile::Store;
+use crate::session::profile::ProfileStore;
 use crate::session::{During, Session, uses_environment};
 use crate::terminal::args::{CertCommand, CertRotateArgs, Global};
 
@@ -42,7 +42,7 @@ pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<
                            credentials come from the environment";
             return Err(Failure::local(message).remedy("name a profile with --profile"));
         }
-        let profile = Store::of_user()?.choose(global.profile.as_deref())?.profile;
+        let profile = ProfileStore::of_user()?.choose(global.profile.as_deref())?.profile;
         trust_new_authorities(&args.plan, &profile.ca, out)?;
         let client = Session::open(global, out)?.client;
         let code = rotate(args, &client, out).await?;
@@ -65,13 +65,13 @@ pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<
         out.table(&[("node", 0), ("port", 0), ("ends", 1), ("days left", 0), ("fingerprint", 2)], &rows)?;
     }
     for node in nodes.iter().filter(|node| node.certificates.is_empty()) {
-        out.talk(format!(
+        out.notify(format!(
             "{} has not reported its certificates: the node is down, or runs an earlier version of unibus",
             node.name
         ));
     }
     if soon {
-        out.talk(format!(
+        out.notify(format!(
             "a certificate expires in less than {RENEWAL_DAYS} days\nnext: run `unibusctl cert rotate` on the machine \
              that has the folder from `unibus-node plan`; if the nodes run from a bundle, run `unibus-node plan --out \
              plan --renew certificates --bundle FILE` there, and deploy the bundle"
@@ -95,7 +95,7 @@ async fn rotate(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u
         match renew(name, args, client, out).await {
             Ok(certificates) => done.extend(certificates.into_iter().map(|it| (*name, it))),
             Err(failure) => {
-                out.talk(format!("{name}: {}", failure.message));
+                out.notify(format!("{name}: {}", failure.message));
                 failed = Some(failure);
             }
         }
@@ -111,7 +111,7 @@ async fn rotate(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u
     match failed {
         Some(failure) if done.is_empty() => Err(failure),
         Some(_) => {
-            out.talk("the nodes that failed may keep their old keys; run this command again when they are ready");
+            out.notify("the nodes that failed may keep their old keys; run this command again when they are ready");
             Ok(Exit::Partly.number())
         }
         None => Ok(Exit::Done.number()),
@@ -177,7 +177,7 @@ fn drop_retired_authorities(plan: &Path, ca: &Path, cluster: ClusterId, out: Out
         file_error(ca, error)
             .remedy("this file still trusts a retired certificate authority; run this command as its owner")
     })?;
-    out.talk(format!(
+    out.notify(format!(
         "removed the retired certificate authority from {}; give this file to all users, and update bundles with \
          `unibusctl service refresh`",
         ca.display()
@@ -217,7 +217,7 @@ async fn renew(name: &str, args: &CertRotateArgs, client: &Client, out: Output) 
     let keys = NodeApplication { peer_request, client_request, ..NodeApplication::default() };
     let signed = signer::sign(&args.plan, &["--renew", name], &keys).await?;
     if !send(signed.files).await.during(&step)?.has_new_keys && !args.keep_keys {
-        out.talk(format!(
+        out.notify(format!(
             "warning: {name} has not replaced all its keys, because a node runs an earlier version of unibus; upgrade \
              all nodes, and run this command again"
         ));

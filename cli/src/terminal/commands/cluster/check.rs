@@ -12,8 +12,8 @@ use super::probe;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::stop::interrupted;
-use crate::base::time::human;
-use crate::operations::rooms::own_rooms::{self, CheckRoom, bound_earlier, is_unbounded};
+use crate::base::time::format_duration;
+use crate::operations::rooms::own_rooms::{self, CheckRoom, is_unbounded, limit_unbounded_rooms};
 use crate::session::{During, Session, bus, publisher};
 use crate::terminal::args::{CheckArgs, Global};
 
@@ -73,7 +73,7 @@ const RESTARTS_MAX: u32 = 8;
 /// Runs `check`, and returns the exit code.
 pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
     let checked = if let Some(probe) = &args.probe {
-        match args.misplaced() {
+        match args.ignored_option() {
             Some(option) => {
                 let message = format!("{option} applies only to `unibusctl check` without a subcommand");
                 Err(Failure::usage(message))
@@ -98,7 +98,7 @@ pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
             let verdict = Verdict::of_failure(&failure);
             // Monitoring systems read the first line of standard output. A failure to write it does not change the
             // verdict.
-            let _ = out.either(
+            let _ = out.json_or_text(
                 args.probe.as_ref().map_or("check", probe::schema),
                 || json!({ "status": verdict.json(), "message": failure.message }),
                 || format!("{}: {}", verdict.word(), failure.message),
@@ -140,7 +140,7 @@ async fn check_once(args: &CheckArgs, global: &Global, out: Output) -> Result<Ve
         let done = steps.done.last().map_or("none", |(name, _)| name);
         let message = format!(
             "check: the test did not finish within {}; the last completed step was: {done}",
-            human(global.timeout)
+            format_duration(global.timeout)
         );
         return Err(Failure::of_code(ErrorCode::OutcomeUnknown, message).remedy("unibusctl status"));
     };
@@ -219,7 +219,7 @@ async fn create_or_limit_room(client: &Client, room: CheckRoom) -> Result<Subjec
         }
         Err(error) => return Err(error.into()),
     }
-    bound_earlier(client).await;
+    limit_unbounded_rooms(client).await;
     Ok(subject)
 }
 
@@ -289,8 +289,12 @@ fn report(steps: &StepTimings, latencies: &[Duration], slowest: Duration, verdic
             json!({ "status": verdict.json(), "messages": count, "slowest_us": slowest_us, "steps": list }),
         );
     }
-    out.line(&format!("{}: {count} of {count} messages came back, slowest {}", verdict.word(), human(slowest)))?;
-    let rows: Vec<_> = steps.done.iter().map(|(name, took)| vec![(*name).to_owned(), human(*took)]).collect();
+    out.line(&format!(
+        "{}: {count} of {count} messages came back, slowest {}",
+        verdict.word(),
+        format_duration(slowest)
+    ))?;
+    let rows: Vec<_> = steps.done.iter().map(|(name, took)| vec![(*name).to_owned(), format_duration(*took)]).collect();
     out.table(&[("step", 0), ("took", 0)], &rows)
 }
 

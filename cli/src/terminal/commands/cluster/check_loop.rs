@@ -14,9 +14,9 @@ use super::check::{Verdict, body, ensure_room, next, number_of, subscribe};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::stop::interrupted;
-use crate::base::time::{human, now_ms, rfc3339};
+use crate::base::time::{format_duration, now_ms, rfc3339};
 use crate::operations::rooms::own_rooms::CheckRoom;
-use crate::session::{During, Session, bus, failover, publisher};
+use crate::session::{During, Session, bus, describe_failover, publisher};
 use crate::terminal::args::{CheckArgs, Global};
 use crate::terminal::ledger::{Counts, Ledger};
 
@@ -114,7 +114,7 @@ impl LoopCheck {
     /// Prints a line on standard error, or an object on standard output under `--json`.
     fn print_event(&self, event: &str, text: impl FnOnce() -> String, value: impl FnOnce() -> Value) -> Result<()> {
         if !self.out.json {
-            self.out.talk(format!("{:>8}  {}", human(self.now()), text()));
+            self.out.notify(format!("{:>8}  {}", format_duration(self.now()), text()));
             return Ok(());
         }
         let mut value = value();
@@ -157,7 +157,7 @@ impl LoopCheck {
                 if gap > REPORTED_GAP_MIN && number > 0 {
                     self.print_event(
                         "gap",
-                        || format!("acknowledged again after {}", human(gap)),
+                        || format!("acknowledged again after {}", format_duration(gap)),
                         || json!({ "gap_ms": gap.as_millis() as u64 }),
                     )?;
                 }
@@ -193,7 +193,7 @@ impl LoopCheck {
         self.failovers += 1;
         self.print_event(
             "failover",
-            || failover(self.bus.client(), &from, &to, &why),
+            || describe_failover(self.bus.client(), &from, &to, &why),
             || json!({ "from": from, "to": to, "code": why.code.as_str(), "message": why.message }),
         )
     }
@@ -228,7 +228,7 @@ impl LoopCheck {
         let (counts, lost) = (self.ledger.counts(), self.ledger.missing().len() as u64);
         let verdict = verdict_of_run(&counts, lost, args.warn.unwrap_or(DEFAULT_WARNING_GAP), args.critical);
         let text = || summary(&counts, lost, self.failovers, now, verdict);
-        self.out.either("check_loop", || result_json(&counts, lost, self.failovers, now, verdict), text)?;
+        self.out.json_or_text("check_loop", || result_json(&counts, lost, self.failovers, now, verdict), text)?;
         Ok(verdict)
     }
 }
@@ -252,9 +252,9 @@ fn summary(counts: &Counts, lost: u64, failovers: u64, took: Duration, verdict: 
         counts.sent,
         counts.acked,
         counts.received,
-        human(took),
-        human(counts.longest_gap),
-        human(counts.slowest),
+        format_duration(took),
+        format_duration(counts.longest_gap),
+        format_duration(counts.slowest),
     )
 }
 

@@ -9,7 +9,7 @@ use unibus_proto::v1::{GroupInfo, GroupMember, ListGroupsResponse};
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Column, Output, bytes};
-use crate::base::time::human;
+use crate::base::time::format_duration;
 use crate::session::{During, Session};
 use crate::terminal::args::{Global, GroupCommand};
 
@@ -117,7 +117,7 @@ async fn transfer(client: &Client, group: GroupId, wanted: &str, out: Output) ->
     })?;
     let done = client.transfer_leader(group, NodeId(to.node_id)).await.during(&step)?;
     let took = Duration::from_micros(done.took_us);
-    out.either(
+    out.json_or_text(
         "group_transfer",
         || {
             let before = if before == 0 { Value::Null } else { before.into() };
@@ -125,7 +125,11 @@ async fn transfer(client: &Client, group: GroupId, wanted: &str, out: Output) ->
         },
         || match before == to.node_id {
             true => format!("{} leads group {group} already", to.name),
-            false => format!("{} leads group {group}, confirmed by a majority after {}", to.name, human(took)),
+            false => format!(
+                "{} leads group {group}, confirmed by a majority after {}",
+                to.name,
+                format_duration(took)
+            ),
         },
     )
 }

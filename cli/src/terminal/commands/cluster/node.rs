@@ -8,7 +8,7 @@ use crate::base::exit::Result;
 use crate::base::output::{Column, Output, hex};
 use crate::base::time::rfc3339;
 use crate::operations::Context;
-use crate::operations::cluster::node::{self, Change, Changed, state_name};
+use crate::operations::cluster::node::{self, Change, ChangedNode, state_name};
 use crate::session::During;
 use crate::terminal::args::{Global, JoinTokenCommand, NodeArgs, NodeCommand};
 use crate::terminal::context;
@@ -40,9 +40,9 @@ pub async fn run(command: &NodeCommand, global: &Global, out: Output) -> Result<
             for (at, planned) in node_move::prepare(args, credentials).await?.into_iter().enumerate() {
                 let moved = node_move::run(planned, &args.plan, credentials, global, out).await;
                 let moved = moved.map_err(|failure| if at > 0 { failure.partly() } else { failure })?;
-                show(&Changed { node: moved, outcome: "it is ready at its new addresses" }, out)?;
+                show(&ChangedNode { node: moved, outcome: "it is ready at its new addresses" }, out)?;
             }
-            out.talk(
+            out.notify(
                 "note: credential bundles keep the former addresses; update them with `unibusctl service refresh`",
             );
             out.hint("next: unibusctl status");
@@ -78,9 +78,9 @@ fn list(nodes: &ListNodesResponse, all: bool, out: Output) -> Result<()> {
         row
     };
     out.table(&COLUMNS, &shown.map(row).collect::<Vec<_>>())?;
-    nodes.moving.iter().for_each(|what| out.talk(what));
+    nodes.moving.iter().for_each(|what| out.notify(what));
     for asking in nodes.nodes.iter().filter(|node| node.state() == NodeState::Waiting) {
-        out.talk(format!(
+        out.notify(format!(
             "node {0} asks to join the cluster; to add it, run `unibusctl node add {0}`; to replace an existing node \
              with it, run `unibusctl node replace OLD --with {0}`",
             asking.name
@@ -96,7 +96,7 @@ async fn change(cx: &Context, args: &NodeArgs, change: Change<'_>, out: Output) 
 }
 
 /// Prints a node after a change.
-pub fn show(changed: &Changed, out: Output) -> Result<()> {
+pub fn show(changed: &ChangedNode, out: Output) -> Result<()> {
     out.report("node", || describe(&changed.node), &changed.summary())
 }
 

@@ -122,7 +122,7 @@ pub async fn run(
         if let Some(mut known) = credentials.profile_nodes().filter(|_| global.node.is_empty()) {
             client.topology().await.during(&step)?;
             if let Err(error) = known.follow(&client) {
-                out.talk(format!("warning: cannot save the address {} for your profile: {error}", node.client));
+                out.notify(format!("warning: cannot save the address {} for your profile: {error}", node.client));
             }
         }
         Ok(())
@@ -134,7 +134,7 @@ pub async fn run(
         tokio::time::sleep(ADDRESS_REFRESH_INTERVAL).await;
     }
     if names_peer_address {
-        out.talk(format!(
+        out.notify(format!(
             "note: nothing has tried {}, because the nodes keep the connections that they have; check that it matches \
              [listen] in the node.toml of {} and its firewall",
             node.peer, node.name

@@ -39,7 +39,7 @@ pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<
     }
     for planned in inventory.iter().flat_map(|inventory| &inventory.nodes) {
         if registered.iter().any(|node| node.name == planned.name && node.spares.is_empty()) {
-            out.talk(format!(
+            out.notify(format!(
                 "warning: {} has no unused spare; {}",
                 planned.name,
                 more_spares_remedy(args, planned.spares.len())

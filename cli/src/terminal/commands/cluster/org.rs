@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::base::exit::{Failure, Result};
 use crate::base::input::{FILE_BYTES_MAX, read_at_most, read_file};
 use crate::base::output::Output;
-use crate::operations::org::{self, Applied, Apply, Export, Wanted};
+use crate::operations::org::{self, Applied, ApplyInput, ExportOptions, OrgFile};
 use crate::session::Global;
 use crate::terminal::args::ApplyArgs;
 use crate::terminal::context;
@@ -17,14 +17,14 @@ use crate::terminal::context;
 /// Runs `export`.
 pub async fn export(all_settings: bool, with_bodies: bool, global: &Global, out: Output) -> Result<()> {
     let cx = &context(global, out)?;
-    let exported = org::export(cx, Export { all_settings, with_bodies }).await?;
+    let exported = org::export(cx, ExportOptions { all_settings, with_bodies }).await?;
     if out.json {
         let value = serde_json::to_value(&exported.org).map_err(|error| Failure::local(error.to_string()))?;
         return out.object("org", value);
     }
     out.line(&exported.to_toml()?)?;
     if cx.client.policy().await.is_ok_and(|policy| policy.forbids_plaintext) {
-        out.talk("note: the file omits the cluster's policy against plaintext; see `unibusctl policy show`");
+        out.notify("note: the file omits the cluster's policy against plaintext; see `unibusctl policy show`");
     }
     out.hint("next: unibusctl apply FILE --dry-run");
     Ok(())
@@ -34,8 +34,8 @@ pub async fn export(all_settings: bool, with_bodies: bool, global: &Global, out:
 pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8> {
     let name = args.file.display().to_string();
     let content = read(args.file.clone()).await.map_err(|error| org::unreadable(&name, error))?;
-    let wanted = Wanted::parse(&name, &content, args.reinstate.clone())?;
-    let input = Apply { wanted, remove: args.remove.clone(), dry_run: args.dry_run, plan: args.plan.clone() };
+    let wanted = OrgFile::parse(&name, &content, args.reinstate.clone())?;
+    let input = ApplyInput { wanted, remove: args.remove.clone(), dry_run: args.dry_run, plan: args.plan.clone() };
 
     let cx = &context(global, out)?;
     let applied = org::apply(cx, input, |change| if out.json { Ok(()) } else { out.line(change) }).await?;
@@ -63,7 +63,7 @@ fn describe(Applied { done, plan, id, .. }: &Applied, dry_run: bool) -> Value {
         "plan": id,
         "changes": done,
         "notes": plan.notes,
-        "cannot": plan.cannot,
+        "cannot": plan.unresolved,
         "kept": kept.collect::<Vec<_>>(),
         "missing_tables": plan.missing_tables,
     })

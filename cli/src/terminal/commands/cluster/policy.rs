@@ -6,7 +6,7 @@ use unibus_proto::v1::{ClusterPolicy, QuotaChange, Quotas};
 
 use crate::base::exit::Result;
 use crate::base::output::{Output, bytes, count};
-use crate::operations::cluster::policy::{self, in_words};
+use crate::operations::cluster::policy::{self, describe_policy};
 use crate::session::During;
 use crate::terminal::args::{Global, PlaintextCommand, PolicyCommand};
 use crate::terminal::context;
@@ -34,7 +34,7 @@ async fn show_all(client: &Client, out: Output) -> Result<()> {
     let (policy, quotas) = futures::try_join!(client.policy(), client.quotas()).during("read the policy")?;
     let mut value = describe(&policy);
     value["quotas"] = describe_quotas(&quotas);
-    out.either("policy", || value, || [vec![in_words(&policy)], quota_lines(&quotas)].concat().join("\n"))
+    out.json_or_text("policy", || value, || [vec![describe_policy(&policy)], quota_lines(&quotas)].concat().join("\n"))
 }
 
 async fn set_quota(client: &Client, change: QuotaChange, out: Output) -> Result<()> {
@@ -42,7 +42,7 @@ async fn set_quota(client: &Client, change: QuotaChange, out: Output) -> Result<
     let quotas = client.quotas().await.during("the change is in force; read the quotas")?;
     let lines = quota_lines(&quotas);
     let words = || if lines.is_empty() { "there are no quotas".into() } else { lines.join("\n") };
-    out.either("quotas", || describe_quotas(&quotas), words)?;
+    out.json_or_text("quotas", || describe_quotas(&quotas), words)?;
     out.hint("next: unibusctl room list --all");
     Ok(())
 }

@@ -49,8 +49,8 @@ fn evaluate(nodes: &[NodeTestResult], policy: &ClusterPolicy, rooms: &[Plaintext
     }
     let refusing = nodes.len() - findings.len();
     findings.push((Verdict::Ok, format!("{refusing} of {} nodes refuse strangers", nodes.len())));
-    findings.push((Verdict::Ok, policy::in_words(policy)));
-    let against = rooms.iter().filter(|room| policy::is_against(policy, room)).count();
+    findings.push((Verdict::Ok, policy::describe_policy(policy)));
+    let against = rooms.iter().filter(|room| policy::violates(policy, room)).count();
     let listed = count(rooms.len() as u64, "plaintext room");
     findings.push(match against {
         0 => (Verdict::Ok, listed),
@@ -59,7 +59,7 @@ fn evaluate(nodes: &[NodeTestResult], policy: &ClusterPolicy, rooms: &[Plaintext
 
     let line = |room: &PlaintextRoom| {
         let kind = if room.signed { "signed plaintext" } else { "plaintext" };
-        let note = if policy::is_against(policy, room) { ", against the policy" } else { "" };
+        let note = if policy::violates(policy, room) { ", against the policy" } else { "" };
         format!("{}: {kind}{note}", room.subject)
     };
     let describe_node = |(name, refuses): &NodeTestResult| {
@@ -67,7 +67,7 @@ fn evaluate(nodes: &[NodeTestResult], policy: &ClusterPolicy, rooms: &[Plaintext
             "name": name, "refuses_strangers": refuses.as_ref().ok(), "error": refuses.as_ref().err(),
         })
     };
-    let describe_room = |room: &PlaintextRoom| json!({ "subject": room.subject, "signed": room.signed, "against_policy": policy::is_against(policy, room) });
+    let describe_room = |room: &PlaintextRoom| json!({ "subject": room.subject, "signed": room.signed, "against_policy": policy::violates(policy, room) });
     ProbeResult {
         verdict: findings.iter().map(|(verdict, _)| *verdict).max().unwrap_or(Verdict::Ok),
         message: findings.into_iter().map(|(_, words)| words).collect::<Vec<_>>().join("; "),

@@ -16,28 +16,30 @@ use unibus_proto::v1::{Consumer, NodeStatus, Room};
 use super::check::Verdict;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
-use crate::base::parse::Bounds;
-use crate::base::time::{human, rfc3339};
+use crate::base::parse::Thresholds;
+use crate::base::time::{format_duration, rfc3339};
 use crate::operations::cluster::status::{days_left, is_ready};
 use crate::session::{During, Session};
-use crate::terminal::args::{Global, Probe};
+use crate::terminal::args::{CheckCommand, Global};
 
 /// Runs a probe, prints its result, and returns its verdict.
-pub async fn run(probe: &Probe, global: &Global, out: Output) -> Result<Verdict> {
+pub async fn run(probe: &CheckCommand, global: &Global, out: Output) -> Result<Verdict> {
     let client = Session::open(global, out)?.client;
     let found = match probe {
-        Probe::Room { subject, silent_for } => check_room(&client, subject, *silent_for).await?,
-        Probe::Consumer { subject, name, user, waiting, oldest, dead, missed_within } => {
+        CheckCommand::Room { subject, silent_for } => check_room(&client, subject, *silent_for).await?,
+        CheckCommand::Consumer { subject, name, user, waiting, oldest, dead, missed_within } => {
             let limits = ConsumerThresholds { waiting: *waiting, oldest: *oldest, dead: *dead };
             check_consumer(&client, subject, name, user.as_ref(), limits, missed_within.unwrap_or(MISSED_REPORTED_FOR))
                 .await?
         }
-        Probe::Node { which } => {
+        CheckCommand::Node { which } => {
             let nodes = client.status(None).await.during("check node")?.nodes;
             check_nodes(&nodes, which.as_deref())?
         }
-        Probe::Cert { days } => check_certificates(&client.status(None).await.during("check cert")?.nodes, *days)?,
-        Probe::Posture => Box::pin(super::posture::run(&client)).await?,
+        CheckCommand::Cert { days } => {
+            check_certificates(&client.status(None).await.during("check cert")?.nodes, *days)?
+        }
+        CheckCommand::Posture => Box::pin(super::posture::run(&client)).await?,
     };
     let ProbeResult { verdict, message, metrics, mut value, details } = found;
     if out.json {
@@ -52,13 +54,13 @@ pub async fn run(probe: &Probe, global: &Global, out: Output) -> Result<Verdict>
 }
 
 /// Returns the name of the JSON schema of a probe's output.
-pub fn schema(probe: &Probe) -> &'static str {
+pub fn schema(probe: &CheckCommand) -> &'static str {
     match probe {
-        Probe::Room { .. } => "check_room",
-        Probe::Consumer { .. } => "check_consumer",
-        Probe::Node { .. } => "check_node",
-        Probe::Cert { .. } => "check_cert",
-        Probe::Posture => "check_posture",
+        CheckCommand::Room { .. } => "check_room",
+        CheckCommand::Consumer { .. } => "check_consumer",
+        CheckCommand::Node { .. } => "check_node",
+        CheckCommand::Cert { .. } => "check_cert",
+        CheckCommand::Posture => "check_posture",
     }
 }
 
@@ -78,7 +80,7 @@ pub(super) struct Metric {
     value: u64,
     /// The value's unit: `s`, `ms`, `us`, `B`, or empty for a count.
     unit: &'static str,
-    bounds: Option<Bounds<u64>>,
+    bounds: Option<Thresholds<u64>>,
 }
 
 impl Metric {
@@ -86,7 +88,7 @@ impl Metric {
         Self { label: label.into(), value, unit, bounds: None }
     }
 
-    fn with_thresholds(self, bounds: Option<Bounds<u64>>) -> Self {
+    fn with_thresholds(self, bounds: Option<Thresholds<u64>>) -> Self {
         Self { bounds, ..self }
     }
 
@@ -94,7 +96,7 @@ impl Metric {
     fn verdict(&self) -> Verdict {
         match self.bounds {
             Some(bounds) if self.value > bounds.critical => Verdict::Critical,
-            Some(Bounds { warning: Some(warning), .. }) if self.value > warning => Verdict::Warning,
+            Some(Thresholds { warning: Some(warning), .. }) if self.value > warning => Verdict::Warning,
             _ => Verdict::Ok,
         }
     }
@@ -106,18 +108,18 @@ fn performance_data(metrics: &[Metric]) -> String {
         let before = if text.is_empty() { " | " } else { " " };
         // Writing to a string cannot fail.
         let _ = write!(text, "{before}'{label}'={value}{unit}");
-        if let Some(Bounds { warning, critical }) = bounds {
+        if let Some(Thresholds { warning, critical }) = bounds {
             let _ = write!(text, ";{};{critical}", warning.map_or(String::new(), |warning| warning.to_string()));
         }
     }
     text
 }
 
-fn seconds(bounds: Bounds<Duration>) -> Bounds<u64> {
-    Bounds { warning: bounds.warning.map(|it| it.as_secs()), critical: bounds.critical.as_secs() }
+fn seconds(bounds: Thresholds<Duration>) -> Thresholds<u64> {
+    Thresholds { warning: bounds.warning.map(|it| it.as_secs()), critical: bounds.critical.as_secs() }
 }
 
-async fn check_room(client: &Client, subject: &Subject, silent_for: Bounds<Duration>) -> Result<ProbeResult> {
+async fn check_room(client: &Client, subject: &Subject, silent_for: Thresholds<Duration>) -> Result<ProbeResult> {
     let step = format!("check room {subject}");
     let room = client.room(subject).await.during(&step)?;
     if !room.policy.is_some_and(|policy| policy.persist) {
@@ -153,7 +155,7 @@ async fn last_message_ms(client: &Client, subject: &Subject) -> std::result::Res
 
 /// Rates how long a room has been without a message. `last` is the time of its last message; for a room that never had
 /// one, the creation time counts.
-fn rate_silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<Duration>) -> ProbeResult {
+fn rate_silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Thresholds<Duration>) -> ProbeResult {
     let subject = &room.subject;
     let since = last.or((room.floor == 0).then_some(room.created_ms));
     let value = json!({
@@ -170,8 +172,8 @@ fn rate_silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<
     let silent = Duration::from_millis(now_ms.saturating_sub(since));
     let verdict = Verdict::of(silent, silent_for.warning.unwrap_or(silent_for.critical), silent_for.critical);
     let message = match last {
-        Some(last) => format!("{subject} got its last message {} ago, at {}", human(silent), rfc3339(last)),
-        None => format!("{subject} has had no message since it was created {} ago", human(silent)),
+        Some(last) => format!("{subject} got its last message {} ago, at {}", format_duration(silent), rfc3339(last)),
+        None => format!("{subject} has had no message since it was created {} ago", format_duration(silent)),
     };
     let figure = Metric::new("silent", silent.as_secs(), "s").with_thresholds(Some(seconds(silent_for)));
     ProbeResult { verdict, message, metrics: vec![figure], value, details: Vec::new() }
@@ -180,9 +182,9 @@ fn rate_silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Bounds<
 /// The warning and critical thresholds of `check consumer`.
 #[derive(Clone, Copy)]
 struct ConsumerThresholds {
-    waiting: Option<Bounds<u64>>,
-    oldest: Option<Bounds<Duration>>,
-    dead: Option<Bounds<u64>>,
+    waiting: Option<Thresholds<u64>>,
+    oldest: Option<Thresholds<Duration>>,
+    dead: Option<Thresholds<u64>>,
 }
 
 async fn check_consumer(
@@ -216,7 +218,7 @@ async fn check_consumer(
         found.message += &format!(
             "; retention deleted unfinished messages {} ago ({} missed in all), so add workers or raise the room's \
              retention limits",
-            human(missed_ago),
+            format_duration(missed_ago),
             consumer.missed
         );
     }
@@ -272,7 +274,7 @@ fn rate_backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Consume
         consumer.name,
         room.subject,
         count(waiting, "message"),
-        human(age)
+        format_duration(age)
     );
     if consumer.set_aside > 0 {
         message += &format!("; {} from outside the membership set aside", count(consumer.set_aside, "message"));
@@ -342,7 +344,7 @@ fn rate_node(node: &NodeStatus) -> (Verdict, String) {
     }
 }
 
-fn check_certificates(nodes: &[NodeStatus], days: Bounds<u64>) -> Result<ProbeResult> {
+fn check_certificates(nodes: &[NodeStatus], days: Thresholds<u64>) -> Result<ProbeResult> {
     let all = nodes.iter().flat_map(|node| node.certificates.iter().map(move |it| (node, it, days_left(it))));
     let first = all.clone().min_by_key(|(_, it, _)| it.expires_ms);
     let (node, it, left) = first.ok_or_else(|| {
@@ -387,8 +389,8 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    fn bounds<T>(warning: Option<T>, critical: T) -> Bounds<T> {
-        Bounds { warning, critical }
+    fn bounds<T>(warning: Option<T>, critical: T) -> Thresholds<T> {
+        Thresholds { warning, critical }
     }
 
     #[test]

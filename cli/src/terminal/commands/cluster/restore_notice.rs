@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use super::signer;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
-use crate::base::time::{Twice, now_ms, rfc3339};
+use crate::base::time::{Disambiguation, now_ms, rfc3339};
 use crate::session::{During, Session};
 use crate::terminal::args::{CertSignRestoreArgs, Global};
 
@@ -26,7 +26,7 @@ pub async fn sign(args: &CertSignRestoreArgs, global: &Global, out: Output) -> R
     signer::check_plan(&args.plan)?;
     // The period goes by the clock of this machine, so that no node can widen it.
     let lost_until_ms = now_ms();
-    let since = args.since.resolve(lost_until_ms, Twice::First);
+    let since = args.since.resolve(lost_until_ms, Disambiguation::First);
     let (lost_from_ms, note) = since.map_err(|error| Failure::usage(format!("--since: {error}")))?;
     note.into_iter().for_each(|note| out.hint(format!("--since: {note}")));
 
@@ -44,7 +44,7 @@ pub async fn sign(args: &CertSignRestoreArgs, global: &Global, out: Output) -> R
     let mut notice = RestoreNotice { history, lost_from_ms, lost_until_ms, signatures: Vec::new() };
     notice.signatures = signatures(&args.plan.join("ca"), &notice.signed_bytes(client.cluster_id()))?;
     client.put_restore_notice(notice).await.during(STEP)?;
-    out.either(
+    out.json_or_text(
         "restore_notice",
         || json!({ "restored": restored, "lost_from": from, "lost_until": rfc3339(lost_until_ms) }),
         || format!("signed: devices accept that the restore at {restored} has lost changes since {from}"),

@@ -9,13 +9,13 @@ use unibus_proto::id::GroupId;
 use unibus_proto::v1::{AttentionItem, ClusterPolicy, GetStatusResponse, NodeStatus};
 
 use crate::base::exit::{Exit, Failure, Result};
-use crate::base::output::{Column, Output, bytes, fold, hex, render, terminal_width, thousands};
+use crate::base::output::{Column, Output, bytes, hex, render, terminal_width, thousands, wrap_words};
 use crate::base::stop::interrupted;
-use crate::base::time::{human, now_ms, rfc3339};
+use crate::base::time::{format_duration, now_ms, rfc3339};
 use crate::operations::cluster::attention::Attention;
 use crate::operations::cluster::policy;
 use crate::operations::cluster::status::{
-    Group, Hash, group_rows, groups, headline, is_healthy, is_ready, lag, leads, link_rows,
+    Group, HashAgreement, count_led_groups, group_rows, groups, headline, is_healthy, is_ready, lag, link_rows,
 };
 use crate::session::{During, Session};
 use crate::terminal::args::{Global, StatusArgs};
@@ -56,10 +56,10 @@ async fn fetch(client: &Client) -> Result<GetStatusResponse> {
 /// admin and the cluster is healthy.
 async fn report_plaintext_rooms(client: &Client, status: &GetStatusResponse, out: Output) {
     let Some(forbidding) = restrictive_policy(status).filter(|_| !out.json && is_healthy(status)) else { return };
-    if let Ok(Ok(subjects)) = tokio::time::timeout(ROOM_LIST_TIMEOUT, policy::rooms_against(client, forbidding)).await
+    if let Ok(Ok(subjects)) = tokio::time::timeout(ROOM_LIST_TIMEOUT, policy::rooms_violating(client, forbidding)).await
         && !subjects.is_empty()
     {
-        out.talk(format!("policy: {}", policy::remaining_words(&subjects)));
+        out.notify(format!("policy: {}", policy::describe_violations(&subjects)));
     }
 }
 
@@ -89,7 +89,7 @@ async fn wait(client: &Client, timeout: Duration, out: Output) -> Result<GetStat
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let message = format!("status: the cluster is not healthy after {}: {lacks}", human(timeout));
+    let message = format!("status: the cluster is not healthy after {}: {lacks}", format_duration(timeout));
     let failure = Failure { exit: Exit::Unavailable, retry: "safe", ..Failure::local(message) };
     Err(failure.remedy("run `unibusctl status --groups` for details, or wait longer with --timeout"))
 }
@@ -112,7 +112,7 @@ async fn watch(client: &Client, args: &StatusArgs, out: Output) -> Result<()> {
                 out.line(&format!(
                     "\x1b[H\x1b[2J{}  every {}, Ctrl-C to stop\n{text}",
                     rfc3339(now_ms()),
-                    human(args.every)
+                    format_duration(args.every)
                 ))?;
             }
             Ok(status) => print(&status, &Attention::fetch(client).await, args, out)?,
@@ -132,19 +132,19 @@ fn print(status: &GetStatusResponse, attention: &Attention, args: &StatusArgs, o
     if out.out_tty {
         return out.line(&screen(status, attention, args.groups, terminal_width()));
     }
-    out.talk(headline(status));
+    out.notify(headline(status));
     if let Some(forbidding) = restrictive_policy(status) {
-        out.talk(format!("policy: {}", policy::in_words(forbidding)));
+        out.notify(format!("policy: {}", policy::describe_policy(forbidding)));
     }
     for problem in &status.problems {
-        out.talk(format!("problem: {problem}"));
+        out.notify(format!("problem: {problem}"));
     }
     for item in attention.items() {
-        out.talk(without_controls(&format!("needs attention: {}; next: {}", item.problem, item.remedy)));
+        out.notify(without_controls(&format!("needs attention: {}; next: {}", item.problem, item.remedy)));
     }
-    attention.notes().iter().for_each(|note| out.talk(without_controls(note)));
+    attention.notes().iter().for_each(|note| out.notify(without_controls(note)));
     for row in link_rows(status) {
-        out.talk(format!("link {}: round trip {}, loss {}", row[0], row[1], row[2]));
+        out.notify(format!("link {}: round trip {}, loss {}", row[0], row[1], row[2]));
     }
     let rows = if args.groups { group_rows(status) } else { node_rows(status) };
     out.table(&[], &rows)
@@ -175,9 +175,9 @@ const GROUP_COLUMNS: [Column<'_>; 8] = [
 
 /// Renders the whole status as text for a terminal that is `width` columns wide.
 fn screen(status: &GetStatusResponse, attention: &Attention, groups: bool, width: Option<u16>) -> String {
-    let mut text = fold(&headline(status), width);
+    let mut text = wrap_words(&headline(status), width);
     if let Some(forbidding) = restrictive_policy(status) {
-        text.push_str(&format!("\npolicy: {}", policy::in_words(forbidding)));
+        text.push_str(&format!("\npolicy: {}", policy::describe_policy(forbidding)));
     }
     for problem in &status.problems {
         text.push_str(&format!("\n  ! {problem}"));
@@ -201,8 +201,9 @@ fn screen(status: &GetStatusResponse, attention: &Attention, groups: bool, width
 
 /// Renders the section "Needs attention" for a terminal. Consecutive items with the same remedy show it only once.
 fn attention_section(attention: &Attention, width: Option<u16>) -> String {
-    let indented =
-        |text: &str| fold(&without_controls(text), width.map(|width| width.saturating_sub(4))).replace('\n', "\n    ");
+    let indented = |text: &str| {
+        wrap_words(&without_controls(text), width.map(|width| width.saturating_sub(4))).replace('\n', "\n    ")
+    };
     let mut text = if attention.items().is_empty() { String::new() } else { "\n\nNeeds attention".into() };
     for items in attention.items().chunk_by(|item, next| item.remedy == next.remedy) {
         text.extend(items.iter().map(|item| format!("\n  ! {}", indented(&item.problem))));
@@ -234,12 +235,12 @@ fn node_row(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Vec<String> {
     vec![
         name,
         state,
-        leads(node, groups).to_string(),
+        count_led_groups(node, groups).to_string(),
         thousands(node.replicas.iter().map(|replica| replica.applied_index).sum()),
         thousands(lag(node, groups)),
-        human(Duration::from_micros(node.last_fsync_us)),
+        format_duration(Duration::from_micros(node.last_fsync_us)),
         format!("{}/{}", bytes(node.disk_used_bytes), bytes(node.disk_free_bytes)),
-        human(Duration::from_millis(node.uptime_ms)),
+        format_duration(Duration::from_millis(node.uptime_ms)),
         node.client_address.clone(),
     ]
 }
@@ -263,9 +264,9 @@ pub fn describe(status: &GetStatusResponse) -> Value {
             "committed_index": group.committed,
             "rooms": group.rooms,
             "replicas_agree": match group.hash {
-                Hash::NotCompared => Value::Null,
-                Hash::Same => true.into(),
-                Hash::Differs => false.into(),
+                HashAgreement::NotCompared => Value::Null,
+                HashAgreement::Same => true.into(),
+                HashAgreement::Differs => false.into(),
             },
         })).collect::<Vec<_>>(),
     })
@@ -294,7 +295,7 @@ fn describe_node(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Value {
         "reachable": node.reachable,
         "ready": is_ready(node),
         "not_ready": node.not_ready,
-        "leads": leads(node, groups),
+        "leads": count_led_groups(node, groups),
         "lag_entries": lag(node, groups),
         "round_trip_us": node.round_trip_us,
         "links": node.links.iter().map(|link| json!({

@@ -8,11 +8,11 @@ use unibus_client::Client;
 use unibus_proto::v1::{Consumer, NodeStatus, Room};
 
 use crate::base::exit::{Failure, Result};
-use crate::base::output::{Column, Output, Rendered, bytes, fold, hex, render, terminal_width, thousands};
+use crate::base::output::{Column, Output, RenderedTable, bytes, hex, render, terminal_width, thousands, wrap_words};
 use crate::base::stop::interrupted;
-use crate::base::time::{human, now_ms, rfc3339};
+use crate::base::time::{format_duration, now_ms, rfc3339};
 use crate::operations::cluster::status::is_ready;
-use crate::operations::cluster::top::{Frame, NodeRow, Sample, UserRow, per_second, waiting};
+use crate::operations::cluster::top::{Frame, NodeRow, Sample, UserRow, format_rate, waiting_messages};
 use crate::session::Session;
 use crate::terminal::args::{Global, TopArgs};
 
@@ -103,11 +103,11 @@ fn node_rows(frame: &Frame) -> Vec<Vec<String>> {
         vec![
             status.name.clone(),
             state,
-            per_second(*published),
-            per_second(*delivered),
+            format_rate(*published),
+            format_rate(*delivered),
             users.map_or_else(|| "-".into(), |users| users.to_string()),
             status.subscriptions.to_string(),
-            human(Duration::from_micros(status.last_fsync_us)),
+            format_duration(Duration::from_micros(status.last_fsync_us)),
             bytes(status.disk_free_bytes),
             status.version.clone(),
         ]
@@ -119,7 +119,7 @@ fn room_rows(frame: &Frame, count: usize) -> Vec<Vec<String>> {
     let row = |(room, rate): &(Room, Option<f64>)| {
         let size = bytes(room.size_bytes);
         let head = thousands(room.head);
-        vec![room.subject.clone(), per_second(*rate), size, head, room.members.to_string()]
+        vec![room.subject.clone(), format_rate(*rate), size, head, room.members.to_string()]
     };
     frame.rooms.iter().take(count).map(row).collect()
 }
@@ -130,7 +130,7 @@ fn consumer_rows(frame: &Frame, count: usize) -> Vec<Vec<String>> {
             it.name.clone(),
             it.subject.clone(),
             it.user.clone(),
-            thousands(waiting(it)),
+            thousands(waiting_messages(it)),
             thousands(u64::from(it.unacked - it.waiting.min(it.unacked))),
             thousands(it.dead.into()),
         ]
@@ -141,7 +141,7 @@ fn consumer_rows(frame: &Frame, count: usize) -> Vec<Vec<String>> {
 /// Renders the four tables for a terminal, with `count` rows at most in each list. One note below them says if columns
 /// did not fit.
 fn screen(frame: &Frame, count: usize, width: Option<u16>) -> String {
-    let mut text = format!("{}\n{}", rfc3339(now_ms()), fold(&frame.headline, width));
+    let mut text = format!("{}\n{}", rfc3339(now_ms()), wrap_words(&frame.headline, width));
     for problem in &frame.problems {
         text.push_str(&format!("\n  ! {problem}"));
     }
@@ -153,13 +153,13 @@ fn screen(frame: &Frame, count: usize, width: Option<u16>) -> String {
     ];
     let mut narrow = false;
     for (head, rows) in tables.into_iter().filter(|(_, rows)| !rows.is_empty()) {
-        let Rendered { text: table, left_out } = render(head, &rows, width);
+        let RenderedTable { text: table, left_out } = render(head, &rows, width);
         narrow |= left_out.is_some();
         text.push_str(&format!("\n\n{table}"));
     }
     let narrow = narrow.then(|| "some columns do not fit; --json has everything".to_owned());
     for note in frame.notes.iter().chain(&narrow) {
-        text.push_str(&format!("\n{}", fold(note, width)));
+        text.push_str(&format!("\n{}", wrap_words(note, width)));
     }
     text
 }
@@ -180,7 +180,7 @@ fn print(frame: &Frame, count: usize, out: Output) -> Result<()> {
             out.line(&format!("{kind}\t{}", row.join("\t")))?;
         }
     }
-    frame.notes.iter().for_each(|note| out.talk(note));
+    frame.notes.iter().for_each(|note| out.notify(note));
     Ok(())
 }
 
@@ -214,7 +214,7 @@ fn describe(frame: &Frame, count: usize) -> Value {
             "name": it.name,
             "subject": it.subject,
             "user": it.user,
-            "waiting": waiting(it),
+            "waiting": waiting_messages(it),
             "with_workers": it.unacked.saturating_sub(it.waiting),
             "dead": it.dead,
         })

@@ -6,7 +6,7 @@ use unibus_client::Unibus;
 use crate::base::exit::Result;
 use crate::base::output::{Output, preview};
 use crate::base::time::rfc3339;
-use crate::operations::agents::{self, Answer, Created, is_there, last_ms};
+use crate::operations::agents::{self, Answer, CreatedAgent, is_running, last_message_ms};
 use crate::session::{Global, bus};
 use crate::terminal::args::AgentCommand;
 use crate::terminal::{context, value};
@@ -28,7 +28,7 @@ pub async fn run(command: &AgentCommand, global: &Global, out: Output) -> Result
     }
 }
 
-fn describe(agent: &Created) -> Value {
+fn describe(agent: &CreatedAgent) -> Value {
     let name = agent.name.as_str();
     json!({
         "name": name,
@@ -56,8 +56,8 @@ fn print_answer(answer: Answer, out: Output) -> Result<()> {
 
 async fn list(bus: &Unibus, out: Output) -> Result<()> {
     let found = agents::list(bus).await?.into_iter().map(async |(name, announcements)| {
-        let told_ms = last_ms(bus.client(), announcements.as_ref()).await;
-        let is_there = is_there(bus, &name).await;
+        let told_ms = last_message_ms(bus.client(), announcements.as_ref()).await;
+        let is_there = is_running(bus, &name).await;
         (name, is_there, told_ms)
     });
     let found = futures::future::join_all(found).await;
@@ -69,7 +69,7 @@ async fn list(bus: &Unibus, out: Output) -> Result<()> {
         return out.object("agent_list", json!({ "agents": agents }));
     }
     if found.is_empty() {
-        out.talk("no agents\nnext: unibusctl agent new NAME");
+        out.notify("no agents\nnext: unibusctl agent new NAME");
     }
     let row = |(name, is_there, told): &(String, bool, Option<u64>)| {
         let state = if *is_there { "alive" } else { "away" };

@@ -14,10 +14,10 @@ use unibus_proto::subject::Subject;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::parse::MessagePlace;
-use crate::base::parse::is_plain;
-use crate::base::random::random_word;
+use crate::base::parse::is_plain_file_name;
+use crate::base::random::random_hex_id;
 use crate::base::stop::interrupted;
-use crate::operations::files::{self, Put, Stored};
+use crate::operations::files::{self, FileUpload, StoredFile};
 use crate::operations::stored;
 use crate::session::{During, Session, bus, publisher};
 use crate::terminal::args::{BlobCommand, Global};
@@ -75,7 +75,7 @@ async fn put(
     };
     let publisher = publisher(bus.client(), subject, |publisher| publisher).await?;
     let mut bar = TransferProgress::new(size, out);
-    let input = Put { subject, name: &name, id, size, step: &step };
+    let input = FileUpload { subject, name: &name, id, size, step: &step };
     let stored = files::put(bus, &publisher, input, file, |read| bar.add(read)).await?;
     bar.end();
     out.report("blob", || describe(&stored, None), &stored.summary())
@@ -111,8 +111,8 @@ async fn get(bus: &Unibus, id: &MessagePlace, to: Option<&Path>, out: Output) ->
     bar.end();
     let Some(path) = target.finish().map_err(|error| write_failure(error, &step))? else { return Ok(()) };
     let path = path.display().to_string();
-    let stored = Stored { place: id.clone(), name: reader.name().into(), size: reader.size(), duplicate: None };
-    out.either("blob", || describe(&stored, Some(&path)), || path.clone())
+    let stored = StoredFile { place: id.clone(), name: reader.name().into(), size: reader.size(), duplicate: None };
+    out.json_or_text("blob", || describe(&stored, Some(&path)), || path.clone())
 }
 
 /// Converts a write error to a failure. A broken pipe ends the command quietly, because the reader may stop early.
@@ -123,7 +123,7 @@ fn write_failure(error: io::Error, step: &str) -> Failure {
     }
 }
 
-fn describe(Stored { place, name, size, duplicate }: &Stored, file: Option<&str>) -> Value {
+fn describe(StoredFile { place, name, size, duplicate }: &StoredFile, file: Option<&str>) -> Value {
     let is_this_file = *duplicate != Some(Comparison::Different);
     json!({
         "id": place.to_string(),
@@ -147,7 +147,7 @@ impl DownloadTarget {
         let path = match to {
             Some(path) if path == Path::new("-") => return Ok(Self::Stdout),
             Some(path) => path.to_owned(),
-            None if is_plain(name) => name.into(),
+            None if is_plain_file_name(name) => name.into(),
             None => {
                 let message = format!("{step}: the stored name {name:?} is not a safe file name");
                 return Err(Failure::local(message).remedy("add --out FILE"));
@@ -161,7 +161,7 @@ impl DownloadTarget {
         partial.push(".partial");
         // A file of that name belongs to the user, or to another download.
         if fs::symlink_metadata(&partial).is_ok() {
-            partial.push(format!("-{}", random_word()));
+            partial.push(format!("-{}", random_hex_id()));
         }
         let partial = PathBuf::from(partial);
         let file = File::create_new(&partial)
@@ -246,9 +246,9 @@ mod tests {
     #[test]
     fn a_senders_name_leads_to_no_other_directory() {
         for name in ["", ".", "..", "../x", "a/b", "/etc/passwd", ".bashrc", "a/", "two\nlines"] {
-            assert!(!is_plain(name), "{name:?}");
+            assert!(!is_plain_file_name(name), "{name:?}");
         }
-        assert!(is_plain("report 2026.pdf"));
+        assert!(is_plain_file_name("report 2026.pdf"));
     }
 
     #[test]

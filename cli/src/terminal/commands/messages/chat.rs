@@ -17,7 +17,7 @@ use crate::base::time::in_local_zone;
 use crate::operations::envelope::Envelope;
 use crate::operations::open_rooms::entry::describe;
 use crate::operations::stored;
-use crate::session::waits::Waits;
+use crate::session::waits::OutageReporter;
 use crate::session::{During, bus, publisher_on};
 use crate::terminal::args::{ChatArgs, Global};
 use crate::terminal::lines::{LineError, Lines, Utf8Reader};
@@ -26,7 +26,7 @@ const COMMANDS_HELP: &str = "/reply NUMBER TEXT, /react NUMBER TEXT, /thread [NA
 
 /// Runs `chat`.
 pub async fn run(args: &ChatArgs, global: &Global, out: Output) -> Result<()> {
-    let (client, _waits) = Waits::open(global, out)?;
+    let (client, _waits) = OutageReporter::open(global, out)?;
     let bus = bus(client)?;
     let screen = ChatPrinter { out, thread: args.thread.as_deref() };
     let step = format!("chat in {}", args.subject);
@@ -72,7 +72,7 @@ async fn subscribe(bus: &Unibus, args: &ChatArgs, out: Output) -> Result<Subscri
         return Ok(subscribe);
     }
     if args.thread.is_some() && room.head.saturating_sub(room.floor) > last {
-        out.talk(format!("note: the thread is searched in the room's newest {last} messages; --last N reads more"));
+        out.notify(format!("note: the thread is searched in the room's newest {last} messages; --last N reads more"));
     }
     Ok(subscribe.from_last(last))
 }
@@ -119,8 +119,11 @@ impl ChatPrinter<'_> {
         if self.thread.is_some_and(|thread| envelope.thread.as_deref() != Some(thread)) {
             return Ok(());
         }
-        match self.out.either("chat_message", || describe(message, refusal), || self.line(message, &envelope, refusal))
-        {
+        match self.out.json_or_text(
+            "chat_message",
+            || describe(message, refusal),
+            || self.line(message, &envelope, refusal),
+        ) {
             // The output was closed, but lines that are piped in must still be sent.
             Err(failure) if failure.exit == Exit::Done && !std::io::stdin().is_terminal() => Ok(()),
             shown => shown,

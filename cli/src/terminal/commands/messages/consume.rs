@@ -24,13 +24,13 @@ use self::retry_file::RetryFile;
 use super::sink::{MessageForm, Sink};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, ordinal, with_schema};
-use crate::base::parse::is_plain;
-use crate::base::stop::Stop;
-use crate::base::time::human;
+use crate::base::parse::is_plain_file_name;
+use crate::base::stop::ShutdownSignal;
+use crate::base::time::format_duration;
 use crate::operations::consumers::{check_rooms, find, of_owner, owner_flag, rooms_with};
 use crate::operations::open_rooms::entry::describe_notice;
 use crate::session::bus;
-use crate::session::waits::Waits;
+use crate::session::waits::OutageReporter;
 use crate::terminal::args::{ConsumeArgs, Global};
 use crate::terminal::reader::{self, Reader};
 use crate::terminal::supervisor::StartError;
@@ -48,7 +48,7 @@ type JobResult = std::result::Result<(), JobError>;
 
 /// Runs `consume`.
 pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()> {
-    let (client, waits) = Waits::open(global, out)?;
+    let (client, waits) = OutageReporter::open(global, out)?;
     let client = of_owner(client, args.owner.as_ref());
     match args.rooms.as_subject() {
         Some(subject) => drop(find(&client, &subject, &args.name).await?),
@@ -62,7 +62,7 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
         time_limit: args.job_timeout.unwrap_or(Duration::MAX),
         out,
         waits,
-        stop: Stop::listen(),
+        stop: ShutdownSignal::listen(),
         reader: Reader::of_stdout(),
         sink: tokio::sync::Mutex::new(Sink::new(MessageForm::of(args.raw, args.lines), out)?),
         relays: (args.parallel > 1).then(Relays::default),
@@ -129,8 +129,8 @@ struct ConsumeRun {
     /// Time after which a command is stopped.
     time_limit: Duration,
     out: Output,
-    waits: Waits,
-    stop: Stop,
+    waits: OutageReporter,
+    stop: ShutdownSignal,
     reader: Option<Reader>,
     sink: tokio::sync::Mutex<Sink>,
     /// Relays the output of commands that run in parallel. `None` if only one runs at a time, because it then writes
@@ -187,7 +187,7 @@ impl ConsumeRun {
         tokio::select! {
             biased;
             _ = self.aborted.wait() => {}
-            () = self.stop.wanted() => {}
+            () = self.stop.requested() => {}
             () = reader::gone(reader) => drop(self.abort(AbortReason::OutputClosed)),
         }
     }
@@ -200,7 +200,7 @@ impl ConsumeRun {
     }
 
     async fn handle(self: Arc<Self>, job: Job) -> JobResult {
-        self.waits.over();
+        self.waits.end_outage();
         match &self.handler {
             None => self.print(job).await,
             Some(handler) => self.execute(handler, job).await,
@@ -213,7 +213,7 @@ impl ConsumeRun {
         let last_chance = async {
             // A write to a regular file never waits for a reader, so it needs no time limit.
             match self.reader {
-                Some(_) => self.stop.wanted().await,
+                Some(_) => self.stop.requested().await,
                 None => pending().await,
             }
             tokio::time::sleep(SHUTDOWN_WRITE_GRACE).await;
@@ -290,7 +290,7 @@ impl ConsumeRun {
             None => Input::Body(message.body),
             Some(file) => {
                 // A script may use the name without checking it.
-                environment.set("UNIBUS_FILE", &if is_plain(file.name()) { file.name() } else { "" });
+                environment.set("UNIBUS_FILE", &if is_plain_file_name(file.name()) { file.name() } else { "" });
                 Input::File(file)
             }
         };
@@ -338,7 +338,7 @@ impl ConsumeRun {
                 Failure::usage(format!("cannot run {name:?}: {why}; expected an executable program"))
             }
             // Ctrl-C also reaches a watchdog that is just starting.
-            StartError::Setup(_) if self.stop.is_wanted() => return JobError::shutdown(),
+            StartError::Setup(_) if self.stop.is_requested() => return JobError::shutdown(),
             StartError::Setup(why) => Failure::local(format!("prepare to run {name:?}: {why}"))
                 .remedy("lower --parallel, or raise the limits on open files and processes (`ulimit -n`, `ulimit -u`)"),
         };
@@ -355,7 +355,7 @@ impl ConsumeRun {
 
     /// Counts the outcome of a delivery, and tells the user unless it is a success.
     fn report(&self, event: WorkerEvent) {
-        self.waits.over();
+        self.waits.end_outage();
         match event {
             WorkerEvent::Acknowledged { room_id, sequence, .. } => self.tally.lock().ack((room_id, sequence)),
             WorkerEvent::Failed(failed) => self.report_failed(&failed),
@@ -370,8 +370,8 @@ impl ConsumeRun {
             self.tally.lock().dead += 1;
         }
         match self.out.json {
-            true => self.out.talk(with_schema("worker_notice", describe_notice(notice)).to_string()),
-            false => self.out.talk(format!("warning: {notice}")),
+            true => self.out.notify(with_schema("worker_notice", describe_notice(notice)).to_string()),
+            false => self.out.notify(format!("warning: {notice}")),
         }
     }
 
@@ -383,7 +383,7 @@ impl ConsumeRun {
         // If there is a command, standard output belongs to it. With `--json` the line is still printed, because hints
         // are not.
         let has_line = self.handler.is_none() || self.out.json;
-        let is_ending = self.stop.is_wanted() || self.aborted.initialized();
+        let is_ending = self.stop.is_requested() || self.aborted.initialized();
         if has_line && !is_ending {
             let mut sink = self.sink.try_lock().expect("deferred messages are reported between handlers");
             // The line must not land inside the output of a command that runs in parallel.
@@ -413,7 +413,7 @@ impl ConsumeRun {
                 "dead": is_dead,
                 "retry_in_ms": failed.delay.map(|delay| delay.as_millis() as u64),
             });
-            return self.out.talk(with_schema("message_failed", value).to_string());
+            return self.out.notify(with_schema("message_failed", value).to_string());
         }
         let name = &self.name;
         let owner = owner_flag(self.bus.client());
@@ -428,9 +428,9 @@ impl ConsumeRun {
                  has the maximum number of dead letters"
                     .into()
             }
-            false => {
-                failed.delay.map_or_else(|| "comes again".into(), |delay| format!("comes again in {}", human(delay)))
-            }
+            false => failed
+                .delay
+                .map_or_else(|| "comes again".into(), |delay| format!("comes again in {}", format_duration(delay))),
         };
         let delivery = ordinal(*deliveries);
         self.out.hint(format!("sequence {sequence} failed ({reason}), {delivery} of {deliveries_max}: {became}"));
@@ -457,7 +457,7 @@ impl ConsumeRun {
             let waiting = count(state.waiting.into(), "message");
             left.push(match Duration::from_millis(state.retry_at_ms.saturating_sub(now)) {
                 Duration::ZERO if !state.key_header.is_empty() => format!("{waiting} behind others with the same key"),
-                pause => format!("{waiting} waiting for a retry (the first is due in {})", human(pause)),
+                pause => format!("{waiting} waiting for a retry (the first is due in {})", format_duration(pause)),
             });
         }
         if in_hand > 0 {

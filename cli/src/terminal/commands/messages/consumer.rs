@@ -15,51 +15,52 @@ use unibus_proto::v1::{Consumer, FilterConsumer};
 pub use self::explain::explain;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, thousands};
-use crate::base::time::{human, rfc3339};
+use crate::base::time::{format_duration, rfc3339};
 use crate::operations::Context;
 use crate::operations::consumers::control::{explain_skipped_jobs, pause, remove, reset};
-use crate::operations::consumers::dead::{give_up, hasten, move_to, retry};
-use crate::operations::consumers::settings::{Put, put};
+use crate::operations::consumers::dead::{drop_letters, hasten, move_to, retry};
+use crate::operations::consumers::settings::{PutConsumer, put};
 use crate::operations::consumers::{
-    Change, Changed, Each, Selection, age, none_if_unreadable, of_owner, over_filters, subjects, with_workers,
+    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, none_if_unreadable, of_owner, oldest_message_age,
+    related_filter_consumers, subjects, with_workers,
 };
 use crate::session::{During, Global};
-use crate::terminal::args::{ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadCommand};
+use crate::terminal::args::{ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadLetterCommand};
 use crate::terminal::context;
 
 /// Runs a command of `consumer`.
 pub async fn run(args: &ConsumerArgs, global: &Global, out: Output) -> Result<()> {
     let cx = &context(global, out)?;
     let client = &of_owner(cx.client.clone(), args.owner.as_ref());
-    let select = |rooms: &SubjectFilter, name: &ConsumerName| Selection {
+    let select = |rooms: &SubjectFilter, name: &ConsumerName| ConsumerSelection {
         client: client.clone(),
         rooms: rooms.clone(),
         name: name.clone(),
     };
-    let each: Each<'_> = &|changed| print(&changed, out);
+    let each: OnRoomChanged<'_> = &|changed| print(&changed, out);
     match &args.command {
-        ConsumerCommand::Put(args) => put(cx, &select(&args.rooms, &args.name), &Put::from(args), each).await,
+        ConsumerCommand::Put(args) => put(cx, &select(&args.rooms, &args.name), &PutConsumer::from(args), each).await,
         ConsumerCommand::List { rooms, all } => list(client, rooms, *all, out).await,
         ConsumerCommand::Retry { rooms, name, sequences, waiting: true } => {
             hasten(&select(rooms, name), sequences, each).await
         }
         ConsumerCommand::Retry { rooms, name, sequences, .. }
-        | ConsumerCommand::Dead(DeadCommand::Retry { rooms, name, sequences }) => {
+        | ConsumerCommand::Dead(DeadLetterCommand::Retry { rooms, name, sequences }) => {
             retry(&select(rooms, name), sequences, each).await
         }
         ConsumerCommand::Reset { rooms, name, to } => reset(cx, &select(rooms, name), *to, each).await,
         ConsumerCommand::Skip { subject, name, before } => skip(cx, client, subject, name, *before, out).await,
         ConsumerCommand::Pause { rooms, name } => pause(cx, &select(rooms, name), true, each).await,
         ConsumerCommand::Resume { rooms, name } => pause(cx, &select(rooms, name), false, each).await,
-        ConsumerCommand::Dead(DeadCommand::List { rooms, name }) => dead::list(client, rooms, name, out).await,
-        ConsumerCommand::Dead(DeadCommand::Show { subject, name, sequence }) => {
+        ConsumerCommand::Dead(DeadLetterCommand::List { rooms, name }) => dead::list(client, rooms, name, out).await,
+        ConsumerCommand::Dead(DeadLetterCommand::Show { subject, name, sequence }) => {
             dead::show(client, subject, name, client.resolve(subject, *sequence).await?.0, out).await
         }
-        ConsumerCommand::Dead(DeadCommand::Move { rooms, name, sequences, to }) => {
+        ConsumerCommand::Dead(DeadLetterCommand::Move { rooms, name, sequences, to }) => {
             move_to(&select(rooms, name), sequences, to, each).await
         }
-        ConsumerCommand::Dead(DeadCommand::Drop { rooms, name, sequences, all }) => {
-            give_up(&select(rooms, name), sequences, *all, each).await
+        ConsumerCommand::Dead(DeadLetterCommand::Drop { rooms, name, sequences, all }) => {
+            drop_letters(&select(rooms, name), sequences, *all, each).await
         }
         ConsumerCommand::Remove { rooms, name } => {
             let removed = remove(cx, select(rooms, name)).await?;
@@ -69,7 +70,7 @@ pub async fn run(args: &ConsumerArgs, global: &Global, out: Output) -> Result<()
     }
 }
 
-impl From<&ConsumerPutArgs> for Put {
+impl From<&ConsumerPutArgs> for PutConsumer {
     fn from(args: &ConsumerPutArgs) -> Self {
         let ConsumerPutArgs { from, ack_wait, deliveries_max, unacked_max, retry, rate, unshare, .. } = *args;
         let key = args.key.clone();
@@ -78,7 +79,7 @@ impl From<&ConsumerPutArgs> for Put {
     }
 }
 
-fn print(changed: &Changed<'_>, out: Output) -> Result<()> {
+fn print(changed: &ChangedConsumer<'_>, out: Output) -> Result<()> {
     let subject = changed.subject.as_str();
     let (thing, value) = match changed.change {
         Change::Put { consumer, created, moved_from, .. } => {
@@ -102,7 +103,7 @@ fn print(changed: &Changed<'_>, out: Output) -> Result<()> {
         }
         Change::Dropped(count) => ("consumer_dropped", json!({ "subject": subject, "dropped": count })),
     };
-    out.either(thing, || value, || changed.line())
+    out.json_or_text(thing, || value, || changed.line())
 }
 
 async fn skip(
@@ -123,7 +124,7 @@ async fn skip(
     }
     let consumer = client.skip_consumer(subject, name, Sequence(before)).await.during(step)?;
     explain_skipped_jobs(cx, subject).await;
-    out.either("consumer", || describe(&consumer), || format!("{name}\tskipped\tall before sequence {before}"))
+    out.json_or_text("consumer", || describe(&consumer), || format!("{name}\tskipped\tall before sequence {before}"))
 }
 
 fn state(consumer: &Consumer) -> &'static str {
@@ -141,7 +142,7 @@ async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output)
         let listed = with_workers(client, subject, of_all).await;
         found.extend(if is_one { listed } else { none_if_unreadable(listed) }?);
     }
-    let filters = if is_one { Vec::new() } else { over_filters(client, rooms).await? };
+    let filters = if is_one { Vec::new() } else { related_filter_consumers(client, rooms).await? };
     if out.json {
         let filter = |it: &FilterConsumer| {
             let rate = it.rate.map(|rate| rate.to_string());
@@ -166,10 +167,10 @@ async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output)
             thousands(consumer.unacked.into()),
             thousands(consumer.dead.into()),
             thousands(consumer.missed),
-            human(wait),
+            format_duration(wait),
             thousands(consumer.waiting.into()),
             thousands(consumer.undelivered),
-            if consumer.oldest_ms == 0 { "-".into() } else { human(age(consumer)) },
+            if consumer.oldest_ms == 0 { "-".into() } else { format_duration(oldest_message_age(consumer)) },
             state(consumer).into(),
             if consumer.key_header.is_empty() { "-".into() } else { consumer.key_header.clone() },
             consumer.rate.map_or_else(|| "-".into(), |rate| rate.to_string()),

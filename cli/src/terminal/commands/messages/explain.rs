@@ -28,7 +28,7 @@ pub async fn run(args: &ExplainArgs, global: &Global, out: Output) -> Result<u8>
     let Explanation { was_sealed, is_signed, words } = Explanation::of(&bus, &opened, &step).await?;
     let Opened { message, refusal, .. } = opened;
     let code = refusal.map(Refusal::as_str);
-    out.either(
+    out.json_or_text(
         "explain",
         || {
             json!({

@@ -7,7 +7,7 @@ use unibus_client::{Client, Start};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::parse::StartAt;
-use crate::base::time::{Moment, Twice, rfc3339};
+use crate::base::time::{Disambiguation, Moment, rfc3339};
 use crate::terminal::args::SubArgs;
 
 /// Maximum time by which the timestamps of messages are expected to lag behind a node's clock. `--until` waits this
@@ -43,7 +43,7 @@ impl MessageRange {
             Ok::<_, Failure>(ms)
         };
         if let Some(since) = args.since {
-            let ms = resolve("--since", since, Twice::First)?;
+            let ms = resolve("--since", since, Disambiguation::First)?;
             if ms > now_ms {
                 let (found, now) = (rfc3339(ms), rfc3339(now_ms));
                 let message = format!(
@@ -57,7 +57,7 @@ impl MessageRange {
             range.start = Start::TimeMs(ms);
         }
         if let Some(until) = args.until {
-            let ms = resolve("--until", until, Twice::Second)?;
+            let ms = resolve("--until", until, Disambiguation::Second)?;
             range.until_ms = Some(ms);
             range.until_end |= ms <= now_ms;
             range.stop_after = ms.checked_sub(now_ms).map(|left| Duration::from_millis(left) + LOG_TIME_LAG_MAX);

@@ -10,8 +10,8 @@ use unibus_proto::limits::BODY_BYTES_MAX;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
-use crate::base::stop::Stop;
-use crate::session::waits::Waits;
+use crate::base::stop::ShutdownSignal;
+use crate::session::waits::OutageReporter;
 use crate::session::{During, Global, bus};
 use crate::terminal::args::ReplyArgs;
 use crate::terminal::supervisor::environment::Environment;
@@ -22,26 +22,26 @@ const STREAM_PART_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs `reply`.
 pub async fn run(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
-    let (client, waits) = Waits::open(global, out)?;
+    let (client, waits) = OutageReporter::open(global, out)?;
     let step = format!("reply in {}", args.subject);
     let service = bus(client)?.serve(args.subject.as_str()).await.during(&step)?;
     // Direct requests would only save the search for a replier, which costs less than starting a command.
     let service = service.direct(false).on_unreadable(move |request, error| {
         let why = error.refusal().map_or(error.message, |refusal| refusal.to_string());
-        out.talk(format!("warning: a request of {} stays unanswered, as it cannot be read: {why}", request.user));
+        out.notify(format!("warning: a request of {} stays unanswered, as it cannot be read: {why}", request.user));
     });
     out.hint(format!("answering in {}; press Ctrl-C to stop", args.subject));
 
-    let stop = Stop::listen();
+    let stop = ShutdownSignal::listen();
     let handler = Arc::new(Handler::new(&args.command, args.grace).expect("clap requires a command"));
     let streams = args.stream;
     let handle = |request| {
-        waits.over();
+        waits.end_outage();
         let handler = handler.clone();
         async move { answer(&handler, streams, &request).await.inspect_err(|why| out.hint(format!("failed: {why}"))) }
     };
     // A request that was taken is finished even after Ctrl-C, because no other replier has it.
-    let serving = service.limit(args.count.unwrap_or(u64::MAX)).run_until(stop.wanted(), handle);
+    let serving = service.limit(args.count.unwrap_or(u64::MAX)).run_until(stop.requested(), handle);
     let answered = serving.await;
     handler.stop_background().await;
     let answered = answered.during(&step)?;

@@ -15,8 +15,8 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
 use crate::base::parse::StartAt;
 use crate::base::stop::interrupted;
-use crate::base::time::human;
-use crate::session::waits::Waits;
+use crate::base::time::format_duration;
+use crate::session::waits::OutageReporter;
 use crate::session::{During, bus};
 use crate::terminal::args::{Global, SubArgs};
 use crate::terminal::reader::{self, Reader};
@@ -31,7 +31,7 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
         let flag = if args.lines { "--lines" } else { "--raw" };
         return Err(Failure::usage(format!("sub: found both {flag} and --json, expected one of them")));
     }
-    let (client, waits) = Waits::open(global, out)?;
+    let (client, waits) = OutageReporter::open(global, out)?;
     let step = format!("subscribe to {}", args.filter);
     let bus = bus(client.clone())?;
     let reader = Reader::of_stdout();
@@ -55,7 +55,7 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
     let (range, messages) = tokio::select! {
         opened = Box::pin(opening) => opened.map_err(|failure| with_range_remedy(failure, args))?,
         () = tokio::time::sleep(global.timeout + TIMEOUT_MARGIN) => {
-            let silence = format!("no answer within {}", human(global.timeout));
+            let silence = format!("no answer within {}", format_duration(global.timeout));
             let why = waits.reason().unwrap_or_else(|| Failure::of_code(ErrorCode::Unreachable, silence));
             return Err(why.during(&step));
         }
@@ -133,7 +133,7 @@ fn is_given(option: &str, arguments: impl Iterator<Item = OsString>) -> bool {
 
 fn too_few_messages(sink: &Sink, args: &SubArgs, global: &Global) -> Failure {
     let wanted = count(args.count.unwrap_or(0), "message");
-    let message = format!("received {} of {wanted} within {}", sink.messages(), human(global.timeout));
+    let message = format!("received {} of {wanted} within {}", sink.messages(), format_duration(global.timeout));
     Failure { code: "TOO_FEW".into(), ..Failure::local(message).partly() }
 }
 
@@ -149,7 +149,7 @@ fn with_range_remedy(failure: Failure, args: &SubArgs) -> Failure {
 struct SubscriptionPrinter {
     messages: Messages,
     sink: Sink,
-    waits: Waits,
+    waits: OutageReporter,
     /// If set, messages stored at this time or later are omitted. In milliseconds since the Unix epoch.
     until_ms: Option<u64>,
     /// Maximum number of messages to print per room. Any further ones were stored while the subscription was starting.
@@ -168,7 +168,7 @@ impl SubscriptionPrinter {
             }
             let next = self.messages.next_item().await;
             if is_waiting {
-                self.waits.over();
+                self.waits.end_outage();
             }
             let (item, refusal) = match next {
                 None => return Ok(()),

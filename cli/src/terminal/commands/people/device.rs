@@ -15,10 +15,10 @@ use crate::base::output::{Output, hex};
 use crate::base::random::fill;
 use crate::base::time::{now_ms, rfc3339};
 use crate::operations::Context;
-use crate::operations::people::device::{self, Device, Trust, kind, look_up};
+use crate::operations::people::device::{self, Device, KeyTrust, kind, look_up};
 use crate::operations::people::{root, trust};
 use crate::session::{During, Session, sealer};
-use crate::terminal::args::{AboutArgs, DeviceArgs, DeviceCommand, Global};
+use crate::terminal::args::{DeviceArgs, DeviceCommand, DeviceDetailsArgs, Global};
 use crate::terminal::context;
 
 /// Runs a `device` command, and returns the exit code.
@@ -40,7 +40,7 @@ pub async fn run(command: &DeviceCommand, global: &Global, out: Output) -> Resul
     Ok(Exit::Done.number())
 }
 
-fn list(devices: &[Device], trust: &Trust<'_>, out: Output) -> Result<()> {
+fn list(devices: &[Device], trust: &KeyTrust<'_>, out: Output) -> Result<()> {
     let (user, fingerprint, (kind_of_trust, why)) = (trust.user, hex(&trust.fingerprint), trust.reason());
     if out.json {
         let all: Vec<Value> = devices.iter().map(to_json).collect();
@@ -76,7 +76,7 @@ fn to_json(device: &Device) -> Value {
     value
 }
 
-async fn add(cx: &Context, path: &Path, about: &AboutArgs, out: Output) -> Result<()> {
+async fn add(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: Output) -> Result<()> {
     let client = &cx.client;
     // The cluster's id is known after the first sign-in.
     client.who_am_i().await.during("add a device")?;
@@ -117,7 +117,7 @@ async fn add(cx: &Context, path: &Path, about: &AboutArgs, out: Output) -> Resul
             "keyrings": keyrings,
         })
     };
-    out.either("device", value, || id.clone())?;
+    out.json_or_text("device", value, || id.clone())?;
     if let Some(shared) = shared.as_ref().ok().filter(|shared| shared.keyrings + shared.unreadable > 0) {
         out.hint(key::shared_in_words(shared, device.device_id()));
     }

@@ -5,7 +5,7 @@ use unibus_proto::v1::{Grant, PrincipalGrants};
 
 use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;
-use crate::operations::people::grant::{self, Change, check, name, names};
+use crate::operations::people::grant::{self, GrantChange, check, name, names};
 use crate::session::{During, Session};
 use crate::terminal::args::{AuthCommand, Global, GrantArgs, GrantCommand};
 use crate::terminal::context;
@@ -27,8 +27,8 @@ pub async fn run(command: &GrantCommand, global: &Global, out: Output) -> Result
     out.report("grant", || value, &summary).map(|()| summary.exit)
 }
 
-fn change(args: &GrantArgs) -> Change {
-    Change { principal: args.principal.clone(), rights: args.rights.clone(), filter: args.filter.clone() }
+fn change(args: &GrantArgs) -> GrantChange {
+    GrantChange { principal: args.principal.clone(), rights: args.rights.clone(), filter: args.filter.clone() }
 }
 
 fn list(found: &[PrincipalGrants], out: Output) -> Result<()> {
@@ -55,7 +55,7 @@ pub async fn explain(command: &AuthCommand, global: &Global, out: Output) -> Res
     let client = Session::open(global, out)?.client;
     let (answer, next) = check(&client, user.as_ref(), *right, subject).await?;
     let word = if answer.allowed { "yes" } else { "no" };
-    out.either(
+    out.json_or_text(
         "auth_can_i",
         || json!({ "allowed": answer.allowed, "rule": answer.rule, "right": name((*right).into()), "subject": subject.as_str() }),
         || format!("{word}: {}", answer.rule),

@@ -11,7 +11,7 @@ use crate::base::output::Output;
 use crate::base::random::fill;
 use crate::base::time;
 use crate::session::passphrase;
-use crate::terminal::args::{AboutArgs, IdentityCommand, IdentityNewArgs};
+use crate::terminal::args::{DeviceDetailsArgs, IdentityCommand, IdentityNewArgs};
 
 /// Runs a command of `identity`.
 pub fn run(command: &IdentityCommand, out: Output) -> Result<()> {
@@ -42,7 +42,7 @@ fn new(args: &IdentityNewArgs, out: Output) -> Result<()> {
     identity.save(&secret_path).map_err(|error| creation_failure(&error))?;
     card.save(&card_path).map_err(|error| creation_failure(&error))?;
     let fingerprint = card.fingerprint();
-    out.either(
+    out.json_or_text(
         "identity",
         || {
             json!({
@@ -70,15 +70,15 @@ fn new(args: &IdentityNewArgs, out: Output) -> Result<()> {
 fn seal(file: &Path, seals: bool, out: Output) -> Result<()> {
     let step = if seals { "seal" } else { "unseal" };
     let failed = |error: FileError| Failure::local(format!("{step}: {error}")).remedy(passphrase::remedy(&error));
-    let identity = Identity::load_with(file, || passphrase::known(file)).map_err(failed)?;
-    let passphrase = if seals { Some(passphrase::new(file, out)?) } else { None };
+    let identity = Identity::load_with(file, || passphrase::read_existing(file)).map_err(failed)?;
+    let passphrase = if seals { Some(passphrase::read_new(file, out)?) } else { None };
     identity.replace(file, passphrase.as_deref().map(String::as_str), fill).map_err(failed)?;
     let name = file.display().to_string();
-    out.either("identity", || json!({ "identity_file": name, "sealed": seals }), || format!("{name} is {step}ed"))
+    out.json_or_text("identity", || json!({ "identity_file": name, "sealed": seals }), || format!("{name} is {step}ed"))
 }
 
 /// Rejects `--owner` for a device that is not an agent, because no node would let such a device sign in.
-pub fn check(about: &AboutArgs) -> Result<()> {
+pub fn check(about: &DeviceDetailsArgs) -> Result<()> {
     if about.owner.is_some() && DeviceKind::from(about.kind) != DeviceKind::Agent {
         return Err(Failure::usage("--owner: only agents have an owner; add --kind agent, or omit --owner"));
     }
@@ -86,7 +86,7 @@ pub fn check(about: &AboutArgs) -> Result<()> {
 }
 
 /// Sets the kind, owner and expiry of `identity` from the command-line options.
-pub fn describe(about: &AboutArgs, identity: &mut Identity) {
+pub fn describe(about: &DeviceDetailsArgs, identity: &mut Identity) {
     identity.kind = about.kind.into();
     identity.owner = about.owner.clone();
     identity.expires_ms = about.expires.map_or(0, |after| identity.created_ms + after.as_millis() as u64);

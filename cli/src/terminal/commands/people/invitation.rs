@@ -7,14 +7,14 @@ use unibus_proto::v1::{Invitation, RoomInvitation};
 use crate::base::exit::Result;
 use crate::base::output::Output;
 use crate::base::time::rfc3339;
-use crate::operations::people::invitation::{self, Invite, Listed};
+use crate::operations::people::invitation::{self, ListedInvitation, NewInvitation};
 use crate::operations::rooms::role_name;
 use crate::terminal::args::{Global, InvitationCommand, InviteArgs};
 use crate::terminal::context;
 
 /// Runs `user invite`.
 pub async fn invite(args: &InviteArgs, global: &Global, out: Output) -> Result<()> {
-    let input = Invite {
+    let input = NewInvitation {
         handle: args.handle.clone(),
         rooms: args.rooms.clone(),
         expires: args.expires,
@@ -49,7 +49,7 @@ async fn list(client: &Client, out: Output) -> Result<()> {
     out.table(&head, &listed.iter().map(row).collect::<Vec<_>>())
 }
 
-fn describe(listed: &Listed) -> Value {
+fn describe(listed: &ListedInvitation) -> Value {
     let room = |room: &RoomInvitation| json!({ "subject": room.subject, "role": role_name(room.role()) });
     json!({
         "handle": listed.invitation.user,
@@ -61,7 +61,7 @@ fn describe(listed: &Listed) -> Value {
     })
 }
 
-fn row(listed: &Listed) -> Vec<String> {
+fn row(listed: &ListedInvitation) -> Vec<String> {
     let rooms: Vec<String> =
         listed.rooms.iter().map(|room| format!("{}:{}", room.subject, role_name(room.role()))).collect();
     let Invitation { user, actor_user, expires_ms, .. } = &listed.invitation;

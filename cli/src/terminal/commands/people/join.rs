@@ -24,7 +24,7 @@ use crate::operations::people::root::save_beside;
 use crate::operations::people::trust;
 use crate::operations::rooms::role_name;
 use crate::session::passphrase;
-use crate::session::profile::{Store, absolute};
+use crate::session::profile::{ProfileStore, absolute};
 use crate::terminal::args::{Global, JoinArgs};
 
 const STEP: &str = "join";
@@ -33,7 +33,7 @@ const RETRY_REMEDY: &str = "run the same command again on this machine; it conti
 /// Runs `join`, and returns the exit code.
 pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     let token = read_token(args.file.as_deref())?;
-    let profiles = Store::of_user()?;
+    let profiles = ProfileStore::of_user()?;
     let name = args.name.clone().unwrap_or_else(|| token.user.to_string());
     let folder = profiles.folder_of(token.cluster);
     let path = folder.join(format!("{}.identity", token.user));
@@ -96,7 +96,7 @@ fn read_token(file: Option<&Path>) -> Result<InvitationToken> {
             .inspect(|_| warn_if_exposed(file))
             .and_then(|opened| passphrase::read_secret(BufReader::new(opened), is_token))
             .map_err(|error| Failure::local(format!("{STEP}: {}: {error}", file.display())))?,
-        None => passphrase::secret("invitation token (not shown): ", is_token)?,
+        None => passphrase::prompt_secret("invitation token (not shown): ", is_token)?,
     };
     InvitationToken::parse(&text).map_err(|why| {
         Failure::usage(format!("{STEP}: {why}; nothing was changed"))
@@ -106,7 +106,7 @@ fn read_token(file: Option<&Path>) -> Result<InvitationToken> {
 
 /// Returns whether an earlier run has already saved the profile `name`. Fails if that profile belongs to another
 /// identity.
-fn has_profile(profiles: &Store, name: &str, identity: &Path) -> Result<bool> {
+fn has_profile(profiles: &ProfileStore, name: &str, identity: &Path) -> Result<bool> {
     if !profiles.path(name).exists() {
         return Ok(false);
     }
@@ -127,9 +127,9 @@ fn load_or_create(token: &InvitationToken, folder: &Path, path: &Path) -> Result
     let identity = Identity::generate(token.user.clone(), DeviceKind::Person, now_ms(), fill);
     match identity.save(path) {
         Ok(()) => Ok((identity, true)),
-        Err(FileError::Exists { .. }) => {
-            Identity::load_with(path, || passphrase::known(path)).map(|identity| (identity, false)).map_err(failed)
-        }
+        Err(FileError::Exists { .. }) => Identity::load_with(path, || passphrase::read_existing(path))
+            .map(|identity| (identity, false))
+            .map_err(failed),
         Err(error) => Err(failed(error)),
     }
 }
@@ -158,7 +158,7 @@ fn failure_of(error: Error) -> Failure {
 
 /// Saves a new profile without changing which profile commands use. A single existing profile was selected implicitly,
 /// so it is now selected explicitly.
-fn save_profile(profiles: &Store, name: &str, profile: &Profile) -> Result<()> {
+fn save_profile(profiles: &ProfileStore, name: &str, profile: &Profile) -> Result<()> {
     let before = profiles.choose_name(None)?;
     profiles.save(name, profile)?;
     match before {
@@ -190,7 +190,7 @@ fn report(joined: &Joined, identity: &Identity, name: &str, path: &Path, is_chos
         for (subject, role) in &joined.rooms {
             match role {
                 Ok(role) => out.line(&format!("{} of {subject}", role_name(*role)))?,
-                Err(error) => out.talk(format!(
+                Err(error) => out.notify(format!(
                     "not added to {subject}: {}; ask an admin of the room to run: unibusctl room member add {subject} \
                      {handle}",
                     error.message

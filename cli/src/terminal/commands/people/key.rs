@@ -32,7 +32,7 @@ async fn share(client: Client, prefix: &str, out: Output) -> Result<()> {
             "unreadable": shared.unreadable,
         })
     };
-    out.either("shared_keyrings", value, || format!("{device}\t{}", shared.keyrings))?;
+    out.json_or_text("shared_keyrings", value, || format!("{device}\t{}", shared.keyrings))?;
     out.hint(shared_in_words(&shared, device));
     Ok(())
 }
@@ -74,7 +74,7 @@ async fn create(sealer: &Sealer<TokioPlatform>, replace: bool, out: Output) -> R
     }
     let key = sealer.begin_backup().await.during(step)?;
     let text = key.to_text();
-    out.either("recovery_key", || json!({ "recovery_key": &**text }), || text.to_string())?;
+    out.json_or_text("recovery_key", || json!({ "recovery_key": &**text }), || text.to_string())?;
     out.hint("this is the recovery key: it is shown once, and anybody who has it can read what you can read");
     if let Some(trouble) = sealer.backup().await.during(step)?.and_then(|backup| backup.trouble) {
         out.hint(format!(
@@ -88,7 +88,7 @@ async fn create(sealer: &Sealer<TokioPlatform>, replace: bool, out: Output) -> R
 fn recovery_key() -> Result<RecoveryKey> {
     let step = "restore the backup: read the recovery key from standard input";
     // A recovery key is long enough for mail programs to wrap it, so it may span several lines.
-    let text = passphrase::secret("recovery key: ", |text| text.parse::<RecoveryKey>().is_ok())?;
+    let text = passphrase::prompt_secret("recovery key: ", |text| text.parse::<RecoveryKey>().is_ok())?;
     if text.trim().is_empty() {
         return Err(Failure::usage(format!("{step}: found nothing")));
     }
@@ -99,7 +99,7 @@ async fn restore(sealer: &Sealer<TokioPlatform>, key: &RecoveryKey, out: Output)
     let restored = sealer.restore_backup(key).await.during("restore the backup")?;
     let (new, known, refused) = (restored.new, restored.known, restored.refused);
     let words = format!("{} restored, {known} known before", count(new.into(), "key"));
-    out.either("restored_backup", || json!({ "new": new, "known": known, "refused": refused }), || words)?;
+    out.json_or_text("restored_backup", || json!({ "new": new, "known": known, "refused": refused }), || words)?;
     if restored.of_earlier_key {
         out.hint(
             "this backup was created with your earlier key, and someone else may have its recovery key, so this \
@@ -130,7 +130,7 @@ async fn update(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {
 
 async fn status(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {
     let found = sealer.backup().await.during("read the backup")?;
-    out.either("key_backup", || describe(found.as_ref()), || in_words(found.as_ref()))
+    out.json_or_text("key_backup", || describe(found.as_ref()), || in_words(found.as_ref()))
 }
 
 fn describe(backup: Option<&BackupStatus>) -> serde_json::Value {

@@ -10,7 +10,7 @@ use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;
 use crate::operations::Context;
 use crate::operations::people::bundle::output_file;
-use crate::operations::people::service::{self, Created, NewService};
+use crate::operations::people::service::{self, CreatedService, NewService};
 use crate::operations::rooms::role_name;
 use crate::terminal::args::{Global, ServiceCommand, ServiceNewArgs};
 use crate::terminal::context;
@@ -38,13 +38,13 @@ async fn new(cx: &Context, args: &ServiceNewArgs, out: Output) -> Result<()> {
         creates: args.creates.clone(),
     };
     let rescue = |line: &str| {
-        out.either("service", || json!({ "name": name.as_str(), "credentials": line }), || line.into()).ok();
+        out.json_or_text("service", || json!({ "name": name.as_str(), "credentials": line }), || line.into()).ok();
     };
     let created = service::create(cx, &input, &rescue).await?;
 
     if let Err(failure) = out.report("service", || describe(&input, &created), &created.summary()) {
         if input.file.is_none() {
-            out.talk(format!(
+            out.notify(format!(
                 "warning: the service {name} was created, but its bundle could not be printed and is lost; run: \
                  unibusctl service rotate {name}"
             ));
@@ -55,7 +55,7 @@ async fn new(cx: &Context, args: &ServiceNewArgs, out: Output) -> Result<()> {
     Ok(())
 }
 
-fn describe(input: &NewService, created: &Created<'_>) -> Value {
+fn describe(input: &NewService, created: &CreatedService<'_>) -> Value {
     let bundle = &created.bundle;
     let line = bundle.to_text();
     let rooms = input.rooms.iter().zip(&created.roles);

@@ -17,10 +17,10 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{Output, count};
 use crate::operations::Summary;
 use crate::operations::people::succession::{
-    self, ask_admins, has_work, in_lines, list, needs_successor, schedule_names, try_list,
+    self, ask_admins_advice, describe_dependencies, has_work, list, needs_successor, schedule_names, try_list,
 };
 use crate::operations::people::user::{pin_key, record};
-use crate::operations::people::{root, with_reach};
+use crate::operations::people::{root, with_confirmation_status};
 use crate::operations::rooms::role_name;
 use crate::session::{During, bus, passphrase, sealer};
 use crate::terminal::args::{Global, HandOverArgs, RekeyArgs};
@@ -58,14 +58,14 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
     }
     let outside = Box::pin(rooms_with_unreadable_jobs(client, &rooms, user, to)).await?;
     for room in outside.iter().filter(|_| args.dry_run || args.all_history) {
-        out.talk(format!("note: the jobs of {room} need --all-history, with which {to} reads all its messages"));
+        out.notify(format!("note: the jobs of {room} need --all-history, with which {to} reads all its messages"));
     }
     if args.dry_run {
         return print_dry_run(user, &rooms, out);
     }
 
     let consequence = format!("{to} will take the place of {user} in these rooms, and can read all that {user} could:");
-    cx.confirm(&(consequence + &in_lines(&rooms)), to.as_str())?;
+    cx.confirm(&(consequence + &describe_dependencies(&rooms)), to.as_str())?;
     let subjects = rooms.iter().filter_map(|room| room.subject.parse::<Subject>().ok());
     let (subjects, postponed): (Vec<_>, Vec<_>) =
         subjects.partition(|room| args.all_history || !outside.contains(room));
@@ -84,7 +84,7 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
         let is_refused = matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden);
         let room = rooms.iter().find(|room| room.subject == subject.as_str() && !is_admin(room, caller));
         if let Some(room) = room.filter(|_| is_refused) {
-            error.message = ask_admins(room, user, &format!("unibusctl user hand-over {user} --to {to}"));
+            error.message = ask_admins_advice(room, user, &format!("unibusctl user hand-over {user} --to {to}"));
         }
     }
     if !done.schedules.is_empty() && caller != to {
@@ -161,7 +161,7 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
     let mut consequence =
         format!("all devices of {user} will permanently lose access; {user} can then sign in only with the new key");
     if readmits {
-        consequence += &format!(", which takes over:{}", in_lines(&list(client, user).await?));
+        consequence += &format!(", which takes over:{}", describe_dependencies(&list(client, user).await?));
     }
     cx.confirm(&consequence, user.as_str())?;
     let answer = replace_key(client, &card, readmits).await.during(format!("rekey user {user}"))?;
@@ -186,7 +186,7 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
         card.fingerprint()
     ));
     if let Some(rooms) = rooms.filter(|rooms| !readmits && !rooms.is_empty()) {
-        summary = summary.hint(format!("these rooms depend on {user}:{}", in_lines(&rooms)));
+        summary = summary.hint(format!("these rooms depend on {user}:{}", describe_dependencies(&rooms)));
     }
     let next = match (&args.identity, readmits) {
         (Some(file), _) => {
@@ -198,7 +198,7 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
              `unibusctl schedule resume`"
         ),
     };
-    let exit = print_change(&changed, more, &with_reach(summary, &answer.missing, &next), out)?;
+    let exit = print_change(&changed, more, &with_confirmation_status(summary, &answer.missing, &next), out)?;
     report_summary(&done, out).map(|()| exit)
 }
 
@@ -232,7 +232,7 @@ async fn replace_key(
 
 fn load_identity(user: &Handle, file: &Path) -> Result<Identity> {
     let step = format!("rekey user {user}: --identity");
-    let identity = Identity::load_with(file, || passphrase::known(file))
+    let identity = Identity::load_with(file, || passphrase::read_existing(file))
         .map_err(|error| Failure::local(format!("{step} {error}")).remedy(passphrase::remedy(&error)))?;
     if identity.handle != *user {
         let message = format!("{step} {} belongs to {}", file.display(), identity.handle);
@@ -285,7 +285,7 @@ async fn readmit_card(client: &Client, card: &PublicCard) -> Result<Handover> {
     for room in rooms.iter().filter(|room| room.has_earlier_key) {
         let subject = room.subject.parse::<Subject>().ok();
         if let Some(subject) = subject.filter(|subject| done.left.iter().all(|(other, _)| other != subject)) {
-            let remedy = ask_admins(room, user, &format!("unibusctl user readmit {user} --key {user}.pub"));
+            let remedy = ask_admins_advice(room, user, &format!("unibusctl user readmit {user} --key {user}.pub"));
             done.left.push((subject, Error::new(ErrorCode::Forbidden, remedy)));
         }
     }

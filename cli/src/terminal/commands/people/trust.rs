@@ -51,7 +51,7 @@ async fn export(args: &TrustExportArgs, global: &Global, out: Output) -> Result<
 
     let rooms = client.list_rooms(None).await.during(STEP)?;
     for subject in rooms.iter().filter_map(|room| room.subject.parse().ok()).filter(|it| trust.lacks_pin(it)) {
-        out.talk(format!(
+        out.notify(format!(
             "warning: the file does not pin {subject}, and refuses the room if it is plaintext or has a creator that a \
              rule forbids"
         ));
@@ -59,11 +59,11 @@ async fn export(args: &TrustExportArgs, global: &Global, out: Output) -> Result<
 
     let text = trust.to_text();
     let Some(path) = &args.out else {
-        return out.either("trust", || json!({ "trust": text }), || text.trim_end().into());
+        return out.json_or_text("trust", || json!({ "trust": text }), || text.trim_end().into());
     };
     write(path, &text)?;
     let file = path.display().to_string();
-    out.either("trust", || json!({ "trust_file": file }), || file.clone())
+    out.json_or_text("trust", || json!({ "trust_file": file }), || file.clone())
 }
 
 /// Loads the trust file that an export is about to overwrite, or returns an empty one if there is none. Fails for any

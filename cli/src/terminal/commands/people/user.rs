@@ -12,7 +12,7 @@ use unibus_proto::v1::{KeyChange, User, UserRole, UserStatus};
 
 use super::{grant, invitation, succession};
 use crate::base::exit::{Exit, Failure, Result};
-use crate::base::output::{Column, FIELDS, Output, hex, thousands};
+use crate::base::output::{Column, FIELD_VALUE_COLUMNS, Output, hex, thousands};
 use crate::base::time::rfc3339;
 use crate::operations::Summary;
 use crate::operations::people::root;
@@ -118,7 +118,7 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
     }
     pin_key(cx, &card).await?;
     root::warn_if_missing(cx).await;
-    out.either(
+    out.json_or_text(
         "user_add",
         || {
             let mut value = describe(&user);
@@ -129,7 +129,7 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
         || card.fingerprint(),
     )?;
     if user.status() == UserStatus::Revoked {
-        out.talk(format!(
+        out.notify(format!(
             "warning: {0} exists already and stays revoked; to let the user back in, run: unibusctl user reinstate {0}",
             args.handle
         ));
@@ -169,7 +169,7 @@ async fn list(client: &Client, limit: usize, out: Output) -> Result<()> {
     };
     out.table(&COLUMNS, &users.iter().map(row).collect::<Vec<_>>())?;
     if total > limit {
-        out.talk(format!(
+        out.notify(format!(
             "showing {} of {}; raise --limit to see more",
             thousands(limit as u64),
             thousands(total as u64)
@@ -191,7 +191,7 @@ fn show(user: &User, out: Output) -> Result<()> {
         row("key fingerprint", fingerprint(user)),
     ];
     rows.extend(key_change(user).map(|change| row("key replaced", key_change_text(&change))));
-    out.table(&FIELDS, &rows)
+    out.table(&FIELD_VALUE_COLUMNS, &rows)
 }
 
 fn key_change_text(change: &KeyChange) -> String {
@@ -295,7 +295,7 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
         )
     }));
     rows.extend(grants.into_iter().map(|grant| row("granted", grant)));
-    out.table(&FIELDS, &rows)
+    out.table(&FIELD_VALUE_COLUMNS, &rows)
 }
 
 /// The JSON shape of a user.

@@ -10,7 +10,7 @@ use unibus_proto::v1::Wipe;
 use super::room::describe;
 use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::Output;
-use crate::operations::rooms::delete::{Deleted, Part};
+use crate::operations::rooms::delete::{Deleted, DeletedPart};
 
 /// Interval at which `--wait` prints the nodes that it is still waiting for.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
@@ -19,25 +19,25 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 pub async fn report(client: &Client, deleted: Deleted, wait: bool, out: Output) -> Result<()> {
     let Deleted { subject, room_id, part } = &deleted;
     let (thing, value, done) = match part {
-        Part::Room(_) => (
+        DeletedPart::Room(_) => (
             "room_removed",
             json!({ "id": room_id.to_string(), "subject": subject.as_str() }),
             format!("room {subject} is removed and cannot be read"),
         ),
-        Part::Entries { room, .. } => {
+        DeletedPart::Entries { room, .. } => {
             ("room", describe(room), format!("the purged part of room {subject} cannot be read"))
         }
-        Part::Message { sequence, .. } => (
+        DeletedPart::Message { sequence, .. } => (
             "message_erased",
             json!({ "subject": subject.as_str(), "sequence": sequence }),
             format!("message {sequence} of room {subject} is erased and cannot be read"),
         ),
     };
-    out.either(thing, || value, || deleted.line())?;
+    out.json_or_text(thing, || value, || deleted.line())?;
 
     if wait {
         let wipe = match part {
-            Part::Message { wipe, .. } => Ok(*wipe),
+            DeletedPart::Message { wipe, .. } => Ok(*wipe),
             _ => client.begin_wipe(*room_id).await,
         };
         confirm_wipe(client, wipe, &done, out).await?;

@@ -10,7 +10,7 @@ use unibus_proto::v1::RoomMember;
 use crate::base::exit::Result;
 use crate::base::output::{Output, hex};
 use crate::operations::Context;
-use crate::operations::rooms::member::{self, Changed, Member, sharing};
+use crate::operations::rooms::member::{self, ChangedMember, Member, sharing_step};
 use crate::operations::rooms::role_name;
 use crate::session::{During, bus};
 use crate::terminal::args::MemberCommand;
@@ -45,7 +45,7 @@ pub async fn run(cx: &Context, command: &MemberCommand, out: Output) -> Result<(
     }
 }
 
-fn report(changed: Changed, out: Output) -> Result<()> {
+fn report(changed: ChangedMember, out: Output) -> Result<()> {
     let value = json!({
         "subject": changed.member.subject.as_str(),
         "user": changed.member.user.as_str(),
@@ -59,11 +59,11 @@ fn report(changed: Changed, out: Output) -> Result<()> {
 /// Runs `room member share --all-history`.
 async fn share_all(client: &Client, subject: &Subject, user: &Handle, out: Output) -> Result<()> {
     let keys = bus(client.clone())?.keys();
-    let is_complete = Box::pin(keys.share_all_history(subject, user)).await.during(sharing(subject, user))?;
+    let is_complete = Box::pin(keys.share_all_history(subject, user)).await.during(sharing_step(subject, user))?;
     let value = || json!({ "subject": subject.as_str(), "user": user.as_str(), "complete": is_complete });
-    out.either("history", value, || format!("{user}\t{}", if is_complete { "all" } else { "some" }))?;
+    out.json_or_text("history", value, || format!("{user}\t{}", if is_complete { "all" } else { "some" }))?;
     if !is_complete {
-        out.talk(
+        out.notify(
             "warning: this device could not pass on the keys of some messages. Unless the room is forward-secret, an admin \
              who reads them can repeat the command",
         );

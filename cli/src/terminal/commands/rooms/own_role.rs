@@ -8,9 +8,9 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomPolicy, RoomRole, UserStatus};
 
 use crate::base::output::Output;
-use crate::operations::rooms::own_rooms::is_own;
+use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::operations::rooms::{only_admin_advice, role_name};
-use crate::operations::state::some_names;
+use crate::operations::state::abbreviated_names;
 
 /// Maximum number of rooms that are looked up concurrently.
 const LOOKUP_CONCURRENCY: usize = 16;
@@ -36,7 +36,7 @@ pub async fn admin_warnings(client: &Client, rooms: &[Room]) -> Vec<Option<Admin
 /// Returns the warning about the caller's admin role in `room`. Returns `None` if there is none, or if the members
 /// cannot be listed.
 pub async fn admin_warning(client: &Client, room: &Room) -> Option<AdminWarning> {
-    if room.own_role() != RoomRole::Admin || is_own(&room.subject) {
+    if room.own_role() != RoomRole::Admin || is_scratch_room(&room.subject) {
         return None;
     }
     let subject: Subject = room.subject.parse().ok()?;
@@ -71,7 +71,7 @@ pub fn role_text(room: &Room, mark: Option<AdminWarning>, out: Output) -> String
 /// Prints a hint that lists the rooms whose only admin is the caller, with the remedy.
 pub fn advise(rooms: &[Room], marks: &[Option<AdminWarning>], out: Output) {
     let marked = rooms.iter().zip(marks).filter(|(_, mark)| **mark == Some(AdminWarning::OnlyAdmin));
-    let names = some_names(marked.map(|(room, _)| &room.subject), "unibusctl room list --json");
+    let names = abbreviated_names(marked.map(|(room, _)| &room.subject), "unibusctl room list --json");
     if !names.is_empty() {
         out.hint(only_admin_advice(&names));
     }

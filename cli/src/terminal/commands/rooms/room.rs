@@ -10,12 +10,12 @@ use super::delete::report;
 use super::member;
 use super::own_role::{self, AdminWarning};
 use crate::base::exit::Result;
-use crate::base::output::{Column, FIELDS, Output, bytes, count, hex, thousands};
+use crate::base::output::{Column, FIELD_VALUE_COLUMNS, Output, bytes, count, hex, thousands};
 use crate::base::time::rfc3339;
 use crate::operations::Context;
 use crate::operations::people::succession;
-use crate::operations::rooms::settings::{self, Create, Retain, Update};
-use crate::operations::rooms::{RoomPage, delete, kind_of_keys, page, retention_words, role_name, room_id, usage};
+use crate::operations::rooms::settings::{self, NewRoom, RetentionChange, RoomUpdate};
+use crate::operations::rooms::{RoomPage, delete, describe_retention, kind_of_keys, page, role_name, room_id, usage};
 use crate::session::{During, Global, sealer};
 use crate::terminal::args::{RetainArgs, RoomCommand};
 use crate::terminal::context;
@@ -41,12 +41,12 @@ pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<
             let subject = subject.clone();
             let retain = retain.into();
             let input =
-                Create { subject, plaintext, sign, ephemeral, share_history, forward_secret, guests, private, retain };
+                NewRoom { subject, plaintext, sign, ephemeral, share_history, forward_secret, guests, private, retain };
             let created = Box::pin(settings::create(&open()?, input)).await?;
             out.report("room", || describe(&created.room), &created.summary())
         }
         RoomCommand::Update { ref subject, share_history, keyrings, forward_secret, guests, retain } => {
-            let input = Update { share_history, keyrings, forward_secret, guests, retain: retain.into() };
+            let input = RoomUpdate { share_history, keyrings, forward_secret, guests, retain: retain.into() };
             input.check()?;
             let updated = settings::update(&open()?, subject, input).await?;
             out.report("room", || describe(&updated.room), &updated.summary())
@@ -72,7 +72,7 @@ pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<
     }
 }
 
-impl From<RetainArgs> for Retain {
+impl From<RetainArgs> for RetentionChange {
     fn from(args: RetainArgs) -> Self {
         Self {
             work: args.retain_work,
@@ -103,7 +103,7 @@ async fn accept_restore(cx: &Context, subject: &Subject, out: Output) -> Result<
              has seen"
         )
     };
-    out.either("restore_accepted", || value, || words.unwrap_or_else(unchanged))
+    out.json_or_text("restore_accepted", || value, || words.unwrap_or_else(unchanged))
 }
 
 async fn accept_new(cx: &Context, subject: &Subject, out: Output) -> Result<()> {
@@ -112,7 +112,7 @@ async fn accept_new(cx: &Context, subject: &Subject, out: Output) -> Result<()> 
     let found = sealer.replacement(subject).await.during(&step)?;
     let value = json!({ "subject": subject.as_str(), "changed": found.is_some() });
     let Some(room) = found else {
-        return out.either(
+        return out.json_or_text(
             "room_accepted",
             || value,
             || format!("nothing to accept: this key store pins no other room {subject}"),
@@ -125,7 +125,7 @@ async fn accept_new(cx: &Context, subject: &Subject, out: Output) -> Result<()> 
     }
     cx.confirm_loss(&words, subject.as_str())?;
     sealer.accept_replacement(room).await.during(step)?;
-    out.either("room_accepted", || value, || format!("accepted: {words}"))
+    out.json_or_text("room_accepted", || value, || format!("accepted: {words}"))
 }
 
 async fn accept_plaintext(cx: &Context, subject: &Subject, out: Output) -> Result<()> {
@@ -138,7 +138,7 @@ async fn accept_plaintext(cx: &Context, subject: &Subject, out: Output) -> Resul
         true => format!("accepted: {readers}"),
         false => format!("nothing to accept: this key store refuses no plaintext room {subject}"),
     };
-    out.either("plaintext_accepted", || json!({ "subject": subject.as_str(), "changed": changed }), words)
+    out.json_or_text("plaintext_accepted", || json!({ "subject": subject.as_str(), "changed": changed }), words)
 }
 
 async fn list(cx: &Context, filter: Option<&SubjectFilter>, limit: u32, all: bool, out: Output) -> Result<()> {
@@ -209,9 +209,9 @@ fn cells(room: &Room, mark: Option<AdminWarning>, out: Output) -> Vec<String> {
 
 fn print_list_footer(shown: usize, has_more: bool, out: Output) {
     if shown == 0 {
-        out.talk("no rooms that you may read\nnext: unibusctl room create SUBJECT");
+        out.notify("no rooms that you may read\nnext: unibusctl room create SUBJECT");
     } else if has_more {
-        out.talk(format!("showing only {}; raise --limit to see more", thousands(shown as u64)));
+        out.notify(format!("showing only {}; raise --limit to see more", thousands(shown as u64)));
     }
 }
 
@@ -240,7 +240,7 @@ async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
         row("id", room_id(&room)),
         row("policy", policy_words(&room)),
         row("your role", own_role::role_text(&room, mark, out)),
-        row("kept", retention_words(&room.policy.unwrap_or_default(), room.until_acked)),
+        row("kept", describe_retention(&room.policy.unwrap_or_default(), room.until_acked)),
         row("floor", room.floor.to_string()),
         row("head", room.head.to_string()),
         row("size", bytes(room.size_bytes)),
@@ -257,7 +257,7 @@ async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
     for (user, device) in letter_readers.unwrap_or_default() {
         rows.push(row("letters to", format!("device {device} of {user}, which uses a client without keyrings")));
     }
-    out.table(&FIELDS, &rows)
+    out.table(&FIELD_VALUE_COLUMNS, &rows)
 }
 
 /// Lists the devices in a room with keyrings that still receive session keys as letters, because their client lacks

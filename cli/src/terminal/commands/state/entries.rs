@@ -11,9 +11,9 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, preview};
 use crate::base::stop::interrupted;
 use crate::base::time::rfc3339;
-use crate::operations::state::shown;
+use crate::operations::state::escape_for_display;
 use crate::session::During;
-use crate::terminal::args::WatchRange;
+use crate::terminal::args::WatchArgs;
 use crate::terminal::reader::{self, Reader};
 
 /// Returns a key, lock or schedule as JSON, without its value.
@@ -46,7 +46,7 @@ pub fn value_as_base64(entry: &Entry) -> Value {
 pub fn value_text(entry: &Entry, out: Output) -> String {
     match entry.value() {
         Ok(value) if out.out_tty => match std::str::from_utf8(value) {
-            Ok(text) => shown(&text.replace('\n', "\\n")),
+            Ok(text) => escape_for_display(&text.replace('\n', "\\n")),
             Err(_) => preview(value, None),
         },
         Ok(value) => preview(value, None),
@@ -60,7 +60,7 @@ pub fn due_text(entry: &Entry) -> String {
 }
 
 /// Runs `kv watch` or `lock watch`.
-pub async fn watch(state: &RoomState, kind: StateKind, range: &WatchRange, out: Output) -> Result<()> {
+pub async fn watch(state: &RoomState, kind: StateKind, range: &WatchArgs, out: Output) -> Result<()> {
     let reader = Reader::of_stdout();
     let printer = WatchPrinter { kind, subject: state.subject().as_str(), out };
     tokio::select! {
@@ -78,7 +78,7 @@ struct WatchPrinter<'a> {
 }
 
 impl WatchPrinter<'_> {
-    async fn follow(&self, state: &RoomState, range: &WatchRange) -> Result<()> {
+    async fn follow(&self, state: &RoomState, range: &WatchArgs) -> Result<()> {
         let step = format!("watch the {}s of {}", self.kind.noun(), self.subject);
         if range.after.is_some() && range.count == Some(0) {
             let message = format!("{step}: --count 0 prints only the first snapshot, but --after leaves that out");
@@ -115,7 +115,11 @@ impl WatchPrinter<'_> {
                     (Some(_), StateKind::Lock) => "release",
                     (Some(_), _) => "delete",
                 };
-                self.event(event, json!({ "name": name, "revision": revision, "user": user }), &[shown(name)])
+                self.event(
+                    event,
+                    json!({ "name": name, "revision": revision, "user": user }),
+                    &[escape_for_display(name)],
+                )
             }
             _ => Ok(()),
         }
@@ -127,7 +131,7 @@ impl WatchPrinter<'_> {
             (Ok(_), StateKind::Lock) => "acquire",
             (Ok(_), _) => "put",
         };
-        self.event(event, describe_with_value(entry), &[shown(&entry.name), value_text(entry, self.out)])
+        self.event(event, describe_with_value(entry), &[escape_for_display(&entry.name), value_text(entry, self.out)])
     }
 
     /// Prints one event of a watch. With `--json` it prints `object`, and otherwise the event's name, the revision and

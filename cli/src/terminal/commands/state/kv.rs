@@ -15,9 +15,9 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::input::assigned_name;
 use crate::base::output::{Output, count, preview};
 use crate::base::time::rfc3339;
-use crate::operations::state::{self, Refused, Source, keys, shown, some_names};
+use crate::operations::state::{self, StateFailure, StateSource, abbreviated_names, escape_for_display, keys};
 use crate::session::{During, Global, Session};
-use crate::terminal::args::{Conditions, KvCommand, KvGetArgs, KvPutArgs};
+use crate::terminal::args::{ConditionArgs, KvCommand, KvGetArgs, KvPutArgs};
 use crate::terminal::value;
 
 /// Runs a `kv` command, and returns the exit code.
@@ -42,7 +42,7 @@ pub async fn run(command: &KvCommand, global: &Global, out: Output) -> Result<u8
             let state = open(subject, global, out).await?;
             state.accept_older().await.during(format!("accept older values of {subject}"))?;
             let text = || format!("this device accepts the current values of {subject}");
-            out.either("keys_accepted", || json!({ "subject": subject.as_str() }), text)?;
+            out.json_or_text("keys_accepted", || json!({ "subject": subject.as_str() }), text)?;
         }
         KvCommand::Share { subject } => share(&open(subject, global, out).await?, out).await?,
     }
@@ -53,7 +53,7 @@ async fn get(args: &KvGetArgs, global: &Global, out: Output) -> Result<()> {
     let KvGetArgs { subject, key, .. } = args;
     let step = format!("get {key:?} from {subject}");
     let client = Session::open(global, out)?.client;
-    let entry = keys::get(Source::Direct(&client, subject), key).await?;
+    let entry = keys::get(StateSource::Direct(&client, subject), key).await?;
     let (mut object, value) = match (&entry, &args.default) {
         (Some(entry), _) => (describe(entry), &entry.value().map_err(Into::into).map_err(super::failure)?[..]),
         (None, Some(default)) => (json!({ "name": key, "revision": 0 }), default.as_bytes()),
@@ -86,10 +86,10 @@ async fn put(args: &KvPutArgs, global: &Global, out: Output) -> Result<()> {
     if args.if_absent {
         conditions.if_revision = Some(0);
     }
-    let put = keys::Put { name: key.clone(), value: value.into(), ttl: args.ttl, conditions };
+    let put = keys::PutKey { name: key.clone(), value: value.into(), ttl: args.ttl, conditions };
 
     let client = Session::open(global, out)?.client;
-    let stored = keys::put(Source::Direct(&client, subject), put)
+    let stored = keys::put(StateSource::Direct(&client, subject), put)
         .await
         .map_err(|refused| with_fence_remedy(refused, subject))?;
     let expires = stored.expires_ms.map(rfc3339);
@@ -100,9 +100,9 @@ async fn put(args: &KvPutArgs, global: &Global, out: Output) -> Result<()> {
     )
 }
 
-async fn delete(subject: &Subject, key: &str, conditions: &Conditions, global: &Global, out: Output) -> Result<()> {
+async fn delete(subject: &Subject, key: &str, conditions: &ConditionArgs, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
-    let deleted = keys::delete(Source::Direct(&client, subject), key, conditions_of(conditions)).await;
+    let deleted = keys::delete(StateSource::Direct(&client, subject), key, conditions_of(conditions)).await;
     let deleted = deleted.map_err(|refused| with_fence_remedy(refused, subject))?;
     let revision = deleted.revision;
     out.report(
@@ -112,13 +112,13 @@ async fn delete(subject: &Subject, key: &str, conditions: &Conditions, global: &
     )
 }
 
-fn conditions_of(options: &Conditions) -> state::Conditions {
+fn conditions_of(options: &ConditionArgs) -> state::Conditions {
     state::Conditions { if_revision: options.if_revision, fence: options.fence.clone() }
 }
 
 /// Converts a refused write to a failure. If `--fence` failed, adds the hint that the lock must be in the same room,
 /// because `unibusctl lock` uses another room by default.
-fn with_fence_remedy(refused: Refused, subject: &Subject) -> Failure {
+fn with_fence_remedy(refused: StateFailure, subject: &Subject) -> Failure {
     let failure = Failure::from(refused);
     if failure.code != "LOCK_LOST" {
         return failure;
@@ -131,7 +131,7 @@ fn with_fence_remedy(refused: Refused, subject: &Subject) -> Failure {
 
 async fn list(subject: &Subject, prefix: &str, with_values: bool, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
-    let snapshot = state::list(Source::Direct(&client, subject), StateKind::Key, prefix).await?;
+    let snapshot = state::list(StateSource::Direct(&client, subject), StateKind::Key, prefix).await?;
     if out.json {
         let keys: Vec<_> =
             snapshot.entries.iter().map(if with_values { describe_with_value } else { describe }).collect();
@@ -140,7 +140,12 @@ async fn list(subject: &Subject, prefix: &str, with_values: bool, global: &Globa
         let mut head = vec![("key", 0), ("revision", 1), ("user", 3), ("expires", 2)];
         head.extend(with_values.then_some(("value", 0)));
         let row = |entry: &Entry| {
-            let mut row = vec![shown(&entry.name), entry.revision.to_string(), shown(&entry.user), due_text(entry)];
+            let mut row = vec![
+                escape_for_display(&entry.name),
+                entry.revision.to_string(),
+                escape_for_display(&entry.user),
+                due_text(entry),
+            ];
             row.extend(with_values.then(|| value_text(entry, out)));
             row
         };
@@ -154,7 +159,7 @@ async fn reseal(state: &RoomState, out: Output) -> Result<()> {
     let resealed = Box::pin(state.reseal()).await.during(format!("encrypt the values of {subject} again"))?;
     let unreadable: Vec<_> = resealed.unreadable.iter().map(|unreadable| &unreadable.name).collect();
     let left = &resealed.schedules_left;
-    out.either(
+    out.json_or_text(
         "keys_resealed",
         || {
             json!({
@@ -172,7 +177,7 @@ async fn reseal(state: &RoomState, out: Output) -> Result<()> {
             "warning: left {} encrypted for earlier members: {}\nthis command takes only your own active schedules, so ask \
              the authors to run it too, or put those schedules again",
             count(left.len() as u64, "schedule"),
-            some_names(left.iter(), &format!("unibusctl schedule list {subject}"))
+            abbreviated_names(left.iter(), &format!("unibusctl schedule list {subject}"))
         ));
     }
     require_readable(resealed.unreadable)
@@ -201,5 +206,5 @@ async fn share(state: &RoomState, out: Output) -> Result<()> {
         return Err(failure.during(step).partly().remedy("ask a member who can read all values to run this command"));
     }
     let text = || format!("the members of {subject} have the encryption keys of its values and schedules");
-    out.either("keys_shared", || json!({ "subject": subject }), text)
+    out.json_or_text("keys_shared", || json!({ "subject": subject }), text)
 }

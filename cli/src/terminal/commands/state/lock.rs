@@ -10,7 +10,7 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
 use crate::base::time::rfc3339;
 use crate::operations::state::locks::{self, LockPlace};
-use crate::operations::state::{self, Source, shown};
+use crate::operations::state::{self, StateSource, escape_for_display};
 use crate::session::{Global, Session};
 use crate::terminal::args::{LockArgs, LockCommand};
 use crate::terminal::context;
@@ -42,7 +42,7 @@ async fn open(subject: &Subject, global: &Global, out: Output) -> Result<RoomSta
 
 async fn list(subject: &Subject, prefix: &str, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
-    let held = state::list(Source::Direct(&client, subject), StateKind::Lock, prefix).await;
+    let held = state::list(StateSource::Direct(&client, subject), StateKind::Lock, prefix).await;
     let held = held.map_err(|refused| locks::with_room_remedy(refused.into(), subject))?;
     if out.json {
         let locks: Vec<_> = held.entries.iter().map(describe_with_value).collect();
@@ -52,7 +52,14 @@ async fn list(subject: &Subject, prefix: &str, global: &Global, out: Output) -> 
     let row = |lock: &Entry| {
         let token = lock.revision.to_string();
         let value = value_text(lock, out);
-        vec![shown(&lock.name), token, shown(&lock.user), rfc3339(lock.time_ms), due_text(lock), value]
+        vec![
+            escape_for_display(&lock.name),
+            token,
+            escape_for_display(&lock.user),
+            rfc3339(lock.time_ms),
+            due_text(lock),
+            value,
+        ]
     };
     let head = [("lock", 0), ("token", 1), ("user", 0), ("since", 2), ("expires", 3), ("value", 0)];
     out.table(&head, &held.entries.iter().map(row).collect::<Vec<_>>())

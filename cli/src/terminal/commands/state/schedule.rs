@@ -10,10 +10,10 @@ use super::entries::{describe, due_text, value_as_base64, value_text};
 use super::require_readable;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
-use crate::base::random::random_word;
-use crate::operations::state::schedules::{self, Put, Scheduled};
-use crate::operations::state::times::{OPTIONS, Timing, times_in_words};
-use crate::operations::state::{self, Conditions, Source, shown, some_names};
+use crate::base::random::random_hex_id;
+use crate::operations::state::schedules::{self, PutSchedule, Scheduled};
+use crate::operations::state::times::{CLI_FIELD_NAMES, Timing, describe_times};
+use crate::operations::state::{self, Conditions, StateSource, abbreviated_names, escape_for_display};
 use crate::session::{Global, Session};
 use crate::terminal::args::{IdScope, PubArgs, ScheduleCommand, SchedulePutArgs};
 use crate::terminal::commands::people::succession;
@@ -38,22 +38,22 @@ pub async fn run(command: &ScheduleCommand, global: &Global, out: Output) -> Res
 /// Runs `pub` with `--in` or `--at`.
 pub async fn publish_later(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     let subject = &args.subject;
-    let rule = Timing { delay: args.once.delay, at: args.once.at, ..Timing::default() }.compile(&OPTIONS)?;
+    let rule = Timing { delay: args.once.delay, at: args.once.at, ..Timing::default() }.compile(&CLI_FIELD_NAMES)?;
     let body = value::read(args, out).await.map_err(|failure| failure.during(format!("publish to {subject} later")))?;
     let client = Session::open(global, out)?.client;
 
     // A repeated command must print the same name.
     let scope = if args.id_scope == Some(IdScope::Room) { "" } else { client.identity().handle.as_str() };
     let word_of_id = |id: &str| hex::encode(&sha256(format!("{scope}\0{id}").as_bytes())[..8]);
-    let name = format!("pub-{}", args.id.as_deref().map_or_else(random_word, word_of_id));
+    let name = format!("pub-{}", args.id.as_deref().map_or_else(random_hex_id, word_of_id));
     let id = args.id.as_deref().map(|id| IdScope::id(args.id_scope, id));
     // A delay can outlast the room's memory of the id, and the waiting message must not be replaced then.
     let conditions = Conditions { if_revision: id.is_some().then_some(0), fence: None };
-    let put = Put { headers: args.header.clone(), id, conditions, ..Put::new(&name, rule, body) };
+    let put = PutSchedule { headers: args.header.clone(), id, conditions, ..PutSchedule::new(&name, rule, body) };
 
     let cancel = format!("unibusctl schedule remove {subject} {name}");
-    match schedules::put(Source::Direct(&client, subject), put).await {
-        Err(refused) if refused.other_revision().is_some() => {
+    match schedules::put(StateSource::Direct(&client, subject), put).await {
+        Err(refused) if refused.conflicting_revision().is_some() => {
             let why = "an earlier message with this id is still waiting; nothing was changed";
             let failure = Failure::of_code(ErrorCode::IdReused, format!("put schedule {name:?} into {subject}: {why}"));
             return Err(failure.remedy(format!("use another --id, or cancel it: {cancel}")));
@@ -68,12 +68,12 @@ async fn put(args: &SchedulePutArgs, global: &Global, out: Output) -> Result<()>
     let SchedulePutArgs { subject, name, once, every, cron, zone, .. } = args;
     let during_put = |failure: Failure| failure.during(format!("put schedule {name:?} into {subject}"));
     let timing = Timing { delay: once.delay, at: once.at, every: *every, cron: cron.clone(), zone: zone.clone() };
-    let rule = timing.compile(&OPTIONS).map_err(during_put)?;
+    let rule = timing.compile(&CLI_FIELD_NAMES).map_err(during_put)?;
     let body = value::read(args, out).await.map_err(during_put)?;
 
     let client = Session::open(global, out)?.client;
-    let put = Put { headers: args.header.clone(), ..Put::new(name, rule, body) };
-    report(subject, &schedules::put(Source::Direct(&client, subject), put).await?, out)
+    let put = PutSchedule { headers: args.header.clone(), ..PutSchedule::new(name, rule, body) };
+    report(subject, &schedules::put(StateSource::Direct(&client, subject), put).await?, out)
 }
 
 fn report(subject: &Subject, scheduled: &Scheduled, out: Output) -> Result<()> {
@@ -88,7 +88,7 @@ fn report(subject: &Subject, scheduled: &Scheduled, out: Output) -> Result<()> {
 
 async fn list(subject: &Subject, prefix: &str, with_bodies: bool, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
-    let found = state::list(Source::Direct(&client, subject), StateKind::Schedule, prefix).await?;
+    let found = state::list(StateSource::Direct(&client, subject), StateKind::Schedule, prefix).await?;
     if out.json {
         let schedules: Vec<_> = found.entries.iter().map(|entry| describe_schedule(entry, with_bodies)).collect();
         out.object("schedule_list", json!({ "subject": subject.as_str(), "schedules": schedules }))?;
@@ -106,7 +106,10 @@ async fn list(subject: &Subject, prefix: &str, with_bodies: bool, global: &Globa
             "warning: this machine's rules for time zones differ from those stored in {}: {}; put each again from a \
              machine with current tzdata",
             count(outdated.len() as u64, "schedule"),
-            some_names(outdated.iter().map(|entry| &entry.name), &format!("unibusctl schedule list {subject} --json"))
+            abbreviated_names(
+                outdated.iter().map(|entry| &entry.name),
+                &format!("unibusctl schedule list {subject} --json")
+            )
         ));
     }
     require_readable(found.entries.iter().filter(|_| with_bodies).filter_map(|entry| entry.value().err()))
@@ -114,13 +117,19 @@ async fn list(subject: &Subject, prefix: &str, with_bodies: bool, global: &Globa
 
 fn row(entry: &Entry, with_body: bool, out: Output) -> Vec<String> {
     let state = match (entry.suspended(), entry.value()) {
-        (Some(reason), _) => format!("suspended: {}", shown(reason)),
+        (Some(reason), _) => format!("suspended: {}", escape_for_display(reason)),
         (None, Err(unreadable)) => format!("active, but unreadable: {}", unreadable.refusal.as_str()),
         (None, Ok(_)) => "active".into(),
     };
-    let times = entry.when().as_ref().map(times_in_words).unwrap_or_default();
-    let mut row =
-        vec![shown(&entry.name), times, due_text(entry), entry.firings().to_string(), shown(&entry.user), state];
+    let times = entry.when().as_ref().map(describe_times).unwrap_or_default();
+    let mut row = vec![
+        escape_for_display(&entry.name),
+        times,
+        due_text(entry),
+        entry.firings().to_string(),
+        escape_for_display(&entry.user),
+        state,
+    ];
     row.extend(with_body.then(|| value_text(entry, out)));
     row
 }
@@ -138,7 +147,7 @@ fn describe_schedule(entry: &Entry, with_body: bool) -> Value {
 async fn remove(subject: &Subject, name: &str, if_revision: Option<u64>, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
     let conditions = Conditions { if_revision, fence: None };
-    let removed = schedules::remove(Source::Direct(&client, subject), name, conditions).await?.require_found()?;
+    let removed = schedules::remove(StateSource::Direct(&client, subject), name, conditions).await?.require_found()?;
     out.report(
         "schedule_removed",
         || json!({ "subject": subject.as_str(), "name": name, "revision": removed.revision }),

@@ -10,8 +10,8 @@ use unibus_proto::input::{address, text};
 
 use crate::base::exit::{Failure, Result};
 use crate::base::input::read_file;
-use crate::base::output::{FIELDS, Output};
-use crate::session::profile::{Store, absolute};
+use crate::base::output::{FIELD_VALUE_COLUMNS, Output};
+use crate::session::profile::{ProfileStore, absolute};
 use crate::session::{Session, passphrase, uses_environment};
 use crate::terminal::args::{Global, ProfileAddArgs, ProfileCommand};
 
@@ -20,27 +20,27 @@ pub fn run(command: &ProfileCommand, global: &Global, out: Output) -> Result<()>
     if matches!(command, ProfileCommand::Show { name: None }) && uses_environment(global) {
         return show_environment(Session::prepare(global)?.credentials, out);
     }
-    let store = Store::of_user()?;
+    let store = ProfileStore::of_user()?;
     match command {
         ProfileCommand::Add(args) => add(&store, args, out),
         ProfileCommand::List => list(&store, global, out),
         ProfileCommand::Use { name } => {
             store.set_current(name)?;
-            out.either("profile_use", || json!({ "name": name }), || name.clone())?;
+            out.json_or_text("profile_use", || json!({ "name": name }), || name.clone())?;
             out.hint(format!("profile {name} is used from now on\nnext: unibusctl whoami"));
             Ok(())
         }
         ProfileCommand::Show { name } => show(&store, name.as_deref(), global, out),
         ProfileCommand::Rm { name } => {
             store.remove(name)?;
-            out.either("profile_rm", || json!({ "name": name }), || name.clone())?;
+            out.json_or_text("profile_rm", || json!({ "name": name }), || name.clone())?;
             out.hint(format!("profile {name} was removed; its identity file was kept\nnext: unibusctl profile list"));
             Ok(())
         }
     }
 }
 
-fn add(store: &Store, args: &ProfileAddArgs, out: Output) -> Result<()> {
+fn add(store: &ProfileStore, args: &ProfileAddArgs, out: Output) -> Result<()> {
     let nodes = args.node.iter().map(|node| address::host_port(node)).collect::<std::result::Result<Vec<_>, _>>();
     let nodes = nodes.map_err(|why| Failure::usage(format!("--node: {why}")))?;
     let handle = whose(&args.identity)
@@ -49,7 +49,7 @@ fn add(store: &Store, args: &ProfileAddArgs, out: Output) -> Result<()> {
     let (identity_path, ca) = (absolute(&args.identity)?, absolute(&args.ca)?);
     let profile = Profile::new(identity_path, ca, nodes);
     let replaced = store.save(&args.name, &profile)?;
-    out.either("profile", || describe(&args.name, &profile), || args.name.clone())?;
+    out.json_or_text("profile", || describe(&args.name, &profile), || args.name.clone())?;
     out.hint(format!(
         "profile {} {}: it signs in as user {} and connects to {}\nnext: unibusctl --profile {} whoami",
         args.name,
@@ -74,7 +74,7 @@ fn check_authority(path: &Path) -> Result<()> {
     }
 }
 
-fn list(store: &Store, global: &Global, out: Output) -> Result<()> {
+fn list(store: &ProfileStore, global: &Global, out: Output) -> Result<()> {
     let used = store.choose_name(global.profile.as_deref())?.map(|(name, _)| name);
     let used = used.filter(|_| !uses_environment(global));
     let mut rows = Vec::new();
@@ -92,12 +92,12 @@ fn list(store: &Store, global: &Global, out: Output) -> Result<()> {
         return out.object("profile_list", json!({ "profiles": objects }));
     }
     if rows.is_empty() {
-        out.talk("no profiles\nnext: unibusctl profile add NAME --identity FILE --ca FILE --node HOST:PORT");
+        out.notify("no profiles\nnext: unibusctl profile add NAME --identity FILE --ca FILE --node HOST:PORT");
     }
     out.table(&[("", 0), ("name", 0), ("nodes", 1), ("identity", 2)], &rows)
 }
 
-fn show(store: &Store, name: Option<&str>, global: &Global, out: Output) -> Result<()> {
+fn show(store: &ProfileStore, name: Option<&str>, global: &Global, out: Output) -> Result<()> {
     let chosen = store.choose(name.or(global.profile.as_deref()))?;
     let source = if name.is_some() { "argument" } else { chosen.source.as_str() };
     let known = ProfileNodes::of(&store.path(&chosen.name), &chosen.profile.nodes);
@@ -114,7 +114,7 @@ fn show(store: &Store, name: Option<&str>, global: &Global, out: Output) -> Resu
     }
     let row = |name: &str, value: String| vec![name.to_owned(), value];
     out.table(
-        &FIELDS,
+        &FIELD_VALUE_COLUMNS,
         &[
             row("name", chosen.name.clone()),
             row("chosen by", source.into()),
@@ -148,7 +148,7 @@ fn show_environment(credentials: &Credentials, out: Output) -> Result<()> {
     }
     let row = |name: &str, value: String| vec![name.to_owned(), value];
     out.table(
-        &FIELDS,
+        &FIELD_VALUE_COLUMNS,
         &[
             row("credentials", credentials.source().into()),
             row("signs in as", handle.into()),
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn added_profile_has_absolute_paths_and_a_usable_identity() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::in_dir(dir.path());
+        let store = ProfileStore::in_dir(dir.path());
         let out = Output { json: true, out_tty: false, err_tty: false };
         let (identity, ca) = (dir.path().join("a/../bob.identity"), dir.path().join("ca.pem"));
         std::fs::create_dir(dir.path().join("a")).unwrap();

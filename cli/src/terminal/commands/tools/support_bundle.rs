@@ -71,7 +71,7 @@ pub async fn run(args: &SupportBundleArgs, global: &Global, out: Output) -> Resu
     };
     let (parts, missing) = written.inspect_err(|_| drop(fs::remove_file(&path)))?;
     let size = fs::metadata(&path).map_or(0, |found| found.len());
-    out.either(
+    out.json_or_text(
         "support_bundle",
         || json!({ "file": path.display().to_string(), "size_bytes": size, "parts": parts, "missing": missing }),
         || path.display().to_string(),

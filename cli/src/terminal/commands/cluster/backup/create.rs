@@ -16,7 +16,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, count, with_schema};
 use crate::base::time::rfc3339;
 use crate::session::During;
-use crate::terminal::args::{BackupCreateArgs, KeepArgs};
+use crate::terminal::args::{BackupCreateArgs, BackupRetentionArgs};
 
 /// Maximum number of attempts to take a backup. After a transient failure, the next attempt uses another node.
 const ATTEMPTS_MAX: u32 = 4;
@@ -53,18 +53,20 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
     match &place {
         // Standard output has the backup.
         BackupDestination::Pipe(_) => match out.json {
-            true => out.talk(with_schema("backup", value()).to_string()),
-            false => out.talk(format!("{}\nnext, on the receiving machine: unibusctl backup verify - < FILE", words())),
+            true => out.notify(with_schema("backup", value()).to_string()),
+            false => {
+                out.notify(format!("{}\nnext, on the receiving machine: unibusctl backup verify - < FILE", words()))
+            }
         },
         BackupDestination::Folder(folder) => {
-            out.either("backup", value, words)?;
+            out.json_or_text("backup", value, words)?;
             if let Err(error) = prune_backups(folder.backups(), &folder.lock, &name, args.keep) {
-                out.talk(format!(
+                out.notify(format!(
                     "warning: the backup is complete, but older backups could not be cleaned up: {error}"
                 ));
             }
             folder.describe_unrepaired().iter().for_each(|what| {
-                out.talk(format!(
+                out.notify(format!(
                     "warning: {what}; older backups need this damaged file and cannot be restored in full. The file \
                      cannot be downloaded again, because the cluster no longer has it. The new backup is not affected"
                 ));
@@ -73,7 +75,7 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
         }
     }
     if !matches!(tokio::time::timeout(RECORD_TIMEOUT, client.record_backup(&record)).await, Ok(Ok(()))) {
-        out.talk("warning: the backup is complete, but the cluster could not record it; `unibusctl status` may call it overdue");
+        out.notify("warning: the backup is complete, but the cluster could not record it; `unibusctl status` may call it overdue");
     }
     Ok(())
 }
@@ -84,7 +86,7 @@ fn prune_backups(
     backups: &BackupDir,
     lock: &BackupLock,
     new: &str,
-    rules: KeepArgs,
+    rules: BackupRetentionArgs,
 ) -> std::result::Result<(), BackupError> {
     let names = backups.names()?;
     let kept = backups_to_keep(&names, rules);
@@ -135,7 +137,7 @@ async fn fetch(
     place.check_cluster(&record)?;
     let files = files_of(&record).map_err(Failure::local)?;
     let missing: Vec<FileSum> = files.into_iter().filter(|file| !place.has(*file)).collect();
-    place.describe_damaged(&missing).iter().for_each(|what| out.talk(format!("warning: {what}; fetching it again")));
+    place.describe_damaged(&missing).iter().for_each(|what| out.notify(format!("warning: {what}; fetching it again")));
     let total: u64 = missing.iter().map(|file| file.length).sum();
     if !is_stream(&args.dir) {
         check_space(&args.dir, total)?;

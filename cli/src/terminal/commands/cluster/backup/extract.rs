@@ -35,13 +35,13 @@ use super::saved_room::SavedRoom;
 use super::{PROGRESS_INTERVAL, consumers, is_stream, state};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, thousands};
-use crate::operations::origin::{Origin, place};
+use crate::operations::origin::{OriginHeaders, place};
 use crate::session::{During, Session, bus, sealer, with_keys};
 use crate::terminal::args::{BackupExtractArgs, Global};
 
 /// Names of the headers that record where each copied message came from, who published it, and when.
-pub const ORIGIN_HEADERS: Origin =
-    Origin { from: "unibus-restored-from", user: "unibus-restored-user", time: "unibus-restored-time" };
+pub const ORIGIN_HEADERS: OriginHeaders =
+    OriginHeaders { from: "unibus-restored-from", user: "unibus-restored-user", time: "unibus-restored-time" };
 
 /// Maximum number of messages that are decrypted and encrypted again as one batch. Keys are saved and synced once per
 /// batch.
@@ -100,7 +100,7 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     let receipt = receipt_path(&saved, id);
     let was_complete = receipt.as_ref().is_some_and(|path| path.exists());
     if was_complete {
-        out.talk(format!("note: an earlier run has completed {new}, so whatever was deleted since stays deleted"));
+        out.notify(format!("note: an earlier run has completed {new}, so whatever was deleted since stays deleted"));
     }
     let missing: &[StateEntry] = if was_complete { &[] } else { &entries };
     let held = match args.messages_only || was_complete {
@@ -142,10 +142,10 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     counts.already_present = wanted - counts.keys - counts.schedules - counts.consumers;
 
     if policy.sign {
-        out.talk(format!("note: {room} was signed, but {new} is not, because a signature holds for one room only"));
+        out.notify(format!("note: {room} was signed, but {new} is not, because a signature holds for one room only"));
     }
     if policy.encrypt && room == new && !has_role(client.identity().handle.as_str(), RoomRole::Admin) {
-        out.talk(format!(
+        out.notify(format!(
             "warning: you were no admin of {room}, so services whose bundles pin it refuse the copy; remove the copy, and \
              let one of its admins run this command"
         ));
@@ -163,7 +163,7 @@ fn receipt_path(saved: &SavedRoom, copy: RoomId) -> Option<PathBuf> {
 fn write_receipt(path: Option<PathBuf>, out: Output) {
     let write = |path: PathBuf| path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, ""));
     if path.is_none_or(|path| write(path).is_err()) {
-        out.talk(
+        out.notify(
             "warning: found no writable data folder (XDG_DATA_HOME) to record that the copy is complete, so repeating this \
              command would bring back deleted keys, schedules and consumers",
         );
@@ -249,11 +249,11 @@ impl Omissions {
             false => names.join(", "),
         };
         for ((noun, why), names) in &self.names {
-            out.talk(format!("warning: left out {} {why}: {}", count(names.len() as u64, noun), list(names)));
+            out.notify(format!("warning: left out {} {why}: {}", count(names.len() as u64, noun), list(names)));
         }
         if !self.skipped_schedules.is_empty() {
             let schedules = count(self.skipped_schedules.len() as u64, "repeating schedule");
-            out.talk(format!(
+            out.notify(format!(
                 "warning: left out the occurrences since the backup of {schedules}: {}",
                 list(&self.skipped_schedules)
             ));
@@ -287,7 +287,7 @@ fn report(
 ) -> Result<()> {
     let added: Vec<&str> = members.eligible.iter().map(|(user, ..)| user.as_str()).collect();
     let (room, new) = (&args.room, &args.new_room);
-    out.either(
+    out.json_or_text(
         "backup_extract",
         || {
             json!({
@@ -309,14 +309,14 @@ fn report(
         },
     )?;
     if counts.skipped_with_ttl > 0 {
-        out.talk(format!(
+        out.notify(format!(
             "warning: left out {} with a time to live (`pub --ttl`), because the copies would never expire; to get \
              those that have not expired, {FULL_RESTORE_REMEDY}",
             count(counts.skipped_with_ttl, "message")
         ));
     }
     if counts.keys + counts.schedules + counts.consumers + counts.already_present > 0 {
-        out.talk(format!(
+        out.notify(format!(
             "{new}: {}, {} and {} restored now, {} there already and unchanged",
             count(counts.keys, "key"),
             count(counts.schedules, "schedule"),
@@ -326,23 +326,23 @@ fn report(
     }
     omissions.warn(out);
     if counts.message_ids > 0 {
-        out.talk(format!(
+        out.notify(format!(
             "warning: left out {} (`pub --id`), so a message that its sender repeats is stored and delivered again",
             count(counts.message_ids, "message id")
         ));
     }
     if counts.erased > 0 {
-        out.talk(format!("note: left out {} that `room erase` had removed", count(counts.erased, "message")));
+        out.notify(format!("note: left out {} that `room erase` had removed", count(counts.erased, "message")));
     }
     if counts.unreadable > 0 {
-        out.talk(format!(
+        out.notify(format!(
             "warning: left out {} that this device cannot decrypt; a member who can read them can extract the room again",
             count(counts.unreadable, "message")
         ));
     }
     if counts.files_without_content > 0 {
         let files = count(counts.files_without_content, "file");
-        out.talk(format!(
+        out.notify(format!(
             "warning: copied the names of {files} whose content is not in the backup, or has a time to live"
         ));
     }
@@ -350,7 +350,7 @@ fn report(
         out.hint(format!("members of {new}: {}", added.join(", ")));
     }
     if !members.left_out.is_empty() {
-        out.talk(format!(
+        out.notify(format!(
             "warning: left out {} whose user is revoked, missing or not certified, or has another key than in the backup: {}",
             count(members.left_out.len() as u64, "member"),
             members.left_out.join(", ")
@@ -358,7 +358,7 @@ fn report(
     }
     if counts.without_origin > 0 {
         let bare = count(counts.without_origin, "message");
-        out.talk(format!(
+        out.notify(format!(
             "warning: copied {bare} without the headers that record the original author and time, because adding them \
              would exceed the limits on message headers"
         ));

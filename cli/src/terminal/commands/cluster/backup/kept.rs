@@ -5,15 +5,15 @@ use std::num::NonZeroUsize;
 
 use jiff::civil::Date;
 
-use crate::terminal::args::KeepArgs;
+use crate::terminal::args::BackupRetentionArgs;
 
 /// A function that maps a backup's name to its hour, day, week or month, or to `None` if the name is not a timestamp.
 type PeriodOf = fn(&str) -> Option<String>;
 
 /// Returns the backups that `rules` keep, or all backups if no rule is set. `names` are the backups' UTC timestamps,
 /// oldest first. A backup that somebody has renamed is always kept, and counts towards no rule.
-pub fn backups_to_keep(names: &[String], rules: KeepArgs) -> BTreeSet<&str> {
-    let KeepArgs { keep, keep_hourly, keep_daily, keep_weekly, keep_monthly } = rules;
+pub fn backups_to_keep(names: &[String], rules: BackupRetentionArgs) -> BTreeSet<&str> {
+    let BackupRetentionArgs { keep, keep_hourly, keep_daily, keep_weekly, keep_monthly } = rules;
     let periods: [(Option<NonZeroUsize>, PeriodOf); 4] = [
         (keep_hourly, |name| date(name).and(name.get(..13)).map(str::to_owned)),
         (keep_daily, |name| date(name).map(|day| day.to_string())),
@@ -62,7 +62,7 @@ mod tests {
     ];
 
     /// Returns the indexes of the backups that the rules keep.
-    fn places(rules: KeepArgs) -> Vec<usize> {
+    fn places(rules: BackupRetentionArgs) -> Vec<usize> {
         let names = NAMES.map(String::from);
         let kept = backups_to_keep(&names, rules);
         (0..names.len()).filter(|at| kept.contains(NAMES[*at])).collect()
@@ -70,14 +70,18 @@ mod tests {
 
     #[test]
     fn the_newest_of_each_period_stays() {
-        let none = KeepArgs::default();
+        let none = BackupRetentionArgs::default();
         assert_eq!(places(none), Vec::from_iter(0..9));
-        assert_eq!(places(KeepArgs { keep: NonZeroUsize::new(2), ..none }), [6, 7, 8]);
-        assert_eq!(places(KeepArgs { keep_hourly: NonZeroUsize::new(3), ..none }), [3, 5, 7, 8]);
-        assert_eq!(places(KeepArgs { keep_daily: NonZeroUsize::new(3), ..none }), [2, 5, 7, 8]);
-        assert_eq!(places(KeepArgs { keep_weekly: NonZeroUsize::new(9), ..none }), [0, 5, 7, 8], "across the year");
-        assert_eq!(places(KeepArgs { keep_monthly: NonZeroUsize::new(9), ..none }), [1, 7, 8]);
-        let both = KeepArgs { keep: NonZeroUsize::new(3), keep_monthly: NonZeroUsize::new(2), ..none };
+        assert_eq!(places(BackupRetentionArgs { keep: NonZeroUsize::new(2), ..none }), [6, 7, 8]);
+        assert_eq!(places(BackupRetentionArgs { keep_hourly: NonZeroUsize::new(3), ..none }), [3, 5, 7, 8]);
+        assert_eq!(places(BackupRetentionArgs { keep_daily: NonZeroUsize::new(3), ..none }), [2, 5, 7, 8]);
+        assert_eq!(
+            places(BackupRetentionArgs { keep_weekly: NonZeroUsize::new(9), ..none }),
+            [0, 5, 7, 8],
+            "across the year"
+        );
+        assert_eq!(places(BackupRetentionArgs { keep_monthly: NonZeroUsize::new(9), ..none }), [1, 7, 8]);
+        let both = BackupRetentionArgs { keep: NonZeroUsize::new(3), keep_monthly: NonZeroUsize::new(2), ..none };
         assert_eq!(places(both), [1, 5, 6, 7, 8]);
     }
 }

@@ -24,7 +24,7 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{Output, bytes, count};
 use crate::base::stop::interrupted;
 use crate::session::Session;
-use crate::terminal::args::{BackupCommand, Global, KeepArgs};
+use crate::terminal::args::{BackupCommand, BackupRetentionArgs, Global};
 
 /// Interval at which progress is reported.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ fn is_archive(path: &Path) -> bool {
 pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Result<u8> {
     match command {
         BackupCommand::Create(args) => {
-            if is_stream(&args.dir) && args.keep != KeepArgs::default() {
+            if is_stream(&args.dir) && args.keep != BackupRetentionArgs::default() {
                 return Err(Failure::usage(
                     "backup create: the --keep options work only with a folder, not with `-` (standard output); omit \
                      them, or give a folder",
@@ -154,7 +154,7 @@ fn verify_archive(archive: impl Read, source: &str, name: Option<&str>, out: Out
 
 fn report_verification(name: &str, files: usize, wrong: &[String], remedy: &str, out: Output) -> Result<u8> {
     let total = count(files as u64, "file");
-    out.either(
+    out.json_or_text(
         "backup_verify",
         || json!({ "name": name, "files": files, "wrong": wrong }),
         || match wrong {

@@ -9,7 +9,7 @@ use unibus_proto::v1::DeadMessage;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::time::rfc3339;
-use crate::operations::consumers::dead::{letters, named, reason, without_content};
+use crate::operations::consumers::dead::{consumer_arguments, letters, missing_content_error, reason};
 use crate::operations::consumers::{owner_flag, subjects_with};
 use crate::session::During;
 use crate::terminal::commands::messages::sink::{MessageForm, Sink};
@@ -62,7 +62,7 @@ pub async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, o
 /// Prints one dead letter.
 pub async fn show(client: &Client, subject: &Subject, name: &ConsumerName, sequence: u64, out: Output) -> Result<()> {
     let step = format!("dead message {sequence} of {name} in {subject}");
-    let named = named(client, subject, name);
+    let named = consumer_arguments(client, subject, name);
     let mut letters = letters(client, subject, name)?;
     let dead = letters.list().await.during(&step)?;
     let Some(dead) = dead.into_iter().find(|dead| dead.sequence == sequence) else {
@@ -73,7 +73,7 @@ pub async fn show(client: &Client, subject: &Subject, name: &ConsumerName, seque
         .read(sequence)
         .await
         .during(&step)?
-        .ok_or_else(|| without_content(&named, &[sequence]).during(&step))?;
+        .ok_or_else(|| missing_content_error(&named, &[sequence]).during(&step))?;
     let mut sink = Sink::new(MessageForm::Full, out)?;
     match found.refusal {
         Some(refusal) => sink.write_unreadable(&found.message, refusal)?,

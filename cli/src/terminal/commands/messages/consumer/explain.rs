@@ -28,7 +28,7 @@ pub async fn explain(
     let step = format!("explain message {sequence} of {subject} for consumer {name}");
     let found = client.explain_delivery(subject, name, Sequence(sequence)).await.during(&step)?;
     let head = client.room(subject).await.during(&step)?.head;
-    let named = dead::named(client, subject, name);
+    let named = dead::consumer_arguments(client, subject, name);
     let (state, mut words) = match sequence > head {
         true => ("absent", format!("the room ends at sequence {head}")),
         false
@@ -59,7 +59,7 @@ pub async fn explain(
             "words": words,
         })
     };
-    out.either("explain_delivery", value, || format!("{state}: {words}"))
+    out.json_or_text("explain_delivery", value, || format!("{state}: {words}"))
 }
 
 /// Explains why this device cannot read a message, with the remedy. Returns `None` if the message is readable, or if

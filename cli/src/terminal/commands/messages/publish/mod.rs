@@ -8,12 +8,12 @@ use tokio::io::BufReader;
 use unibus_proto::limits::BODY_BYTES_MAX;
 
 use self::bar::PublishProgress;
-use crate::base::again::Again;
+use crate::base::again::CommandLine;
 use crate::base::exit::{Failure, Result};
 use crate::base::os::stdin_path;
 use crate::base::output::Output;
 use crate::base::stop::interrupted;
-use crate::operations::publish::{Ended, Flow, Publish, Report, Source, too_long};
+use crate::operations::publish::{InputEnd, InputSource, PublishOptions, PublishRun, Report, line_too_long_error};
 use crate::session::Global;
 use crate::terminal::args::{IdScope, PubArgs};
 use crate::terminal::lines::{LineError, Lines, Utf8Reader, find_too_long};
@@ -36,14 +36,14 @@ pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
         out.hint("reading lines from the terminal; press Ctrl-D to finish");
     }
     let step = format!("publish to {}", args.subject);
-    let input = Publish::from(args);
+    let input = PublishOptions::from(args);
     if args.lines && !args.skip_long {
         check_line_lengths(&input.source, args.from_line.unwrap_or(1)).map_err(|failure| failure.during(&step))?;
     }
 
     let cx = context(global, out)?;
     let mut bar = (args.lines && out.err_tty && !out.json).then(PublishProgress::new);
-    let mut flow = Flow::open(&cx, &input, move |tally| bar.iter_mut().for_each(|bar| bar.show(tally))).await?;
+    let mut flow = PublishRun::open(&cx, &input, move |tally| bar.iter_mut().for_each(|bar| bar.show(tally))).await?;
     let ended = match args.lines {
         false => publish_one(&mut flow, args, out).await,
         true => publish_lines(&mut flow, args).await,
@@ -56,14 +56,14 @@ pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     report.verdict(&input, cx.again())
 }
 
-impl From<&PubArgs> for Publish {
+impl From<&PubArgs> for PublishOptions {
     fn from(args: &PubArgs) -> Self {
         Self {
             subject: args.subject.clone(),
             source: if args.body.is_some() {
-                Source::Argument
+                InputSource::Argument
             } else {
-                stdin_path().map_or(Source::Pipe, Source::File)
+                stdin_path().map_or(InputSource::Pipe, InputSource::File)
             },
             lines: args.lines,
             headers: args.header.clone(),
@@ -78,29 +78,31 @@ impl From<&PubArgs> for Publish {
 
 /// If standard input is a regular file, fails if a line from number `from` on is too long. The command then stores
 /// nothing, instead of stopping halfway.
-fn check_line_lengths(source: &Source, from: u64) -> Result<()> {
+fn check_line_lengths(source: &InputSource, from: u64) -> Result<()> {
     let file = value::stdin_file()?;
     if !file.metadata()?.is_file() {
         return Ok(());
     }
     match find_too_long(&file, BODY_BYTES_MAX, from)? {
-        Some((line, bytes)) => Err(too_long(line, bytes, "; nothing was stored", Again::of_process(), source)),
+        Some((line, bytes)) => {
+            Err(line_too_long_error(line, bytes, "; nothing was stored", CommandLine::of_process(), source))
+        }
         None => Ok(()),
     }
 }
 
-async fn publish_one(flow: &mut Flow, args: &PubArgs, out: Output) -> Ended {
+async fn publish_one(flow: &mut PublishRun, args: &PubArgs, out: Output) -> InputEnd {
     let body = tokio::select! {
         body = value::read(args, out) => body,
-        () = interrupted() => return Ended::Interrupted,
+        () = interrupted() => return InputEnd::Interrupted,
     };
     match body {
         Ok(body) => flow.send_one(body).await,
-        Err(failure) => Ended::Bad(failure),
+        Err(failure) => InputEnd::Bad(failure),
     }
 }
 
-async fn publish_lines(flow: &mut Flow, args: &PubArgs) -> Ended {
+async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
     let stdin = BufReader::with_capacity(READ_BUFFER_BYTES, Utf8Reader::new(tokio::io::stdin()));
     let mut lines = Lines::new(stdin, BODY_BYTES_MAX);
     let known = flow.publisher.published_before();
@@ -111,8 +113,8 @@ async fn publish_lines(flow: &mut Flow, args: &PubArgs) -> Ended {
     loop {
         let line = tokio::select! {
             biased;
-            () = &mut stop => return Ended::Interrupted,
-            () = flow.failed() => return Ended::Refused,
+            () = &mut stop => return InputEnd::Interrupted,
+            () = flow.failed() => return InputEnd::Refused,
             line = lines.next() => line,
         };
         let first = lines.number();
@@ -132,8 +134,8 @@ async fn publish_lines(flow: &mut Flow, args: &PubArgs) -> Ended {
             Ok(None) => {
                 // The input may be shorter than that of the earlier run.
                 flow.tally.lock().known -= known - skipped;
-                let Some(line) = last_skipped else { return Ended::Input };
-                return flow.check_earlier(skipped, line).await.unwrap_or(Ended::Input);
+                let Some(line) = last_skipped else { return InputEnd::Input };
+                return flow.check_earlier(skipped, line).await.unwrap_or(InputEnd::Input);
             }
             Err(LineError::TooLong { line, .. }) if args.from_line.is_some_and(|from| line < from) => continue,
             Err(LineError::TooLong { line, .. }) if args.skip_long => {
@@ -151,7 +153,7 @@ async fn publish_lines(flow: &mut Flow, args: &PubArgs) -> Ended {
         {
             match lines.next().now_or_never() {
                 Some(Ok(Some(line))) => batch.push(line),
-                Some(Ok(None)) => ended = Some(Ended::Input),
+                Some(Ok(None)) => ended = Some(InputEnd::Input),
                 Some(Err(LineError::TooLong { line, .. })) if args.skip_long => {
                     flow.tally.lock().left_out.push(line);
                     // Lines that are sent together must be consecutive.
@@ -171,16 +173,16 @@ async fn publish_lines(flow: &mut Flow, args: &PubArgs) -> Ended {
         };
         tokio::select! {
             biased;
-            () = &mut stop => return Ended::Interrupted,
+            () = &mut stop => return InputEnd::Interrupted,
             refused = send => if let Some(ended) = refused.or(ended) { return ended },
         }
     }
 }
 
-fn bad_line(error: LineError) -> Ended {
+fn bad_line(error: LineError) -> InputEnd {
     match error {
-        LineError::Io(error) => Ended::Bad(error.into()),
-        LineError::TooLong { line, bytes } => Ended::TooLong { line, bytes },
+        LineError::Io(error) => InputEnd::Bad(error.into()),
+        LineError::TooLong { line, bytes } => InputEnd::TooLong { line, bytes },
     }
 }
 

@@ -36,15 +36,15 @@ pub async fn certify_missing(bus: &Unibus, named: &[Handle], global: &Global, ou
     for reported in reported {
         let (user, certificate) = validate_reported(reported)?;
         let warning = former_root_warning(client, &user).await;
-        warning.iter().for_each(|warning| out.talk(warning));
+        warning.iter().for_each(|warning| out.notify(warning));
         if warning.is_some() && !named.contains(&user) {
-            out.talk(format!("{user} is not certified unless you name it: unibusctl trust init --user {user}"));
+            out.notify(format!("{user} is not certified unless you name it: unibusctl trust init --user {user}"));
             users.uncertified.push(certificate.user);
             continue;
         }
         let origin = match bus.keys().known(&user).await.during(STEP)? {
             Some(known) if certificate.key_fingerprint[..] != known.fingerprint => {
-                out.talk(format!(
+                out.notify(format!(
                     "warning: {user} is not certified, because the nodes report another key than this device knows; ask \
                      {user} for their device id, run `unibusctl device verify ID {user}`, and repeat this command"
                 ));
@@ -54,7 +54,11 @@ pub async fn certify_missing(bus: &Unibus, named: &[Handle], global: &Global, ou
             Some(_) => "this device knows the key",
             None => "only the nodes name this key",
         };
-        out.talk(format!("{user}  {}  {} ({origin})", hex::encode(&certificate.key_fingerprint), rights(&certificate)));
+        out.notify(format!(
+            "{user}  {}  {} ({origin})",
+            hex::encode(&certificate.key_fingerprint),
+            rights(&certificate)
+        ));
         shown.push(certificate);
     }
     if shown.is_empty() {
@@ -67,7 +71,7 @@ pub async fn certify_missing(bus: &Unibus, named: &[Handle], global: &Global, ou
          the {number} above"
     );
     if let Err(failure) = confirm_loss(global, out, &consequence, "certify") {
-        out.talk(format!("{}\nto certify only some of them: unibusctl trust init --user NAME", failure.message));
+        out.notify(format!("{}\nto certify only some of them: unibusctl trust init --user NAME", failure.message));
         users.uncertified.extend(shown.into_iter().map(|certificate| certificate.user));
         return Ok(users);
     }

@@ -10,7 +10,7 @@ use unibus_proto::v1::{User, UserStatus};
 use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;
 use crate::base::time::rfc3339;
-use crate::operations::rooms::own_rooms::is_own;
+use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::operations::rooms::role_name;
 use crate::session::{During, Session, bus};
 use crate::terminal::args::{Global, TrustRoomArgs};
@@ -38,7 +38,7 @@ pub async fn certify_rooms(args: &TrustRoomArgs, global: &Global, out: Output) -
     confirm_loss(global, out, CERTIFY_CONSEQUENCE, "certify")?;
 
     let rooms = sign(client, &creations, out).await?;
-    out.either("trust_room", || json!({ "rooms": rooms }), || rooms.join("\n"))?;
+    out.json_or_text("trust_room", || json!({ "rooms": rooms }), || rooms.join("\n"))?;
     Ok(Exit::Done)
 }
 
@@ -56,7 +56,7 @@ impl<'a> PriorTrust<'a> {
     /// Lists the caller's rooms and their pins. Call it before any step that opens a room, because that pins the room.
     pub async fn read(client: &'a Client) -> Result<Self> {
         let mut listed = client.list_rooms(None).await.during("list your rooms")?;
-        listed.retain(|room| !is_own(&room.subject));
+        listed.retain(|room| !is_scratch_room(&room.subject));
         let rooms: Vec<Subject> = listed.iter().filter_map(|room| room.subject.parse().ok()).collect();
         let keys = bus(client.clone())?.keys();
         let mut pinned = Vec::new();
@@ -94,7 +94,7 @@ impl<'a> PriorTrust<'a> {
             match Box::pin(show(bus, &creation, out)).await {
                 Ok(is_verified) if !global.yes || was_entitled || (was_pinned && is_verified) => offered.push(creation),
                 Ok(_) => left.push(creation),
-                Err(failure) => out.talk(format!("warning: {}", failure.message)),
+                Err(failure) => out.notify(format!("warning: {}", failure.message)),
             }
         }
 
@@ -103,7 +103,7 @@ impl<'a> PriorTrust<'a> {
         }
         if !left.is_empty() {
             let subjects: Vec<_> = left.iter().map(|creation| creation.subject.as_str()).collect();
-            out.talk(format!(
+            out.notify(format!(
                 "note: services refuse some rooms whose creators cannot be certified. If they are genuine and services \
                  need them, run: unibusctl trust room {}",
                 subjects.join(" ")
@@ -145,11 +145,11 @@ async fn show(bus: &Unibus, creation: &RoomCreation, out: Output) -> Result<bool
     let RoomCreation { subject, creator, policy, .. } = creation;
     let kind = if policy.encrypt { "encrypted" } else { "plaintext" };
     let key = describe_key(bus.client(), creator, creation.fingerprint).await?;
-    out.talk(format!("{subject} ({kind}) was created at {} by {key}", rfc3339(creation.created_ms)));
+    out.notify(format!("{subject} ({kind}) was created at {} by {key}", rfc3339(creation.created_ms)));
 
     let members = match bus.keys().members_after(creation).await {
         Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden) => {
-            out.talk("  you may not see its members");
+            out.notify("  you may not see its members");
             return Ok(false);
         }
         members => members.during(format!("certify room {subject}"))?,
@@ -159,7 +159,7 @@ async fn show(bus: &Unibus, creation: &RoomCreation, out: Output) -> Result<bool
             (Ok(user), Ok(key)) => describe_key(bus.client(), &user, key).await?,
             _ => format!("{:?}", member.user),
         };
-        out.talk(format!("  {}  {key}", role_name(member.role())));
+        out.notify(format!("  {}  {key}", role_name(member.role())));
     }
     Ok(true)
 }

@@ -19,7 +19,7 @@ use crate::base::output::Output;
 use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::operations::Context;
-use crate::operations::people::root::{ADOPT, save_beside};
+use crate::operations::people::root::{ADOPT_ROOT_ADVICE, save_beside};
 use crate::operations::people::service::shares_certificate;
 use crate::operations::people::succession::try_list;
 use crate::session::During;
@@ -59,7 +59,9 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
     if client.root() != Some(root) {
         match super::identity_file(cx) {
             Some(identity) => save_beside(&identity, Some(root)).map_err(Failure::partly)?,
-            None => out.talk(format!("warning: your credentials lack the root until you set UNIBUS_TRUST_ROOT={root}")),
+            None => {
+                out.notify(format!("warning: your credentials lack the root until you set UNIBUS_TRUST_ROOT={root}"))
+            }
         }
     }
     out.hint(super::describe(&certificate));
@@ -84,9 +86,9 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
         "certified_rooms": certified_rooms,
         "rooms": offered.added,
     });
-    out.either("trust_init", || value, || root.to_string())?;
+    out.json_or_text("trust_init", || value, || root.to_string())?;
     if args.no_spare_admin && certificate.is_spare_admin {
-        out.talk("warning: this root stays a spare admin of new rooms; to end that, also give --replace");
+        out.notify("warning: this root stays a spare admin of new rooms; to end that, also give --replace");
     }
     if let Some(file) = file {
         out.hint(format!(
@@ -127,9 +129,9 @@ impl RootCreation<'_> {
             Box::pin(warn_of_last_admin(self.cx, user)).await;
         }
         if self.reported_root == Some(root) {
-            out.talk(format!("note: {file} has the cluster's root already, so no other root is created"));
+            out.notify(format!("note: {file} has the cluster's root already, so no other root is created"));
         } else {
-            out.talk(self.consequences(name, &revoked));
+            out.notify(self.consequences(name, &revoked));
             confirm_loss(global, out, &format!("the key of {name} will be the cluster's root"), name.as_str())?;
         }
 
@@ -178,7 +180,7 @@ impl RootCreation<'_> {
                     .into(),
             ),
             _ if earlier.is_empty() || self.args.replace => return Ok(()),
-            (None, _) => ("the cluster has a root, but your credentials lack it".into(), ADOPT.into()),
+            (None, _) => ("the cluster has a root, but your credentials lack it".into(), ADOPT_ROOT_ADVICE.into()),
             (Some(own), None) => (
                 format!("your credentials have the root {own}, but the cluster reports none"),
                 "after a restore, give that root's bundle with --out FILE; if the bundle is lost, add --replace".into(),
@@ -186,7 +188,8 @@ impl RootCreation<'_> {
             (Some(own), Some(_)) => (
                 format!("your credentials have the root {own}, but the cluster reports another"),
                 format!(
-                    "{ADOPT} --replace   (if a restore has lost your root, add --replace --out ITS_BUNDLE instead)"
+                    "{ADOPT_ROOT_ADVICE} --replace   (if a restore has lost your root, add --replace \
+                     --out ITS_BUNDLE instead)"
                 ),
             ),
         };
@@ -260,7 +263,7 @@ async fn warn_of_last_admin(cx: &Context, root: &Handle) {
         return;
     }
     let subjects: Vec<_> = rooms.iter().map(|room| room.subject.escape_debug().to_string()).collect();
-    cx.talk(format!(
+    cx.notify(format!(
         "warning: {root} is the only working admin of {}. To keep these rooms, first run: \
          UNIBUS_CREDENTIALS_FILE=ITS_BUNDLE unibusctl user hand-over {root} --to {} --room SUBJECT\n\
          After the replacement, that needs `user reinstate {root}` before it and `user revoke {root}` after it, \

@@ -14,7 +14,7 @@ use unibus_proto::files::Root;
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
 use crate::operations::Context;
-use crate::operations::people::root::{ADOPT, save_beside};
+use crate::operations::people::root::{ADOPT_ROOT_ADVICE, save_beside};
 use crate::session::{During, bus};
 use crate::terminal::args::{Global, TrustRootArgs};
 use crate::terminal::context;
@@ -55,16 +55,16 @@ pub async fn adopt(args: &TrustRootArgs, global: &Global, out: Output) -> Result
         "spare_admin": certificate.is_spare_admin,
         "rooms": offered.added,
     });
-    out.either("trust_root", || value, || root.to_string())?;
+    out.json_or_text("trust_root", || value, || root.to_string())?;
     Ok(if is_removed && !offered.has_failed { Exit::Done } else { Exit::Partly })
 }
 
 fn show(cx: &Context, out: Output) -> Result<()> {
     let root = cx.client.root().ok_or_else(|| {
         Failure::local(format!("the credentials from {} have no root", cx.credentials.source()))
-            .remedy(format!("{ADOPT}   (if the cluster has none yet, an admin runs: unibusctl trust init)"))
+            .remedy(format!("{ADOPT_ROOT_ADVICE}   (if the cluster has none yet, an admin runs: unibusctl trust init)"))
     })?;
-    out.either("trust_root", || json!({ "root": root.to_string() }), || root.to_string())
+    out.json_or_text("trust_root", || json!({ "root": root.to_string() }), || root.to_string())
 }
 
 /// Warns if the root in an invitation is not the cluster's current root. This is only advice, so a failed lookup is
@@ -76,8 +76,9 @@ pub async fn warn_if_outdated(client: &Client, invited: Option<Root>, out: Outpu
         Some(_) => ("has a root that the cluster has replaced", " --replace"),
         None => ("lacks the cluster's root", ""),
     };
-    out.talk(format!(
-        "warning: the invitation {found}. Have an admin certify you with `unibusctl trust init`, {ADOPT}{option}"
+    out.notify(format!(
+        "warning: the invitation {found}. Have an admin certify you with `unibusctl trust init`, \
+         {ADOPT_ROOT_ADVICE}{option}"
     ));
 }
 
@@ -96,7 +97,7 @@ fn with_root(cx: &Context, root: Root) -> Result<Unibus> {
 /// Fetches and verifies the root's self-signed certificate. Fails if the credentials have no root.
 async fn certificate(client: &Client, step: &str) -> Result<Certified> {
     let found = client.root_certificate().await.during(step)?;
-    found.ok_or_else(|| Failure::local(format!("{step}: your credentials have no root")).remedy(ADOPT))
+    found.ok_or_else(|| Failure::local(format!("{step}: your credentials have no root")).remedy(ADOPT_ROOT_ADVICE))
 }
 
 fn describe(root: &Certified) -> String {

@@ -7,7 +7,7 @@ use unibus_proto::v1::RoomRole;
 
 use crate::base::exit::Result;
 use crate::base::output::{Output, count};
-use crate::operations::rooms::own_rooms::is_own;
+use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::During;
 use crate::terminal::args::Global;
 use crate::terminal::confirm_loss;
@@ -25,19 +25,19 @@ pub struct SpareAdminOutcome {
 pub async fn offer(bus: &Unibus, root: &Certified, global: &Global, out: Output) -> Result<SpareAdminOutcome> {
     let mut offered = SpareAdminOutcome::default();
     let mut rooms = bus.client().rooms_without_spare_admin().await.during("list your rooms")?;
-    rooms.retain(|subject| !is_own(subject.as_str()));
+    rooms.retain(|subject| !is_scratch_room(subject.as_str()));
     if rooms.is_empty() {
         return Ok(offered);
     }
 
     let name = &root.user;
     let subjects: Vec<_> = rooms.iter().map(Subject::as_str).collect();
-    out.talk(format!("your rooms without the spare admin: {}", subjects.join(", ")));
+    out.notify(format!("your rooms without the spare admin: {}", subjects.join(", ")));
     let consequence = format!(
         "{name} will be an admin of these rooms, and can read them, including all earlier messages that you can read"
     );
     if confirm_loss(global, out, &consequence, "add").is_err() {
-        out.talk(format!(
+        out.notify(format!(
             "these rooms stay as they are. To let {name} administer and read all of them, with their earlier messages, \
              run `unibusctl trust root \"$(unibusctl trust root)\" --yes`; for one, run `unibusctl room member add \
              SUBJECT {name} --role admin` and `unibusctl room member share SUBJECT {name} --all-history`"
@@ -56,7 +56,7 @@ pub async fn offer(bus: &Unibus, root: &Certified, global: &Global, out: Output)
             Err(error) => Some((error, format!("add {subject} {name} --role admin"))),
         };
         if let Some((error, command)) = problem {
-            out.talk(format!("warning: {subject}: {}\nleft to do: unibusctl room member {command}", error.message));
+            out.notify(format!("warning: {subject}: {}\nleft to do: unibusctl room member {command}", error.message));
             offered.has_failed = true;
         }
     }
@@ -77,7 +77,7 @@ pub async fn remove_replaced_root(bus: &Unibus, earlier: Option<Root>, out: Outp
     for subject in rooms.iter().filter_map(|room| room.subject.parse::<Subject>().ok()) {
         match Box::pin(remove(bus, &subject, earlier, out)).await {
             Err(error) if !error.is_transient() => {
-                out.talk(format!(
+                out.notify(format!(
                     "warning: the earlier root may remain in {subject}: {}\nleft to do for an admin of the room: \
                      unibusctl room member remove {subject} USER",
                     error.message

@@ -8,13 +8,13 @@ use unibus_proto::files::CredentialBundle;
 use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;
 use crate::operations::Context;
-use crate::operations::people::bundle::{client_of, is_unfinished, local, renewed, trust_of, warn_of_refusals};
+use crate::operations::people::bundle::{client_of, file_failure, is_unfinished, renewed, trust_of, warn_of_refusals};
 use crate::session::During;
 use crate::terminal::args::ServiceRefreshArgs;
 
 /// Runs `service refresh`, and returns the exit code.
 pub async fn run(cx: &Context, args: &ServiceRefreshArgs, out: Output) -> Result<u8> {
-    let bundles = args.files.iter().map(|path| CredentialBundle::load(path).map_err(local));
+    let bundles = args.files.iter().map(|path| CredentialBundle::load(path).map_err(file_failure));
     let bundles = bundles.collect::<Result<Vec<_>>>()?;
     cx.client.who_am_i().await.during("refresh bundles")?;
 
@@ -28,10 +28,10 @@ pub async fn run(cx: &Context, args: &ServiceRefreshArgs, out: Output) -> Result
     }
 
     let last = if refreshed.is_empty() { failures.pop() } else { None };
-    failures.iter().for_each(|failure| out.talk(failure.to_text()));
+    failures.iter().for_each(|failure| out.notify(failure.to_text()));
     last.map_or(Ok(()), Err)?;
     let left: Vec<_> = failures.iter().map(|failure| &failure.message).collect();
-    out.either("service_refresh", || json!({ "files": refreshed, "left": left }), || refreshed.join("\n"))?;
+    out.json_or_text("service_refresh", || json!({ "files": refreshed, "left": left }), || refreshed.join("\n"))?;
     out.hint("the secrets are the same\nnext: deploy the bundles, which programs read when they start");
     Ok(if left.is_empty() { Exit::Done } else { Exit::Partly }.number())
 }
@@ -50,10 +50,10 @@ async fn refresh_file(
         bundle.trust = None;
     }
     let rooms = client_of(&cx.client, &bundle.identity).list_rooms(None).await.during("list its rooms")?;
-    bundle.replace(path).map_err(local)?;
+    bundle.replace(path).map_err(file_failure)?;
 
     if let Some(root) = bundle.identity.root().filter(|root| Some(*root) != earlier.identity.root()) {
-        out.talk(format!("note: {} now has the root {root}", path.display()));
+        out.notify(format!("note: {} now has the root {root}", path.display()));
     }
     let rooms: Vec<_> = rooms.iter().filter_map(|room| room.subject.parse().ok()).collect();
     Box::pin(warn_of_refusals(cx, &bundle, &rooms)).await;

@@ -10,7 +10,7 @@ use super::rotate::Rotation;
 use crate::base::exit::{Failure, Result};
 use crate::base::random::fill;
 use crate::base::time::now_ms;
-use crate::operations::people::bundle::{self, local};
+use crate::operations::people::bundle::{self, file_failure};
 use crate::operations::people::{device, user};
 use crate::session::{During, bus};
 use crate::terminal::commands::people::{root, succession};
@@ -74,8 +74,8 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
             }
         }
     }
-    let keeper = bundle::around(cx, identity).await?;
-    keeper.save(keeper_file).map_err(local)?;
+    let keeper = bundle::build_without_pins(cx, identity).await?;
+    keeper.save(keeper_file).map_err(file_failure)?;
     Ok(keeper)
 }
 
@@ -110,9 +110,9 @@ async fn generate_keeper(rotation: &Rotation<'_>) -> Result<Identity> {
     let (kind, owner) = match &rotation.old_identity {
         Some((earlier, _)) => (earlier.kind, earlier.owner.clone()),
         None if kinds.contains(&DeviceKind::Agent) => {
-            rotation
-                .out
-                .talk(format!("note: the identity of {name} is not on this machine, so you become the agent's owner"));
+            rotation.out.notify(format!(
+                "note: the identity of {name} is not on this machine, so you become the agent's owner"
+            ));
             (DeviceKind::Agent, Some(caller.clone()))
         }
         None => (DeviceKind::Service, None),
@@ -186,7 +186,7 @@ pub async fn replace_key(rotation: &Rotation<'_>, keeper: &Identity) -> Result<V
             continue;
         }
         if !card_file.exists() {
-            card.save(&card_file).map_err(local)?;
+            card.save(&card_file).map_err(file_failure)?;
         }
         left.push(format!(
             "for {}, send {} the file in this command, and ask them to run it: unibusctl user readmit {name} --key {}",

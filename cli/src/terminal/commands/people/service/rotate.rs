@@ -16,12 +16,12 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
 use crate::base::random::fill;
 use crate::base::time::rfc3339;
-use crate::operations::people::bundle::{self, local};
-use crate::operations::people::{trust, user, with_reach};
-use crate::operations::state::times::times_in_words;
+use crate::operations::people::bundle::{self, file_failure};
+use crate::operations::people::{trust, user, with_confirmation_status};
+use crate::operations::state::times::describe_times;
 use crate::operations::{Context, Summary};
 use crate::session::During;
-use crate::session::profile::Store;
+use crate::session::profile::ProfileStore;
 use crate::terminal::args::ServiceRotateArgs;
 use crate::terminal::commands::messages::sink::roster_words;
 
@@ -129,12 +129,13 @@ async fn finish(cx: &Context, keeper: &CredentialBundle, out: Output) -> Result<
     cx.confirm(&format!("only the newest bundle of {name} will work from now on"), name)?;
     let ended = bundle::keeper(&cx.client, keeper)?.finish().await.during("retire the earlier bundle")?;
     let devices: Vec<_> = ended.devices.iter().map(ToString::to_string).collect();
-    out.either(
+    out.json_or_text(
         "service_rotate",
         || json!({ "name": name, "ended_devices": devices, "left": ended.missing }),
         || format!("only the newest bundle of {name} works"),
     )?;
-    let summary = with_reach(Summary::default(), &ended.missing, &format!("unibusctl device list {name}"));
+    let summary =
+        with_confirmation_status(Summary::default(), &ended.missing, &format!("unibusctl device list {name}"));
     out.summary(&summary).map(|()| summary.exit)
 }
 
@@ -173,7 +174,7 @@ fn find_target(
         return Ok((target, Some((bundle.identity, trust))));
     }
 
-    let Ok(profile) = Store::of_user().and_then(|profiles| profiles.load(name.as_str())) else {
+    let Ok(profile) = ProfileStore::of_user().and_then(|profiles| profiles.load(name.as_str())) else {
         return Ok((target, None));
     };
     let Some(identity) = Identity::load(&profile.identity).ok().filter(is_replaceable) else {
@@ -218,7 +219,7 @@ impl Rotation<'_> {
         if let Err(error) = renewed.replace(&self.keeper_file)
             && is_new_key
         {
-            return Err(local(error));
+            return Err(file_failure(error));
         }
         self.report(&bundle, &ended, overlaps, was_dead, &left)
     }
@@ -236,11 +237,11 @@ impl Rotation<'_> {
     fn save(&self, bundle: &CredentialBundle) -> Result<()> {
         match &self.target {
             SecretDestination::Print => Ok(()),
-            SecretDestination::Bundle(path) => bundle.replace(path).map_err(local),
+            SecretDestination::Bundle(path) => bundle.replace(path).map_err(file_failure),
             SecretDestination::Identity(path) => {
                 trust::write(&trust_path(path), &bundle::trust_of(bundle)?.to_text())?;
-                bundle.identity.root().map_or(Ok(()), |root| root.save_beside(path)).map_err(local)?;
-                bundle.identity.replace(path, None, fill).map_err(local)
+                bundle.identity.root().map_or(Ok(()), |root| root.save_beside(path)).map_err(file_failure)?;
+                bundle.identity.replace(path, None, fill).map_err(file_failure)
             }
         }
     }
@@ -250,7 +251,7 @@ impl Rotation<'_> {
     async fn review_rooms(&self, service: &Unibus, bundle: &CredentialBundle, rooms: &[Room]) -> Result<()> {
         let name = self.args.name.as_str();
         for room in rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings) {
-            self.out.talk(format!(
+            self.out.notify(format!(
                 "warning: room {} is forward-secret, so the new secret reads only what is published after its first use",
                 room.subject
             ));
@@ -273,7 +274,7 @@ impl Rotation<'_> {
             let events = entries.into_iter().filter_map(|entry| entry.event?.decode_unverified::<RosterEvent>().ok());
             for event in events.filter(|event| event.actor_user == name) {
                 let time = rfc3339(event.created_ms);
-                self.out.talk(format!("check: in {subject}, {name} {} at {time}", roster_words(&event)));
+                self.out.notify(format!("check: in {subject}, {name} {} at {time}", roster_words(&event)));
             }
         }
         Ok(())
@@ -298,8 +299,8 @@ impl Rotation<'_> {
         for (state, entry) in &schedules {
             let body = entry.value().map(|body| String::from_utf8_lossy(body)).unwrap_or_default();
             let body: String = body.chars().take(BODY_PREVIEW_CHARACTERS).collect();
-            let when = entry.when().map(|when| times_in_words(&when)).unwrap_or_default();
-            self.out.talk(format!("schedule {:?} in {}, {when}: {body:?}", entry.name, state.subject()));
+            let when = entry.when().map(|when| describe_times(&when)).unwrap_or_default();
+            self.out.notify(format!("schedule {:?} in {}, {when}: {body:?}", entry.name, state.subject()));
         }
         let consequence = "these schedules will be signed with the new secret, and go on firing";
         let is_confirmed = self.cx.confirm_loss(consequence, name).is_ok();
@@ -346,17 +347,17 @@ impl Rotation<'_> {
                 "left": left,
             })
         };
-        self.out.either("service_rotate", value, || file.clone().unwrap_or_else(|| line.to_string()))?;
+        self.out.json_or_text("service_rotate", value, || file.clone().unwrap_or_else(|| line.to_string()))?;
 
-        left.iter().for_each(|step| self.out.talk(format!("left: {step}")));
+        left.iter().for_each(|step| self.out.notify(format!("left: {step}")));
         if self.args.leaked {
-            self.out.talk(format!("note: a thief keeps what {name} could read, so change the secrets in its rooms"));
+            self.out.notify(format!("note: a thief keeps what {name} could read, so change the secrets in its rooms"));
         }
         let earlier = match was_dead {
             true => "the secret that was saved here had stopped working before; a later one works until --finish",
             false => "the earlier secret still works",
         };
-        self.out.talk(match overlaps {
+        self.out.notify(match overlaps {
             true => format!(
                 "{earlier}\nnext: restart {name} with the new one, then run: unibusctl service rotate \
                  {name} --keeper {keeper} --finish"

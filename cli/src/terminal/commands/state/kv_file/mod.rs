@@ -17,10 +17,10 @@ use unibus_proto::input::text;
 
 use super::open;
 use crate::base::exit::{Failure, Result};
-use crate::base::input::{Limit, read_at_most};
+use crate::base::input::{SizeLimit, read_at_most};
 use crate::base::output::{Output, count};
 use crate::base::parse::is_variable_name;
-use crate::operations::state::{failure, shown, some_names};
+use crate::operations::state::{abbreviated_names, escape_for_display, failure};
 use crate::session::{During, Global};
 use crate::terminal::args::{ExportFormat, KvExportArgs, KvImportArgs};
 use crate::terminal::value::is_piped;
@@ -69,7 +69,7 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
         return out.object("keys_imported", report);
     }
     for key in values.keys() {
-        out.line(&format!("{} {}", if stored.contains_key(key) { '~' } else { '+' }, shown(key)))?;
+        out.line(&format!("{} {}", if stored.contains_key(key) { '~' } else { '+' }, escape_for_display(key)))?;
     }
     let outcome = if args.dry_run { "nothing was written" } else { "imported" };
     out.hint(format!("{outcome}: {} new, {} changed, {unchanged} unchanged", added.len(), changed.len()));
@@ -107,7 +107,7 @@ fn checked_key(prefix: &str, name: &str) -> std::result::Result<String, String> 
 
 /// Returns a copy of `bytes`, or an error if they exceed the size limit of a value.
 fn checked_value(bytes: &[u8]) -> std::result::Result<Vec<u8>, String> {
-    Limit::VALUE.check(bytes).map_err(|failure| failure.message)?;
+    SizeLimit::VALUE.check(bytes).map_err(|failure| failure.message)?;
     Ok(bytes.to_vec())
 }
 
@@ -120,7 +120,7 @@ fn has_permanent_value(entry: &Entry, value: &[u8]) -> bool {
 /// does not.
 fn warn_of_references(values: &Values, state: &RoomState, out: Output) {
     let referring = values.iter().filter(|(_, value)| std::str::from_utf8(value).is_ok_and(|text| text.contains("${")));
-    let keys = some_names(referring.map(|(key, _)| key), &format!("unibusctl kv list {}", state.subject()));
+    let keys = abbreviated_names(referring.map(|(key, _)| key), &format!("unibusctl kv list {}", state.subject()));
     if !keys.is_empty() {
         out.hint(format!("warning: ${{...}} is not expanded, and stays as text in {keys}"));
     }
@@ -172,7 +172,10 @@ pub async fn export(args: &KvExportArgs, global: &Global, out: Output) -> Result
     };
     out.line(&text)?;
 
-    let odd = some_names(values.keys().filter(|name| !is_variable_name(name)), &format!("unibusctl kv list {subject}"));
+    let odd = abbreviated_names(
+        values.keys().filter(|name| !is_variable_name(name)),
+        &format!("unibusctl kv list {subject}"),
+    );
     if matches!(args.format, ExportFormat::Env) && !odd.is_empty() {
         out.hint(format!("warning: do not source the output, because a shell would run these keys as commands: {odd}"));
     }

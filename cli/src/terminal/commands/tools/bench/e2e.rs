@@ -14,7 +14,7 @@ use super::report::{Report, throughput_text};
 use super::{BenchRooms, nodes, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
-use crate::base::time::human;
+use crate::base::time::format_duration;
 use crate::session::During;
 use crate::terminal::args::{BenchE2eArgs, Global};
 
@@ -83,7 +83,7 @@ fn describe(args: &BenchE2eArgs, rooms: &BenchRooms, places: &str, measured: &Me
         throughput_text(per_second, args.size),
         thousands(measured.latency.len()),
         bytes(args.size as u64),
-        human(measured.elapsed()),
+        format_duration(measured.elapsed()),
     );
     Report::new("bench_e2e", headline)
         .set("room", rooms.filter.as_str())

@@ -12,7 +12,7 @@ use super::report::{Report, throughput_text};
 use super::{BenchRooms, nodes, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
-use crate::base::time::human;
+use crate::base::time::format_duration;
 use crate::terminal::args::{BenchFanoutArgs, Global};
 
 /// Counts the messages that arrive during the measurement.
@@ -81,7 +81,7 @@ fn describe(args: &BenchFanoutArgs, rooms: &BenchRooms, found: &FanoutResult) ->
         found.node_names,
         thousands(found.deliveries),
         bytes(args.size as u64),
-        human(found.took),
+        format_duration(found.took),
     );
     let report = Report::new("bench_fanout", headline)
         .set("room", rooms.filter.as_str())

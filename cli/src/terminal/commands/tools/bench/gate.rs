@@ -21,7 +21,7 @@ use super::{BenchRooms, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
 use crate::base::input::read_file;
 use crate::base::output::{Output, bytes, count, thousands};
-use crate::base::time::human;
+use crate::base::time::format_duration;
 use crate::terminal::args::{BenchGateArgs, Global};
 
 /// Runs `bench gate`.
@@ -39,7 +39,7 @@ pub async fn run(args: &BenchGateArgs, global: &Global, out: Output) -> Result<(
         throughput_text(per_second, args.size),
         thousands(measured.latency.len()),
         bytes(args.size as u64),
-        human(measured.elapsed()),
+        format_duration(measured.elapsed()),
         count(args.connections.into(), "connection"),
     );
     let report = Report::new("bench_gate", headline)

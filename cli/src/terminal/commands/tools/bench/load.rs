@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use super::ends::{PendingAck, Sender};
 use super::measure::Measurement;
 use crate::base::exit::{Failure, Result};
-use crate::terminal::args::STAMP_BYTES;
+use crate::terminal::args::TIMESTAMP_BYTES;
 use crate::terminal::pace::due_after;
 
 /// Interval between checks of the subscribers' progress.
@@ -100,13 +100,13 @@ impl LoadPlan {
         }
         let mut body = BytesMut::from(&self.body[..]);
         let since = (due - self.started).as_nanos() as u64;
-        body[..STAMP_BYTES].copy_from_slice(&since.to_le_bytes());
+        body[..TIMESTAMP_BYTES].copy_from_slice(&since.to_le_bytes());
         body.freeze()
     }
 
     /// Reads from a time-stamped `body` when its message was due to be sent.
     pub fn due(&self, body: &[u8]) -> Option<Instant> {
-        let since = body.first_chunk::<STAMP_BYTES>()?;
+        let since = body.first_chunk::<TIMESTAMP_BYTES>()?;
         self.started.checked_add(Duration::from_nanos(u64::from_le_bytes(*since)))
     }
 

@@ -65,7 +65,7 @@ async fn connect(global: &Global, out: Output) -> Result<Client> {
     let slow = [("unibusctl", VERSION)].into_iter().chain(versions).filter(|(_, version)| is_unoptimised(version));
     let slow: Vec<String> = slow.map(|(name, version)| format!("{name} {version}")).collect();
     if !slow.is_empty() {
-        out.talk(format!(
+        out.notify(format!(
             "warning: these programs are not fully optimised, so the results will be slower than with a release \
              build: {}; build them with `cargo build --release`",
             slow.join(", ")

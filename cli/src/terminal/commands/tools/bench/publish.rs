@@ -9,8 +9,8 @@ use super::report::{Report, throughput_text};
 use super::{BenchRooms, run_outcome, run_with_progress};
 use crate::base::exit::Result;
 use crate::base::output::{Output, bytes, thousands};
-use crate::base::time::human;
-use crate::terminal::args::{BenchEarlier, BenchLatencyArgs, BenchPublishArgs, Global};
+use crate::base::time::format_duration;
+use crate::terminal::args::{BenchCompareArgs, BenchLatencyArgs, BenchPublishArgs, Global};
 
 const CLOSED_LOOP_NOTE: &str = "note: closed loop: a publisher sends only after an acknowledgement, so a stall \
     affects only the messages in flight, and latencies look better than they would at a fixed rate (coordinated \
@@ -54,7 +54,7 @@ pub async fn latency(args: &BenchLatencyArgs, global: &Global, out: Output) -> R
 
 fn finish(
     report: Report,
-    earlier: &BenchEarlier,
+    earlier: &BenchCompareArgs,
     measured: Measurement,
     was_interrupted: bool,
     out: Output,
@@ -78,7 +78,7 @@ fn describe(
         throughput_text(per_second, size),
         thousands(measured.latency.len()),
         bytes(size as u64),
-        human(measured.elapsed()),
+        format_duration(measured.elapsed()),
         measured.voters,
     );
     let note = if rate.is_some() { OPEN_LOOP_NOTE } else { CLOSED_LOOP_NOTE };

@@ -16,7 +16,7 @@ use super::{BenchRooms, fill, nodes, run_outcome};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
 use crate::base::stop::interrupted;
-use crate::base::time::human;
+use crate::base::time::format_duration;
 use crate::session::During;
 use crate::terminal::args::{BenchReplayArgs, Global};
 
@@ -123,7 +123,7 @@ fn describe(args: &BenchReplayArgs, rooms: &BenchRooms, places: &str, read: &Rea
         args.subscribers,
         thousands(read.messages),
         bytes(size as u64),
-        human(read.took),
+        format_duration(read.took),
     );
     Report::new("bench_replay", headline)
         .set("room", rooms.filter.as_str())

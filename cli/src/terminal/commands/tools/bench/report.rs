@@ -8,8 +8,8 @@ use super::compare::{self, Baseline};
 use super::measure::{Measurement, QUANTILES};
 use crate::base::exit::Result;
 use crate::base::output::{Output, bytes, with_schema};
-use crate::base::time::human;
-use crate::terminal::args::BenchEarlier;
+use crate::base::time::format_duration;
+use crate::terminal::args::BenchCompareArgs;
 
 /// The settings and results of a benchmark run, printable as text or JSON.
 pub struct Report {
@@ -46,7 +46,7 @@ impl Report {
     }
 
     /// Prints the report and, with `--compare`, the comparison with an earlier run. Fails if a metric has regressed.
-    pub fn print(self, earlier: &BenchEarlier, out: Output) -> Result<()> {
+    pub fn print(self, earlier: &BenchCompareArgs, out: Output) -> Result<()> {
         let fields = self.fields.clone();
         let whole = with_schema(self.schema, Value::Object(fields));
         let read = earlier.compare.as_deref().map(Baseline::read).transpose();
@@ -69,7 +69,7 @@ impl Report {
     fn print_text(&self, out: Output) -> Result<()> {
         out.line(&self.headline)?;
         if let Some(latency) = self.latency.as_ref().filter(|latency| !latency.is_empty()) {
-            let row = |name: &str, us: u64| vec![name.to_owned(), human(Duration::from_micros(us))];
+            let row = |name: &str, us: u64| vec![name.to_owned(), format_duration(Duration::from_micros(us))];
             let mut rows: Vec<_> =
                 QUANTILES.iter().map(|(name, at)| row(name, latency.value_at_quantile(*at))).collect();
             rows.push(row("max", latency.max()));

@@ -17,7 +17,7 @@ use super::report::Report;
 use super::{BenchRooms, nodes, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
-use crate::base::time::human;
+use crate::base::time::format_duration;
 use crate::session::{During, Session, bus};
 use crate::terminal::args::{BenchRequestArgs, Global};
 
@@ -124,7 +124,7 @@ fn describe(args: &BenchRequestArgs, rooms: &BenchRooms, measured: &Measurement)
         thousands(per_second),
         thousands(measured.latency.len()),
         bytes(args.common.size as u64),
-        human(measured.elapsed()),
+        format_duration(measured.elapsed()),
         args.callers * args.in_flight,
     );
     Report::new("bench_request", headline)

@@ -18,7 +18,7 @@ use super::report::Report;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, thousands};
 use crate::base::stop::interrupted;
-use crate::base::time::{human, now_ms};
+use crate::base::time::{format_duration, now_ms};
 use crate::operations::rooms::own_rooms::{bench_policy, must_encrypt};
 use crate::session::{During, Session};
 use crate::terminal::args::{BenchRoomsArgs, Global};
@@ -58,7 +58,7 @@ async fn clients(parallel: u32, global: &Global, out: Output) -> Result<Vec<Clie
 fn describe(args: &BenchRoomsArgs, name: &str, rooms: &Measurement, users: &Measurement) -> Report {
     let mut headline = format!("{}, {} requests in flight", rate_text("rooms", rooms), args.parallel);
     if args.users > 0 {
-        let of = |quantile| human(Duration::from_micros(users.latency.value_at_quantile(quantile)));
+        let of = |quantile| format_duration(Duration::from_micros(users.latency.value_at_quantile(quantile)));
         headline = format!("{}, p50 {}, p99 {}\n{headline}", rate_text("users", users), of(0.5), of(0.99));
     }
     let report = Report::new("bench_rooms", headline)
@@ -81,7 +81,7 @@ fn describe(args: &BenchRoomsArgs, name: &str, rooms: &Measurement, users: &Meas
 
 fn rate_text(what: &str, measured: &Measurement) -> String {
     let (per_second, count) = (thousands(measured.per_second() as u64), thousands(measured.latency.len()));
-    format!("{per_second} {what}/s: {count} in {}", human(measured.elapsed()))
+    format!("{per_second} {what}/s: {count} in {}", format_duration(measured.elapsed()))
 }
 
 fn subject_of(name: &str, number: u64) -> Subject {

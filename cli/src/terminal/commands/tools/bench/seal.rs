@@ -18,7 +18,7 @@ use super::report::Report;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, thousands};
 use crate::base::random::fill;
-use crate::base::time::{human, now_ms};
+use crate::base::time::{format_duration, now_ms};
 use crate::operations::rooms::own_rooms::bench_policy;
 use crate::session::{During, bus, publisher};
 use crate::terminal::args::{BenchSealArgs, Global};
@@ -92,13 +92,13 @@ fn report(args: &BenchSealArgs, subject: &Subject, [first, again, sealed, opened
         "encrypted {} msg/s (CPU time {}), decrypted {} msg/s (CPU time {})\nsending the first room key to {devices} \
          took {} (CPU time {}); sending a new key after a rotation took {} (CPU time {})",
         rate(sealed),
-        human(sealed.cpu),
+        format_duration(sealed.cpu),
         rate(opened),
-        human(opened.cpu),
-        human(first.wall),
-        human(first.cpu),
-        human(again.wall),
-        human(again.cpu),
+        format_duration(opened.cpu),
+        format_duration(first.wall),
+        format_duration(first.cpu),
+        format_duration(again.wall),
+        format_duration(again.cpu),
     );
     let ms = |took: Duration| took.as_millis() as u64;
     Report::new("bench_seal", headline)

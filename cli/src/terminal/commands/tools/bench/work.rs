@@ -13,7 +13,7 @@ use super::{BenchRooms, fill, run_outcome};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
 use crate::base::stop::interrupted;
-use crate::base::time::human;
+use crate::base::time::format_duration;
 use crate::operations::rooms::own_rooms::bench_policy;
 use crate::session::{During, bus};
 use crate::terminal::args::{BenchWorkArgs, Global};
@@ -65,7 +65,7 @@ fn describe(args: &BenchWorkArgs, rooms: &BenchRooms, jobs: u64, took: Duration)
         throughput_text(per_second, size),
         thousands(jobs),
         bytes(size as u64),
-        human(took),
+        format_duration(took),
         args.prefetch,
     );
     Report::new("bench_work", headline)
