@@ -37,7 +37,7 @@ const PROGRAM_VARIABLE: &str = "UNIBUS_TEST_NODE";
 
 /// The shell script that runs the cluster until its standard input closes. The shell then removes the directory, which
 /// a killed test could not do.
-const SCRIPT: &str = r#""$1" dev --json --control --nodes 1 --shards 1 --dir "$2/cluster"; rm -rf -- "$2""#;
+const CLUSTER_SCRIPT: &str = r#""$1" dev --json --control --nodes 1 --shards 1 --dir "$2/cluster"; rm -rf -- "$2""#;
 
 fn cluster_error(step: &str, why: impl Display) -> Error {
     Error::new(ErrorCode::Invalid, format!("test cluster: {step}: {why}"))
@@ -101,7 +101,7 @@ impl TestCluster {
         let dir = tempfile::Builder::new().prefix("unibus-").tempdir()?;
         let mut log = tempfile::tempfile()?;
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", SCRIPT, "sh"]).arg(program).arg(dir.path());
+        shell.args(["-c", CLUSTER_SCRIPT, "sh"]).arg(program).arg(dir.path());
         shell
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"UNIBUS_")));
@@ -132,15 +132,15 @@ impl TestCluster {
 
     /// Stops the node, for the test of an outage.
     pub fn stop_node(&mut self) -> Result<(), Error> {
-        self.control("stop n1").map_err(|why| cluster_error("stop the node", why))
+        self.send_control_command("stop n1").map_err(|why| cluster_error("stop the node", why))
     }
 
     /// Starts the node again with its data, and waits until it is ready.
     pub fn start_node(&mut self) -> Result<(), Error> {
-        self.control("start n1").map_err(|why| cluster_error("start the node", why))
+        self.send_control_command("start n1").map_err(|why| cluster_error("start the node", why))
     }
 
-    fn control(&mut self, command: &str) -> io::Result<()> {
+    fn send_control_command(&mut self, command: &str) -> io::Result<()> {
         writeln!(self.process.stdin.as_mut().expect("a pipe"), "{command}")?;
         let mut line = String::new();
         self.answers.read_line(&mut line)?;

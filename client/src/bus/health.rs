@@ -18,7 +18,7 @@ use crate::{ConnectionChange, ConnectionEvent, ConnectionState, Error, Platform}
 /// Time without a successful health check after which an outage is reported. A failover with an election is shorter.
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(5);
 /// Pause after each health check. It limits the load from a client whose calls keep failing for other reasons.
-const CHECK_PAUSE: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// Interval between reminders during an outage, and between health checks while the nodes refuse the credentials.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -166,7 +166,7 @@ async fn run_monitor<P: Platform>(
 ) {
     while is_connecting || alarms.recv().await.is_some() {
         let begun = platform.now();
-        let mut incident = Incident { is_connecting, ..Incident::default() };
+        let mut incident = IncidentState { is_connecting, ..IncidentState::default() };
         is_connecting = false;
         loop {
             let Some(core) = core.upgrade() else { return };
@@ -178,7 +178,7 @@ async fn run_monitor<P: Platform>(
 
             // Discards the alarm that the failed attempts of this check have raised.
             alarms.try_recv().ok();
-            platform.sleep(if incident.has_permanent_error { REMINDER_INTERVAL } else { CHECK_PAUSE }).await;
+            platform.sleep(if incident.has_permanent_error { REMINDER_INTERVAL } else { HEALTH_CHECK_PAUSE }).await;
             if error.is_none() {
                 break;
             }
@@ -188,24 +188,24 @@ async fn run_monitor<P: Platform>(
 
 /// The monitor's state from a failed attempt until the next successful health check.
 #[derive(Default)]
-struct Incident {
+struct IncidentState {
     is_connecting: bool,
     /// True if the last health check has failed with a permanent error, such as revoked credentials.
     has_permanent_error: bool,
     /// How long the outage had lasted when its last event was reported; `None` before the first event.
-    reported_at: Option<Duration>,
+    last_reported_after: Option<Duration>,
 }
 
-impl Incident {
+impl IncidentState {
     /// Records the result of a health check, `down` after the incident began. Returns the event to report, if one is
     /// due.
     fn record_check(&mut self, down: Duration, error: Option<Error>) -> Option<ConnectionEvent> {
         self.has_permanent_error = error.as_ref().is_some_and(|error| !error.is_transient());
-        let kind = match (&error, self.reported_at) {
+        let kind = match (&error, self.last_reported_after) {
             (None, Some(_)) => ConnectionChange::Reconnected,
             (None, None) if self.is_connecting => ConnectionChange::Connected,
             // A check gives up shortly before its time is over.
-            (Some(_), None) if self.has_permanent_error || down + CHECK_PAUSE >= OUTAGE_THRESHOLD => {
+            (Some(_), None) if self.has_permanent_error || down + HEALTH_CHECK_PAUSE >= OUTAGE_THRESHOLD => {
                 ConnectionChange::Disconnected
             }
             (Some(_), Some(at)) if self.has_permanent_error || down >= at + REMINDER_INTERVAL => {
@@ -213,7 +213,7 @@ impl Incident {
             }
             _ => return None,
         };
-        self.reported_at = Some(down);
+        self.last_reported_after = Some(down);
         Some(ConnectionEvent { kind, down, error })
     }
 }
@@ -225,7 +225,7 @@ mod tests {
 
     /// The events of checks that fail each second until `seconds` have passed.
     fn lines(code: ErrorCode, seconds: u64) -> Vec<String> {
-        let mut incident = Incident::default();
+        let mut incident = IncidentState::default();
         let event =
             |at| incident.record_check(Duration::from_secs(at), (at < seconds).then(|| Error::new(code, "why")));
         (0..=seconds).filter_map(event).map(|event| event.to_string()).collect()

@@ -40,27 +40,27 @@ use crate::{Client, ClientConfig, Error, ErrorCode, Platform, TokioPlatform};
 #[derive(Clone)]
 pub struct Unibus<P: Platform = TokioPlatform> {
     pub(crate) client: Client<P>,
-    /// The device's sealer, which encrypts and decrypts. Each reader and publisher gets its own fork of it.
+    /// Encrypts and decrypts messages with this device's keys. Each reader and publisher gets its own fork of it.
     pub(crate) keys: Arc<Sealer<P>>,
-    /// State that features cache between calls. It may use the key store and the trust file of `keys`, so the two
-    /// fields are always replaced together.
+    /// State that parts of the SDK cache between calls, such as request channels. It may use the key store and the
+    /// trust file of `keys`, so the two fields are always replaced together.
     pub(crate) feature_state: Arc<Singletons>,
 }
 
-pub(crate) fn invalid(step: &str, why: impl Display) -> Error {
+pub(crate) fn invalid_error(step: &str, why: impl Display) -> Error {
     Error::new(ErrorCode::Invalid, format!("{step}: {why}"))
 }
 
-pub(crate) fn subject(text: &str) -> Result<Subject, Error> {
-    text.parse().map_err(|why| invalid(&format!("room {text:?}"), why))
+pub(crate) fn parse_subject(text: &str) -> Result<Subject, Error> {
+    text.parse().map_err(|why| invalid_error(&format!("room {text:?}"), why))
 }
 
 /// Returns the filter that selects only this room.
-pub(crate) fn filter_of(subject: &Subject) -> SubjectFilter {
+pub(crate) fn single_room_filter(subject: &Subject) -> SubjectFilter {
     subject.as_str().parse().expect("a subject is a filter that selects itself")
 }
 
-pub(crate) fn room_id(room: &Room) -> Result<RoomId, Error> {
+pub(crate) fn parse_room_id(room: &Room) -> Result<RoomId, Error> {
     RoomId::from_bytes(&room.room_id).map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))
 }
 
@@ -127,7 +127,8 @@ impl<P: Platform> Unibus<P> {
         Self { client: sealer.pinning_client(), keys: sealer.into(), feature_state: Arc::default() }
     }
 
-    /// Replaces the sealer, and drops the state that features have built with the previous one.
+    /// Replaces the sealer, which encrypts and decrypts, and drops the cached state that was built with the previous
+    /// one.
     pub(crate) fn with_sealer(mut self, sealer: Sealer<P>) -> Self {
         self.client.pins = sealer.pinning_client().pins;
         Self { client: self.client, keys: sealer.into(), feature_state: Arc::default() }

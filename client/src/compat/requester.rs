@@ -10,8 +10,8 @@ use unibus_proto::subject::Subject;
 
 use crate::e2e::{Opener, RoomSealer, Sealer};
 use crate::request::protocol::{
-    Answers, Invitations, OFFER_LIFETIME, ProtocolMessage, RequestTransport, WAITING_REQUESTS_MAX, failure_reply,
-    ignore_transient, parse_protocol_message, perform_request, travel_time,
+    AnswerCache, Invitations, OFFER_LIFETIME, ProtocolMessage, RequestTransport, WAITING_REQUESTS_MAX,
+    estimate_travel_time, failure_reply, ignore_transient, parse_protocol_message, perform_request,
 };
 use crate::transport::platform::{Platform, random, timeout};
 use crate::{Client, Error, ErrorCode, Item, Message, Publisher, Received, Reply, Subscription, TokioPlatform};
@@ -43,9 +43,9 @@ impl<P: Platform> RoomLink<P> {
     ) -> Result<Self, Error> {
         let filter = room.as_str().parse().expect("a subject is a filter that selects itself");
         let sealer = || Sealer::new(client.clone(), keys);
-        let found = client.room_to_publish(room.into()).await?;
+        let found = client.look_up_room_for_publishing(room.into()).await?;
         let room_sealer = RoomSealer::resolve(sealer(), room, &found).await?;
-        let publisher = client.publisher(room).in_room(found).open_with(room_sealer).await?;
+        let publisher = client.publisher(room).in_room(found).open_with_sealer(room_sealer).await?;
         let selector = requester.map_or(Selector::Replier(publisher.producer_id()), Selector::Requester);
         let subscription = client.subscribe_as(&filter, selector).await?;
         let platform = client.core.platform.clone();
@@ -97,7 +97,7 @@ impl<P: Platform> RequestTransport for Requester<P> {
         &self.invitations
     }
 
-    fn begin(&mut self) -> RequestId {
+    fn begin_attempt(&mut self) -> RequestId {
         self.counter += 1;
         self.id.request(self.counter.to_be_bytes())
     }
@@ -134,11 +134,11 @@ pub struct Requester<P: Platform = TokioPlatform> {
 pub struct Replier<P: Platform = TokioPlatform> {
     link: RoomLink<P>,
     own_producer: String,
-    /// Requests that wait for an offer, oldest first.
-    asked: Vec<RequestId>,
+    /// Requests whose senders wait for this replier to offer its service, oldest first.
+    awaiting_offer: Vec<RequestId>,
     /// The request for which this replier has an open offer, and the time at which the offer expires.
-    offered: Option<(RequestId, Duration)>,
-    answers: Answers,
+    open_offer: Option<(RequestId, Duration)>,
+    answers: AnswerCache,
 }
 
 impl<P: Platform> Client<P> {
@@ -146,18 +146,18 @@ impl<P: Platform> Client<P> {
     /// error is `INVALID` if the room has consumers.
     #[doc(hidden)]
     pub async fn requester(&self, room: &Subject, keys: &Path) -> Result<Requester<P>, Error> {
-        self.check_no_jobs(room).await?;
+        self.require_no_consumers_if_stored(room).await?;
         let id = RequesterId(random(&self.core.platform));
         let link = RoomLink::open(self, room, keys, Some(id)).await?;
         Ok(Requester { link, id, counter: 0, invitations: Invitations::default() })
     }
 
     /// Fails if the room is stored and has consumers, whose workers would get requests as jobs.
-    async fn check_no_jobs(&self, room: &Subject) -> Result<(), Error> {
+    async fn require_no_consumers_if_stored(&self, room: &Subject) -> Result<(), Error> {
         if !self.room(room).await?.policy.is_some_and(|policy| policy.persist) {
             return Ok(());
         }
-        self.check_no_consumers(room).await
+        self.require_no_consumers(room).await
     }
 
     /// Opens a room to answer its requests. `keys` is the directory for the keys of encrypted rooms.
@@ -165,7 +165,13 @@ impl<P: Platform> Client<P> {
     pub async fn replier(&self, room: &Subject, keys: &Path) -> Result<Replier<P>, Error> {
         let link = RoomLink::open(self, room, keys, None).await?;
         let own_producer = link.publisher.producer_id().to_string();
-        Ok(Replier { link, own_producer, asked: Vec::new(), offered: None, answers: Answers::default() })
+        Ok(Replier {
+            link,
+            own_producer,
+            awaiting_offer: Vec::new(),
+            open_offer: None,
+            answers: AnswerCache::default(),
+        })
     }
 }
 
@@ -189,12 +195,12 @@ impl<P: Platform> Requester<P> {
         let question = question.into();
         question.check()?;
         let ends = self.link.platform.now() + patience;
-        Box::pin(self.catch_up()).await?;
+        Box::pin(self.drain_received_items()).await?;
         perform_request(self, question, ends, patience, show).await
     }
 
     /// Takes the items that have arrived since the last request, in order to notice a change of members.
-    async fn catch_up(&mut self) -> Result<(), Error> {
+    async fn drain_received_items(&mut self) -> Result<(), Error> {
         while !self.invitations.is_empty() {
             let Some(item) = self.link.subscription.next().now_or_never().flatten() else { break };
             let item = match item {
@@ -216,23 +222,23 @@ impl<P: Platform> Replier<P> {
     /// Waits for the next request. No other replier gets that request, even if this one neither answers nor refuses it.
     pub async fn next(&mut self) -> Result<Asked, Error> {
         loop {
-            let until = self.offer().await?;
+            let until = self.offer_to_newest_requester().await?;
             let Some((kind, id, message)) = self.link.receive_message(until).await? else {
-                self.offered = None;
+                self.open_offer = None;
                 continue;
             };
-            let is_offered = self.offered.is_some_and(|(to, _)| to == id);
+            let is_offered = self.open_offer.is_some_and(|(to, _)| to == id);
             // A requester with an offer of another replier needs none.
-            self.asked.retain(|asked| *asked != id);
+            self.awaiting_offer.retain(|asked| *asked != id);
             match kind {
                 ASK if !is_offered && !self.answers.forgotten.may_contain(id) => {
-                    self.asked.push(id);
-                    let surplus = self.asked.len().saturating_sub(WAITING_REQUESTS_MAX);
-                    self.asked.drain(..surplus);
+                    self.awaiting_offer.push(id);
+                    let surplus = self.awaiting_offer.len().saturating_sub(WAITING_REQUESTS_MAX);
+                    self.awaiting_offer.drain(..surplus);
                 }
                 REQUEST => {
                     if is_offered {
-                        self.offered = None;
+                        self.open_offer = None;
                     }
                     if message.header(TO) != Some(&self.own_producer) {
                         continue;
@@ -244,7 +250,7 @@ impl<P: Platform> Replier<P> {
                     if self.answers.forgotten.may_contain(id) {
                         continue;
                     }
-                    self.answers.keep(id, failure_reply("the replier gave up on the request"));
+                    self.answers.remember(id, failure_reply("the replier gave up on the request"));
                     return Ok(Asked { message, id });
                 }
                 _ => {}
@@ -256,7 +262,7 @@ impl<P: Platform> Replier<P> {
     pub async fn reply(&mut self, to: &Asked, answer: impl Into<Message>) -> Result<(), Error> {
         let answer = answer.into().without_routing();
         answer.check()?;
-        self.answers.keep(to.id, answer.clone());
+        self.answers.remember(to.id, answer.clone());
         self.link.send_message(REPLY, to.id, answer).await
     }
 
@@ -275,15 +281,15 @@ impl<P: Platform> Replier<P> {
 
     /// Makes an offer to the newest requester, who is most likely still waiting, unless an offer is open. Returns the
     /// time at which the open offer expires.
-    async fn offer(&mut self) -> Result<Option<Duration>, Error> {
-        if self.offered.is_none()
-            && let Some(id) = self.asked.pop()
+    async fn offer_to_newest_requester(&mut self) -> Result<Option<Duration>, Error> {
+        if self.open_offer.is_none()
+            && let Some(id) = self.awaiting_offer.pop()
         {
             let begun = self.link.platform.now();
             self.link.send_message(OFFER, id, Message::default()).await?;
             let now = self.link.platform.now();
-            self.offered = Some((id, now + OFFER_LIFETIME + travel_time(now - begun)));
+            self.open_offer = Some((id, now + OFFER_LIFETIME + estimate_travel_time(now - begun)));
         }
-        Ok(self.offered.map(|(_, until)| until))
+        Ok(self.open_offer.map(|(_, until)| until))
     }
 }

@@ -45,14 +45,16 @@ impl<P: Platform> Seals<P> {
     /// Sends messages and returns their pending answers. Members may change with each message, so those of an
     /// encrypted room are already stored when this returns.
     pub async fn enqueue(&self, publisher: &Publisher, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
-        publisher.enqueue_in_order(self.stage(publisher).as_ref(), messages).await
+        publisher.enqueue_in_order(self.sealing_stage_for(publisher).as_ref(), messages).await
     }
 
     /// Like [`enqueue`](Self::enqueue), but in every kind of room it waits only while too many messages are in flight. In
     /// an encrypted room, messages that are submitted after one that has failed fail too.
     pub async fn submit(&self, publisher: &Publisher, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         let messages = messages.into_iter().map(Outgoing::from).collect();
-        publisher.submit_through(self.stage(publisher).as_ref(), messages, &publisher.series).await
+        publisher
+            .submit_with_sealing_stage(self.sealing_stage_for(publisher).as_ref(), messages, &publisher.series)
+            .await
     }
 
     /// Like [`send`](Self::send), for a message with an id.
@@ -63,17 +65,17 @@ impl<P: Platform> Seals<P> {
         id: MessageId,
         message: Message,
     ) -> Result<Ack, Error> {
-        publisher.require_ids(client).await?;
-        let stage = self.stage(publisher);
+        publisher.require_message_id_support(client).await?;
+        let stage = self.sealing_stage_for(publisher);
         publisher
-            .submit_through(stage.as_ref(), vec![(id, message).into()], &Series::default())
+            .submit_with_sealing_stage(stage.as_ref(), vec![(id, message).into()], &Series::default())
             .await?
             .swap_remove(0)
             .await
     }
 
-    fn stage(&self, publisher: &Publisher) -> Option<SealingStage> {
-        self.0.as_ref().map(|sealer| attached_stage(publisher, sealer))
+    fn sealing_stage_for(&self, publisher: &Publisher) -> Option<SealingStage> {
+        self.0.as_ref().map(|sealer| get_or_start_sealing_stage(publisher, sealer))
     }
 }
 
@@ -84,19 +86,19 @@ impl<P: Platform> Sealer<P> {
     /// If the future is dropped, the messages may still be stored.
     #[doc(hidden)]
     pub async fn publish(&self, publisher: &Publisher, room: RoomId, messages: &[Message]) -> Result<Vec<Ack>, Error> {
-        let stage = attached_stage(publisher, &RoomSealer::new(self, room));
+        let stage = get_or_start_sealing_stage(publisher, &RoomSealer::new(self, room));
         let messages = messages.iter().cloned().map(Outgoing::from).collect();
-        await_all_stored(publisher.submit_through(Some(&stage), messages, &Series::default()).await?).await
+        await_all_stored(publisher.submit_with_sealing_stage(Some(&stage), messages, &Series::default()).await?).await
     }
 }
 
-/// The sealing stage that the last call has attached to a publisher. Its key is the address of the sealer's state, with
-/// the room.
+/// The encryption task that the last call has attached to a publisher. The task is identified by the memory address of
+/// its sealer's state, and by its room.
 type AttachedStage = Mutex<Option<((usize, RoomId), SealingStage)>>;
 
 /// Returns the sealing stage of `sealer` for `publisher`, and starts one if needed. Successive calls share the stage,
 /// so that their messages keep their order and their session.
-fn attached_stage<P: Platform>(publisher: &Publisher, sealer: &RoomSealer<P>) -> SealingStage {
+fn get_or_start_sealing_stage<P: Platform>(publisher: &Publisher, sealer: &RoomSealer<P>) -> SealingStage {
     // The stage keeps its sealer's state alive, so no other state can have that address.
     let owner = (sealer.state_address(), sealer.room);
     let attached = publisher.compat_state.get::<AttachedStage>();

@@ -14,18 +14,18 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use zeroize::Zeroizing;
 
 /// Maximum size in bytes of a credential bundle or of one of its parts. The limit stops a source that never ends.
-const BYTES_MAX: u64 = 16 << 20;
+const CREDENTIAL_BYTES_MAX: u64 = 16 << 20;
 /// Initial capacity of the buffer for a secret. A usual bundle fits, so the buffer is not reallocated and leaves no
 /// copy behind.
-const BUFFER_BYTES: usize = 64 << 10;
+const SECRET_BUFFER_BYTES: usize = 64 << 10;
 /// Interval at which to check whether the command has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Reads a file or a pipe to its end.
 pub(super) fn read_all(from: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
-    let mut bytes = Zeroizing::new(Vec::with_capacity(BUFFER_BYTES));
-    if from.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
-        return Err(io::Error::other(format!("the content exceeds the {} MiB limit", BYTES_MAX >> 20)));
+    let mut bytes = Zeroizing::new(Vec::with_capacity(SECRET_BUFFER_BYTES));
+    if from.take(CREDENTIAL_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > CREDENTIAL_BYTES_MAX {
+        return Err(io::Error::other(format!("the content exceeds the {} MiB limit", CREDENTIAL_BYTES_MAX >> 20)));
     }
     Ok(bytes)
 }
@@ -34,7 +34,7 @@ pub(super) fn read_all(from: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
 ///
 /// The command gets no standard input, which may hold the caller's messages, and shares the caller's standard error.
 /// It is killed after `timeout`.
-pub(super) fn output(mut command: Command, timeout: Duration) -> Result<Zeroizing<Vec<u8>>, String> {
+pub(super) fn run_and_capture_output(mut command: Command, timeout: Duration) -> Result<Zeroizing<Vec<u8>>, String> {
     // In a process group of its own, a whole pipeline can be killed, but it cannot prompt on the terminal.
     let has_own_group = File::open("/dev/tty").is_err();
     if has_own_group {
@@ -43,7 +43,7 @@ pub(super) fn output(mut command: Command, timeout: Duration) -> Result<Zeroizin
     let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut child = spawned.map_err(|error| format!("the command cannot be started: {error}"))?;
 
-    match wait(&mut child, timeout) {
+    match wait_for_output(&mut child, timeout) {
         Ok((status, printed)) if status.success() => Ok(printed),
         Ok((status, _)) => Err(format!("the command failed ({status})")),
         Err(why) => {
@@ -57,7 +57,7 @@ pub(super) fn output(mut command: Command, timeout: Duration) -> Result<Zeroizin
     }
 }
 
-fn wait(child: &mut Child, timeout: Duration) -> Result<(ExitStatus, Zeroizing<Vec<u8>>), String> {
+fn wait_for_output(child: &mut Child, timeout: Duration) -> Result<(ExitStatus, Zeroizing<Vec<u8>>), String> {
     let stdout = child.stdout.take().expect("it is piped");
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || sender.send(read_all(stdout)).ok());

@@ -4,7 +4,7 @@ use std::fmt;
 
 use unibus_proto::files::FileError;
 
-use super::environment::PASSPHRASE_FILE;
+use super::environment::PASSPHRASE_FILE_VARIABLE;
 use crate::{Error, ErrorCode};
 
 /// The reason why credentials cannot be loaded, with a remedy. It names their source and never holds a secret.
@@ -22,17 +22,19 @@ impl CredentialsError {
 
     /// Builds the error for an identity or a bundle that cannot be opened. `remedy` is used if the file is missing or
     /// damaged.
-    pub(super) fn of_identity(error: &FileError, remedy: impl Into<String>) -> Self {
+    pub(super) fn from_identity_error(error: &FileError, remedy: impl Into<String>) -> Self {
         let remedy = match error {
             FileError::Mode { path, .. } => format!("chmod 600 {}", path.display()),
-            FileError::Sealed { .. } => format!("set {PASSPHRASE_FILE} to a private file that contains the passphrase"),
+            FileError::Sealed { .. } => {
+                format!("set {PASSPHRASE_FILE_VARIABLE} to a private file that contains the passphrase")
+            }
             FileError::Passphrase { .. } => "try again; a lost passphrase cannot be recovered".into(),
             _ => remedy.into(),
         };
-        Self::new(error.to_string(), remedy).about_identity(true)
+        Self::new(error.to_string(), remedy).with_identity_at_fault(true)
     }
 
-    pub(super) fn about_identity(self, is_about_identity: bool) -> Self {
+    pub(super) fn with_identity_at_fault(self, is_about_identity: bool) -> Self {
         Self { is_about_identity, ..self }
     }
 

@@ -12,7 +12,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, RoomRole};
 
-use crate::bus::{Unibus, invalid};
+use crate::bus::{Unibus, invalid_error};
 use crate::e2e::{KeyStore, Sealer};
 use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
 
@@ -20,7 +20,7 @@ use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
 #[doc(hidden)]
 pub fn keeper_identity(handle: Handle, kind: DeviceKind, now_ms: u64, fill: impl FnMut(&mut [u8])) -> Identity {
     let mut identity = Identity::generate(handle, kind, now_ms, fill);
-    identity.device_key = keeper_key(&identity).expect("a new user has its key");
+    identity.device_key = derive_keeper_key(&identity).expect("a new user has its key");
     identity
 }
 
@@ -28,20 +28,20 @@ pub fn keeper_identity(handle: Handle, kind: DeviceKind, now_ms: u64, fill: impl
 /// deployed, and would stay valid after a rotation.
 #[doc(hidden)]
 pub fn is_keeper(identity: &Identity) -> bool {
-    keeper_key(identity).is_some_and(|key| key == identity.device_key)
+    derive_keeper_key(identity).is_some_and(|key| key == identity.device_key)
 }
 
-fn keeper_key(identity: &Identity) -> Option<SigningKey> {
-    Some(SigningKey::from_bytes(&derive(identity.user_signer()?, &[])))
+fn derive_keeper_key(identity: &Identity) -> Option<SigningKey> {
+    Some(SigningKey::from_bytes(&derive_secret(identity.user_signer()?, &[])))
 }
 
-fn derive(key: &SigningKey, info: &[u8]) -> [u8; 32] {
+fn derive_secret(key: &SigningKey, info: &[u8]) -> [u8; 32] {
     let tag =
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), &[&b"unibus/keeper/v1"[..], info].concat());
     tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// The devices that a [`Keeper`] has retired or revoked.
+/// The result of ending a service's old secrets: the devices that a [`Keeper`] has retired or revoked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EndedDevices {
@@ -55,9 +55,9 @@ pub struct EndedDevices {
 /// The devices of a service, according to its signed device list.
 #[derive(Default)]
 struct ServiceDevices {
-    /// The live devices that the keeper has derived, oldest first.
+    /// The live devices whose keys the keeper has derived for the service to run with, oldest first.
     deployed: Vec<Identity>,
-    /// All live devices except the keeper.
+    /// All devices that are neither retired nor revoked, except the keeper, which holds the user key.
     live: Vec<DeviceId>,
     ended: Vec<DeviceId>,
 }
@@ -76,7 +76,7 @@ impl<P: Platform> Keeper<P> {
         let client = bus.client;
         if !is_keeper(client.identity()) {
             let step = format!("rotate {}", client.identity().handle);
-            return Err(invalid(&step, "found an identity that may be deployed, expected the service's keeper"));
+            return Err(invalid_error(&step, "found an identity that may be deployed, expected the service's keeper"));
         }
         // Keys go only to the keeper's own devices. With the root, a stranger's room could hold up a rotation.
         let identity = client.identity().clone().with_root(None);
@@ -87,32 +87,33 @@ impl<P: Platform> Keeper<P> {
 
     /// Returns the service's newest identity, and adds one if there is none.
     pub async fn current(&self) -> Result<Identity, Error> {
-        self.newest_identity(1).await
+        self.ensure_newest_identity(1).await
     }
 
     /// Returns a new identity that has all of the keeper's keyrings. The earlier one works until
     /// [`finish`](Self::finish), and until then a repeated call returns the same identity.
     pub async fn rotate(&self) -> Result<Identity, Error> {
-        self.newest_identity(2).await
+        self.ensure_newest_identity(2).await
     }
 
     /// Retires the identities before the newest. Their schedules keep firing.
     pub async fn finish(&self) -> Result<EndedDevices, Error> {
-        let mut deployed = self.devices().await?.deployed;
+        let mut deployed = self.load_service_devices().await?.deployed;
         if let Some(newest) = deployed.pop() {
-            self.share(&newest).await?;
+            self.share_keyrings_with(&newest).await?;
         }
-        self.end(deployed.iter().map(Identity::device_id).collect(), DeviceEnd::Retired).await
+        self.end_devices(deployed.iter().map(Identity::device_id).collect(), DeviceEnd::Retired).await
     }
 
     /// Revokes all devices except the keeper, which suspends their schedules. Call [`rotate`](Self::rotate) afterwards.
     pub async fn revoke(&self) -> Result<EndedDevices, Error> {
-        self.end(self.devices().await?.live, DeviceEnd::Revoked).await
+        self.end_devices(self.load_service_devices().await?.live, DeviceEnd::Revoked).await
     }
 
-    /// Returns the newest identity, after adding one if there are fewer than `count`.
-    async fn newest_identity(&self, count: usize) -> Result<Identity, Error> {
-        let ServiceDevices { mut deployed, ended, .. } = self.devices().await?;
+    /// Returns the service's newest identity. If the service has fewer than `count` live identities, one is added
+    /// first.
+    async fn ensure_newest_identity(&self, count: usize) -> Result<Identity, Error> {
+        let ServiceDevices { mut deployed, ended, .. } = self.load_service_devices().await?;
         let has_enough = deployed.len() >= count;
         let device = match deployed.pop() {
             Some(newest) if has_enough => newest,
@@ -126,16 +127,16 @@ impl<P: Platform> Keeper<P> {
                 device
             }
         };
-        self.share(&device).await?;
+        self.share_keyrings_with(&device).await?;
         Ok(device.with_root(self.root))
     }
 
-    async fn share(&self, device: &Identity) -> Result<(), Error> {
+    async fn share_keyrings_with(&self, device: &Identity) -> Result<(), Error> {
         let sealer = Sealer::with_store(self.client.clone(), KeyStore::in_memory());
         Box::pin(sealer.share_keyrings(device.device_id())).await.map(drop)
     }
 
-    async fn end(&self, devices: Vec<DeviceId>, reason: DeviceEnd) -> Result<EndedDevices, Error> {
+    async fn end_devices(&self, devices: Vec<DeviceId>, reason: DeviceEnd) -> Result<EndedDevices, Error> {
         let mut missing = Vec::new();
         for device in &devices {
             missing = self.client.end_device(*device, reason).await?.missing;
@@ -150,12 +151,12 @@ impl<P: Platform> Keeper<P> {
         let fill = |secret: &mut [u8]| {
             index += 1;
             let info = [&cluster.0[..], &created_ms.to_be_bytes(), &[index]].concat();
-            secret.copy_from_slice(&derive(&keeper.device_key, &info));
+            secret.copy_from_slice(&derive_secret(&keeper.device_key, &info));
         };
         keeper.add_device(cluster, created_ms, fill, |_| {}).expect("a keeper has the user key")
     }
 
-    async fn devices(&self) -> Result<ServiceDevices, Error> {
+    async fn load_service_devices(&self) -> Result<ServiceDevices, Error> {
         let (_, list, bundles) = self.client.own_devices().await?;
         let ended = list.ended.iter().filter_map(|ended| DeviceId::from_bytes(&ended.device_id).ok()).collect();
         let mut devices = ServiceDevices { ended, ..ServiceDevices::default() };

@@ -78,7 +78,7 @@ impl Credentials {
         let source = "credential bundle";
         let remedy = environment::BUNDLE_REMEDY;
         let bundle = CredentialBundle::parse(Path::new(source), text);
-        let bundle = bundle.map_err(|error| CredentialsError::of_identity(&error, remedy))?;
+        let bundle = bundle.map_err(|error| CredentialsError::from_identity_error(&error, remedy))?;
         Ok(Self {
             source: source.into(),
             ca: parts::parse_ca(source, &bundle.ca)?,

@@ -66,6 +66,6 @@ pub(super) fn parse_root(source: &str, text: &str) -> Result<Root, CredentialsEr
 }
 
 /// Reads the root of trust from the file beside an identity file; `None` if there is no such file.
-pub(super) fn root_beside(identity: &Path) -> Result<Option<Root>, CredentialsError> {
+pub(super) fn load_root_beside_identity(identity: &Path) -> Result<Option<Root>, CredentialsError> {
     Root::load_beside(identity).map_err(|error| CredentialsError::new(error.to_string(), ROOT_REMEDY))
 }

@@ -13,7 +13,7 @@ use unibus_proto::files::{PUBLIC_MODE, rewrite};
 use crate::transport::platform::Platform;
 use crate::{Client, ClientConfig};
 
-const FORMAT: &str = "unibus.nodes.v1";
+const LEARNT_NODES_FORMAT: &str = "unibus.nodes.v1";
 
 /// The addresses with which a profile reaches its cluster.
 #[derive(Clone, Debug)]
@@ -21,12 +21,12 @@ const FORMAT: &str = "unibus.nodes.v1";
 pub struct ProfileNodes {
     profile: PathBuf,
     written: Vec<String>,
-    learnt: LearntFile,
+    learnt: LearntNodesFile,
 }
 
 /// The content of the file that holds the node addresses learnt from the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct LearntFile {
+struct LearntNodesFile {
     format: String,
     /// The addresses that the profile had when this file was written. The file is ignored if they have changed since.
     written: Vec<String>,
@@ -42,7 +42,7 @@ impl ProfileNodes {
     pub fn of(profile: &Path, written: &[String]) -> Self {
         let text = fs::read_to_string(learnt_path(profile)).unwrap_or_default();
         let learnt = serde_json::from_str(&text).ok();
-        let learnt = learnt.filter(|it: &LearntFile| it.format == FORMAT && it.written == written);
+        let learnt = learnt.filter(|it: &LearntNodesFile| it.format == LEARNT_NODES_FORMAT && it.written == written);
         Self { profile: profile.into(), written: written.into(), learnt: learnt.unwrap_or_default() }
     }
 
@@ -66,10 +66,10 @@ impl ProfileNodes {
     /// Saves the node addresses that a client has learnt, and returns whether they had changed. The profile itself is
     /// never written. If the profile's file is read-only, nothing is saved.
     pub fn follow<P: Platform>(&mut self, client: &Client<P>) -> io::Result<bool> {
-        self.record(client.node_addresses(), client.node_in_use())
+        self.save_learnt_nodes(client.node_addresses(), client.node_in_use())
     }
 
-    fn record(&mut self, nodes: Vec<String>, in_use: Option<String>) -> io::Result<bool> {
+    fn save_learnt_nodes(&mut self, nodes: Vec<String>, in_use: Option<String>) -> io::Result<bool> {
         if nodes.is_empty() {
             return Ok(false);
         }
@@ -78,8 +78,13 @@ impl ProfileNodes {
         let all_replaced = !nodes.iter().any(is_written) && in_use.is_some_and(|node| !is_written(&node));
         let is_known = nodes.len() == self.written.len() && nodes.iter().all(is_written);
         let now = match is_known {
-            true => LearntFile::default(),
-            false => LearntFile { format: FORMAT.into(), written: self.written.clone(), nodes, all_replaced },
+            true => LearntNodesFile::default(),
+            false => LearntNodesFile {
+                format: LEARNT_NODES_FORMAT.into(),
+                written: self.written.clone(),
+                nodes,
+                all_replaced,
+            },
         };
         if now == self.learnt || fs::metadata(&self.profile)?.permissions().readonly() {
             return Ok(false);
@@ -122,22 +127,22 @@ mod tests {
         written.reverse();
         let read = || ProfileNodes::of(&profile, &written);
         let in_use = |id: u8| nodes(&[id]).pop();
-        assert!(!read().record(nodes(&[1, 2, 3]), in_use(1)).unwrap(), "nothing is new");
+        assert!(!read().save_learnt_nodes(nodes(&[1, 2, 3]), in_use(1)).unwrap(), "nothing is new");
         assert_eq!(read().config().nodes, written);
 
-        assert!(read().record(nodes(&[2, 3, 4]), in_use(2)).unwrap());
-        assert!(!read().record(nodes(&[2, 3, 4]), in_use(2)).unwrap(), "it is known now");
+        assert!(read().save_learnt_nodes(nodes(&[2, 3, 4]), in_use(2)).unwrap());
+        assert!(!read().save_learnt_nodes(nodes(&[2, 3, 4]), in_use(2)).unwrap(), "it is known now");
         assert_eq!(read().learnt().collect::<Vec<_>>(), [&nodes(&[4])[0]]);
         assert_eq!(read().config().nodes, written, "what was written comes first");
 
-        assert!(read().record(nodes(&[4, 5, 6]), in_use(5)).unwrap());
+        assert!(read().save_learnt_nodes(nodes(&[4, 5, 6]), in_use(5)).unwrap());
         assert_eq!(read().config().nodes, nodes(&[4, 5, 6]));
-        assert!(read().record(nodes(&[4, 5, 6]), in_use(1)).unwrap(), "a tunnel leads there");
+        assert!(read().save_learnt_nodes(nodes(&[4, 5, 6]), in_use(1)).unwrap(), "a tunnel leads there");
         assert_eq!(read().config().nodes, written);
 
         assert_eq!(fs::read_to_string(&profile).unwrap(), "as its user wrote it");
         assert_eq!(ProfileNodes::of(&profile, &nodes(&[9])).learnt().count(), 0, "another cluster");
-        assert!(read().record(nodes(&[1, 2, 3]), in_use(1)).unwrap());
+        assert!(read().save_learnt_nodes(nodes(&[1, 2, 3]), in_use(1)).unwrap());
         assert!(!learnt_path(&profile).exists(), "nothing is left to know");
     }
 
@@ -147,10 +152,10 @@ mod tests {
         let profile = dir.path().join("ops.json");
         fs::write(&profile, "").unwrap();
         fs::set_permissions(&profile, fs::Permissions::from_mode(0o444)).unwrap();
-        assert!(!ProfileNodes::of(&profile, &nodes(&[1])).record(nodes(&[2]), None).unwrap());
+        assert!(!ProfileNodes::of(&profile, &nodes(&[1])).save_learnt_nodes(nodes(&[2]), None).unwrap());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         fs::set_permissions(&profile, fs::Permissions::from_mode(0o600)).unwrap();
         fs::write(learnt_path(&profile), "{damaged").unwrap();
-        assert!(ProfileNodes::of(&profile, &nodes(&[1])).record(nodes(&[2]), None).unwrap());
+        assert!(ProfileNodes::of(&profile, &nodes(&[1])).save_learnt_nodes(nodes(&[2]), None).unwrap());
     }
 }

@@ -78,7 +78,7 @@ impl Profiles {
         let entries = match fs::read_dir(&dir) {
             Ok(entries) => entries,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(with_path(&dir, &error)),
+            Err(error) => return Err(add_path_to_error(&dir, &error)),
         };
         let mut names: Vec<_> = entries
             .filter_map(|entry| Some(entry.ok()?.file_name().to_str()?.strip_suffix(".json")?.to_owned()))
@@ -99,7 +99,7 @@ impl Profiles {
         match fs::read(&path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
             Ok(text) => Ok(Some(text.trim().to_owned()).filter(|name| !name.is_empty())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(with_path(&path, &error)),
+            Err(error) => Err(add_path_to_error(&path, &error)),
         }
     }
 
@@ -120,6 +120,6 @@ impl Profiles {
     }
 }
 
-fn with_path(path: &Path, error: &io::Error) -> io::Error {
+fn add_path_to_error(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

@@ -11,7 +11,7 @@ use crate::{Comparison, Error, Message, MessageId, Platform, RoomPublisher};
 impl<P: Platform> RoomPublisher<P> {
     /// Returns the sequence of the message that was first stored under an id, or `None` if the room does not know the
     /// id.
-    pub(super) async fn sequence_of(&self, id: &MessageId) -> Result<Option<Sequence>, Error> {
+    pub(super) async fn find_sequence_by_id(&self, id: &MessageId) -> Result<Option<Sequence>, Error> {
         let found = self.find_ids(vec![id.clone()]).await?.pop().unwrap_or_default();
         Ok(found.runs.first().map(|run| Sequence(run.first_sequence)))
     }

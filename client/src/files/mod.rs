@@ -15,7 +15,7 @@ use unibus_proto::feature::BATCH_IDS_LEVEL;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{Blob, Header, Room};
 
-use crate::bus::{Unibus, invalid, room_id};
+use crate::bus::{Unibus, invalid_error, parse_room_id};
 use crate::e2e::digest::ContentHash;
 use crate::read::reader::Entry;
 use crate::{
@@ -25,7 +25,7 @@ use crate::{
 use duplicates::hash_of_file;
 
 /// Number of bytes that are read from a source at a time: one part of a file.
-const READ_BYTES: usize = 256 << 10;
+const SOURCE_READ_BYTES: usize = 256 << 10;
 
 /// A file that is stored in a room.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,17 +43,17 @@ pub struct StoredFile {
 /// Uploads a file piece by piece. Readers find the file only after [`finish`](Self::finish). An upload during which the
 /// cluster is restored fails with `OUT_OF_ORDER`.
 pub struct FileWriter<'a, P: Platform = TokioPlatform> {
-    upload: Upload<P>,
+    upload: UploadRestoreCheck<P>,
     publisher: &'a RoomPublisher<P>,
     parts: BlobWriter,
     headers: Vec<Header>,
     /// True once the first write or the end of the upload has checked the headers.
     headers_checked: bool,
-    id: Option<FileId>,
+    id: Option<UploadIdState>,
 }
 
 /// The id of an upload, and what is needed to compare the file with an earlier one.
-struct FileId {
+struct UploadIdState {
     id: MessageId,
     /// The sequence of the earlier file, if the room knew the id when the upload began.
     first: Option<Sequence>,
@@ -63,15 +63,15 @@ struct FileId {
 
 /// Detects a restore of the cluster during an upload, which may lose parts that were already acknowledged.
 #[derive(Clone)]
-struct Upload<P: Platform> {
+struct UploadRestoreCheck<P: Platform> {
     client: Client<P>,
     name: String,
     last_restore_ms: Option<u64>,
 }
 
-impl<P: Platform> Upload<P> {
+impl<P: Platform> UploadRestoreCheck<P> {
     /// Fails if the cluster was restored since the upload began.
-    async fn check_unrestored(&self) -> Result<(), Error> {
+    async fn require_no_restore(&self) -> Result<(), Error> {
         if self.client.last_restore_ms().await? == self.last_restore_ms {
             return Ok(());
         }
@@ -85,10 +85,10 @@ impl<P: Platform> Upload<P> {
 
     /// Returns `result`, but replaces its error with one that names the restore if a restore made the nodes refuse a
     /// part.
-    async fn explain_restore<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+    async fn attribute_error_to_restore<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         let code = result.as_ref().err().map(Error::last_code);
         if matches!(code, Some(ErrorCode::OutOfOrder | ErrorCode::UnknownProducer)) {
-            self.check_unrestored().await?;
+            self.require_no_restore().await?;
         }
         result
     }
@@ -163,8 +163,8 @@ impl<P: Platform> Unibus<P> {
             Some(id) => self.begin_file_with_id(&publisher, name, id).await?,
             None => self.begin_file(&publisher, name).await?,
         };
-        let unread = |why| invalid(&format!("put {name} into {room}: read the content"), why);
-        let mut buffer = vec![0; READ_BYTES];
+        let unread = |why| invalid_error(&format!("put {name} into {room}: read the content"), why);
+        let mut buffer = vec![0; SOURCE_READ_BYTES];
         let mut is_consumed = false;
         let upload = async {
             loop {
@@ -202,9 +202,9 @@ impl<P: Platform> Unibus<P> {
         publisher: &'a RoomPublisher<P>,
         name: &str,
     ) -> Result<FileWriter<'a, P>, Error> {
-        let parts = Box::pin(self.client.write_blob(room_id(publisher.room())?, name));
+        let parts = Box::pin(self.client.write_blob(parse_room_id(publisher.room())?, name));
         let (parts, last_restore_ms) = try_join(parts, Box::pin(self.client.last_restore_ms())).await?;
-        let upload = Upload { client: self.client.clone(), name: name.into(), last_restore_ms };
+        let upload = UploadRestoreCheck { client: self.client.clone(), name: name.into(), last_restore_ms };
         Ok(FileWriter { upload, publisher, parts, headers: Vec::new(), headers_checked: false, id: None })
     }
 
@@ -239,8 +239,9 @@ impl<P: Platform> Unibus<P> {
         if id.producer().is_none() && publisher.publisher.level() < BATCH_IDS_LEVEL {
             self.client.require_id_level(publisher.publisher.room_id(), BATCH_IDS_LEVEL, "ids of files").await?;
         }
-        let (writer, first) = try_join(self.begin_file(publisher, name), Box::pin(publisher.sequence_of(&id))).await?;
-        let id = FileId { id, first, content: digest::Context::new(&digest::SHA256), size: 0 };
+        let (writer, first) =
+            try_join(self.begin_file(publisher, name), Box::pin(publisher.find_sequence_by_id(&id))).await?;
+        let id = UploadIdState { id, first, content: digest::Context::new(&digest::SHA256), size: 0 };
         Ok(FileWriter { id: Some(id), ..writer })
     }
 
@@ -264,7 +265,7 @@ impl<P: Platform> Unibus<P> {
             Entry::Roster(_) | Entry::Absent => None,
         };
         let why = "found no file at this sequence, expected the sequence that storing the file returned";
-        file.ok_or_else(|| invalid(&format!("get the file {room}/{sequence}"), why))
+        file.ok_or_else(|| invalid_error(&format!("get the file {room}/{sequence}"), why))
     }
 
     /// Returns the content of a message: its body or, if it names a file as a large webhook does, the whole file. The
@@ -368,7 +369,7 @@ impl<P: Platform> FileWriter<'_, P> {
             return Ok(());
         }
         let written = self.parts.write(bytes).await;
-        self.upload.explain_restore(written).await
+        self.upload.attribute_error_to_restore(written).await
     }
 
     /// Validates the headers once, before the first part can push out older messages.
@@ -394,17 +395,19 @@ impl<P: Platform> FileWriter<'_, P> {
     /// # }
     /// ```
     pub async fn finish(mut self) -> Result<StoredFile, Error> {
-        let Some(FileId { id, first, content, size }) = self.id.take() else { return self.publish(None).await };
+        let Some(UploadIdState { id, first, content, size }) = self.id.take() else {
+            return self.publish_file_message(None).await;
+        };
         let publisher = self.publisher;
         let upload = self.upload.clone();
         let hash = hash_of_file(&upload.name, &self.headers, content);
         let sequence = match first {
-            Some(first) => upload.check_unrestored().await.map(|()| first)?,
-            None => match self.publish(Some((id.clone(), &hash))).await {
+            Some(first) => upload.require_no_restore().await.map(|()| first)?,
+            None => match self.publish_file_message(Some((id.clone(), &hash))).await {
                 Ok(StoredFile { sequence, duplicate: Some(_), .. }) => sequence,
                 // Without digests, a plaintext room treats even a copy of the same file as different content.
                 Err(error) if error.code == ErrorCode::IdReused => {
-                    let first = publisher.sequence_of(&id).await;
+                    let first = publisher.find_sequence_by_id(&id).await;
                     first.map_err(Error::after_partial_effect)?.unwrap_or(Sequence(0))
                 }
                 stored => return stored,
@@ -427,7 +430,7 @@ impl<P: Platform> FileWriter<'_, P> {
     }
 
     /// Waits until all parts are stored, and publishes the file's message. A duplicate is not compared yet.
-    async fn publish(self, id: Option<(MessageId, &ContentHash)>) -> Result<StoredFile, Error> {
+    async fn publish_file_message(self, id: Option<(MessageId, &ContentHash)>) -> Result<StoredFile, Error> {
         let publisher = self.publisher;
         let upload = self.upload.clone();
         let has_id = id.is_some();
@@ -436,18 +439,18 @@ impl<P: Platform> FileWriter<'_, P> {
             Some((id, hash)) => Box::pin(publisher.send_file(id, hash, message)).await,
             None => publisher.send(message).await,
         };
-        let ack = upload.explain_restore(sent).await.map_err(|error| {
+        let ack = upload.attribute_error_to_restore(sent).await.map_err(|error| {
             let effect = "the file's parts were stored, and may have pushed out older messages";
             Error { message: format!("{}; {effect}", error.message), ..error }.after_partial_effect()
         })?;
 
         // A restore may have happened while the message was being retried.
-        upload.check_unrestored().await.map_err(Error::after_partial_effect)?;
+        upload.require_no_restore().await.map_err(Error::after_partial_effect)?;
 
         // Only the nodes know how many bytes the entries take, and others may have published meanwhile.
         if room.policy.is_some_and(|policy| policy.retention.is_some()) {
-            let floor = upload.client.room(room_id(&room)?).await.map_or(0, |room| room.floor);
-            check_above_floor(&blob, floor)?;
+            let floor = upload.client.room(parse_room_id(&room)?).await.map_or(0, |room| room.floor);
+            require_parts_retained(&blob, floor)?;
         }
         let duplicate = (has_id && ack.duplicate).then_some(Comparison::Unknown);
         Ok(StoredFile { sequence: ack.sequence, size: blob.size, duplicate })
@@ -468,7 +471,7 @@ impl<P: Platform> FileWriter<'_, P> {
     pub async fn into_message(self) -> Result<Message, Error> {
         if self.id.is_some() {
             let why = "the file has an id, which its message cannot carry; call `finish` instead of `into_message`";
-            return Err(invalid(&format!("store the file {:?}", self.upload.name), why));
+            return Err(invalid_error(&format!("store the file {:?}", self.upload.name), why));
         }
         Ok(self.finish_parts().await?.0)
     }
@@ -478,14 +481,14 @@ impl<P: Platform> FileWriter<'_, P> {
     async fn finish_parts(mut self) -> Result<(Message, Blob, Room), Error> {
         self.check_headers_once().await?;
         let finished = self.parts.finish().await;
-        let blob = self.upload.explain_restore(finished).await?;
-        let lookup = Box::pin(self.upload.client.room(room_id(self.publisher.room())?));
-        let (room, unrestored) = join(lookup, Box::pin(self.upload.check_unrestored())).await;
+        let blob = self.upload.attribute_error_to_restore(finished).await?;
+        let lookup = Box::pin(self.upload.client.room(parse_room_id(self.publisher.room())?));
+        let (room, unrestored) = join(lookup, Box::pin(self.upload.require_no_restore())).await;
         unrestored?;
 
         // A user who may only publish cannot look the room up.
         let room = room.unwrap_or_default();
-        check_above_floor(&blob, floor_after_message(&room, &blob))?;
+        require_parts_retained(&blob, floor_after_message(&room, &blob))?;
         Ok((file_message(&blob, self.headers), blob, room))
     }
 }
@@ -497,7 +500,8 @@ fn file_message(blob: &Blob, headers: Vec<Header>) -> Message {
     message
 }
 
-/// Returns a lower bound of the room's floor once the message of a file is stored behind its parts.
+/// Predicts the room's lowest kept sequence after a file's message is stored behind its parts. The result is a lower
+/// bound.
 fn floor_after_message(room: &Room, blob: &Blob) -> u64 {
     let limits = room.policy.and_then(|policy| policy.retention).unwrap_or_default();
     let sequence = room.head.saturating_add(1);
@@ -511,7 +515,7 @@ fn floor_after_message(room: &Room, blob: &Blob) -> u64 {
 }
 
 /// Fails if a part of the file lies below `floor`, so that retention deletes it.
-fn check_above_floor(blob: &Blob, floor: u64) -> Result<(), Error> {
+fn require_parts_retained(blob: &Blob, floor: u64) -> Result<(), Error> {
     if blob.parts.first().is_none_or(|first| first.first_sequence >= floor) {
         return Ok(());
     }

@@ -26,12 +26,12 @@ use crate::{ClientEvent, Error, ErrorCode};
 
 /// Maximum number of immediate resends in a row without progress. Beyond that, reordered requests are not the cause, so
 /// the task pauses before each attempt.
-const RESENDS_MAX: u32 = 3;
-/// Maximum number of times in a row that a producer's opening time is corrected. Further refusals are not caused by a
-/// wrong clock.
-const OPENING_CORRECTIONS_MAX: u32 = 3;
+const IMMEDIATE_RESENDS_MAX: u32 = 3;
+/// Maximum number of times in a row that a publisher corrects its start time after the nodes have refused it as too old
+/// or in the future. Further refusals are not caused by a wrong clock.
+const OPENING_TIME_CORRECTIONS_MAX: u32 = 3;
 
-enum Event {
+enum TaskEvent {
     /// Commands are queued (`true`), or the publisher was dropped and no more will come (`false`).
     Commands(bool),
     Answer(StreamReply),
@@ -42,7 +42,7 @@ enum Event {
 pub(super) struct Producer {
     pub id: ProducerId,
     /// True if the caller chose the id. The task then never replaces the producer with a new one.
-    pub is_chosen: bool,
+    pub has_caller_chosen_id: bool,
     /// How long the nodes remember the producer after its last message; `None` means a day.
     pub remembered_for: Option<Duration>,
     /// Time to live of the messages in milliseconds; 0 = no limit.
@@ -72,7 +72,7 @@ pub(super) struct PublishTask<P: Platform> {
     inbox_open: bool,
     /// How many messages or bytes must arrive in the inbox before the task is woken.
     threshold: FlushThreshold,
-    /// The time at which waiting messages are sent although they fill no request.
+    /// The time at which waiting messages are sent even if they are too few to fill a request.
     paced_until: Option<Duration>,
     stream: Option<PublishStream>,
     reply: mpsc::UnboundedSender<StreamReply>,
@@ -80,7 +80,7 @@ pub(super) struct PublishTask<P: Platform> {
     flushes: VecDeque<(u64, oneshot::Sender<Result<(), Error>>)>,
     failure: Option<Error>,
     /// True if the publisher has failed, and a failed message may have been stored nevertheless.
-    is_in_doubt: bool,
+    has_unknown_outcome: bool,
     failover: Failover,
     last_error: Option<Error>,
     paused_until: Duration,
@@ -91,7 +91,7 @@ pub(super) struct PublishTask<P: Platform> {
     /// True if the task must change to another stream once no request is in flight, because another node is the leader,
     /// the stream's token is about to expire, or the stream was abandoned.
     must_change_stream: bool,
-    resends: u32,
+    resends_in_a_row: u32,
     opening_corrections: u32,
     timer: Option<(Duration, BoxFuture<'static, ()>)>,
 }
@@ -124,14 +124,14 @@ impl<P: Platform> PublishTask<P> {
             answers,
             flushes: VecDeque::new(),
             failure: None,
-            is_in_doubt: false,
+            has_unknown_outcome: false,
             failover: Failover::default(),
             last_error: None,
             paused_until: Duration::ZERO,
             deadline: Deadline::new(timeout),
             last_activity_at: Duration::ZERO,
             must_change_stream: false,
-            resends: 0,
+            resends_in_a_row: 0,
             opening_corrections: 0,
             timer: None,
         }
@@ -144,20 +144,20 @@ impl<P: Platform> PublishTask<P> {
                 self.window.stop_lingering();
             }
             self.send_batches().await;
-            self.answer_flushes();
-            match self.wait().await {
-                Event::Commands(open) => self.inbox_open = open,
-                Event::Answer(StreamReply::Response(tag, response)) => {
+            self.resolve_finished_flushes();
+            match self.wait_for_event().await {
+                TaskEvent::Commands(open) => self.inbox_open = open,
+                TaskEvent::Answer(StreamReply::Response(tag, response)) => {
                     // First takes the commands that arrived before the answer rather than in reaction to it. The window
                     // recognizes a steady flow of messages by them.
                     self.drain_inbox();
                     self.handle_response(tag, &response).await;
                 }
-                Event::Answer(StreamReply::Broken(error)) => self.handle_stream_failure(error).await,
-                Event::Timer => self.handle_timer().await,
+                TaskEvent::Answer(StreamReply::Broken(error)) => self.handle_stream_failure(error).await,
+                TaskEvent::Timer => self.handle_timer().await,
             }
         }
-        self.answer_flushes();
+        self.resolve_finished_flushes();
     }
 
     fn drain_inbox(&mut self) {
@@ -169,7 +169,7 @@ impl<P: Platform> PublishTask<P> {
     fn handle_command(&mut self, command: Command) {
         match command {
             Command::Push(push) => match &self.failure {
-                Some(error) => drop(push.done.send(Err(never_sent(error)))),
+                Some(error) => drop(push.done.send(Err(never_sent_error(error)))),
                 None => {
                     if self.window.is_empty() {
                         let now = self.core.platform.now();
@@ -179,7 +179,7 @@ impl<P: Platform> PublishTask<P> {
                     self.window.push(push);
                 }
             },
-            Command::Flush(done) => self.flushes.push_back((self.window.end(), done)),
+            Command::Flush(done) => self.flushes.push_back((self.window.end_number(), done)),
         }
     }
 
@@ -188,14 +188,14 @@ impl<P: Platform> PublishTask<P> {
     fn replace_producer_if_expired(&mut self, now: Duration) {
         let silence = now.saturating_sub(self.last_activity_at);
         let is_doubted = self.producer.remembered_for.is_some_and(|remembered_for| silence > remembered_for / 2);
-        if is_doubted && !self.producer.is_chosen && self.window.end() > 1 {
+        if is_doubted && !self.producer.has_caller_chosen_id && self.window.end_number() > 1 {
             self.replace_producer();
         }
     }
 
     fn replace_producer(&mut self) {
-        let answered = self.window.answered();
-        self.window.reopen();
+        let answered = self.window.answered_count();
+        self.window.renumber_for_new_producer();
         self.producer.id = ProducerId(random(&self.core.platform));
         self.opened_ms = None;
         self.update_resume_point(|point| {
@@ -208,7 +208,8 @@ impl<P: Platform> PublishTask<P> {
         change(&mut self.producer.point.lock());
     }
 
-    /// Sets the producer's opening time to `ms`, by the nodes' clocks, and returns it.
+    /// Records `ms` as the time at which the producer was opened, in Unix milliseconds by the nodes' clocks, and
+    /// returns it.
     fn set_opening_time(&mut self, ms: u64) -> u64 {
         if self.opened_ms.replace(ms).is_none() {
             self.first_sent_at = self.core.platform.now_with_suspensions();
@@ -217,10 +218,11 @@ impl<P: Platform> PublishTask<P> {
         ms
     }
 
-    fn answer_flushes(&mut self) {
-        let resolved = |window: &Window, end: u64| window.is_empty() || window.first() >= end;
+    fn resolve_finished_flushes(&mut self) {
+        let resolved = |window: &Window, end: u64| window.is_empty() || window.first_number() >= end;
         while let Some((_, done)) = self.flushes.pop_front_if(|(end, _)| resolved(&self.window, *end)) {
-            let failure = self.failure.clone().map(|error| if self.is_in_doubt { error.unanswered() } else { error });
+            let failure =
+                self.failure.clone().map(|error| if self.has_unknown_outcome { error.unanswered() } else { error });
             let _ = done.send(failure.map_or(Ok(()), Err));
         }
     }
@@ -235,14 +237,14 @@ impl<P: Platform> PublishTask<P> {
         let now = self.core.platform.now();
         self.must_change_stream |=
             self.stream.as_ref().is_some_and(|stream| now >= stream.renew_at || stream.is_abandoned());
-        if self.must_change_stream && self.window.in_flight() == 0 {
+        if self.must_change_stream && self.window.requests_in_flight() == 0 {
             self.drop_stream();
         }
         if self.stream.is_none() && !self.open_publish_stream().await {
             return;
         }
         while !self.must_change_stream {
-            let batch = match self.window.batch(now) {
+            let batch = match self.window.take_next_batch(now) {
                 Ok(batch) => batch,
                 Err(missing) => {
                     self.threshold = missing;
@@ -269,7 +271,7 @@ impl<P: Platform> PublishTask<P> {
             };
             let Some(stream) = &self.stream else { return };
             let now = self.core.platform.now();
-            if self.window.in_flight() == 0 {
+            if self.window.requests_in_flight() == 0 {
                 self.last_activity_at = now;
             }
             match stream.submit(request, &self.reply) {
@@ -284,7 +286,7 @@ impl<P: Platform> PublishTask<P> {
         let node = match self.core.node(&self.core.leader_target(self.shard)).await {
             Ok(node) => node,
             Err(error) => {
-                self.pause(error);
+                self.back_off_or_fail(error);
                 return false;
             }
         };
@@ -295,13 +297,13 @@ impl<P: Platform> PublishTask<P> {
                 true
             }
             Err((generation, error)) => {
-                self.fail_at(&node.address, generation, error).await;
+                self.handle_node_failure(&node.address, generation, error).await;
                 false
             }
         }
     }
 
-    async fn wait(&mut self) -> Event {
+    async fn wait_for_event(&mut self) -> TaskEvent {
         let wake_at = self.wake_at();
         // A timer that fires a little early costs less than a new one for each answer.
         let early = self.core.config.answer_timeout / 2;
@@ -318,11 +320,11 @@ impl<P: Platform> PublishTask<P> {
         };
         let event = tokio::select! {
             biased;
-            Some(answer) = self.answers.recv() => Event::Answer(answer),
-            open = self.inbox.wait(self.threshold), if self.inbox_open => Event::Commands(open),
-            () = timer => Event::Timer,
+            Some(answer) = self.answers.recv() => TaskEvent::Answer(answer),
+            open = self.inbox.wait(self.threshold), if self.inbox_open => TaskEvent::Commands(open),
+            () = timer => TaskEvent::Timer,
         };
-        if matches!(event, Event::Timer) {
+        if matches!(event, TaskEvent::Timer) {
             self.timer = None;
         }
         event
@@ -333,20 +335,20 @@ impl<P: Platform> PublishTask<P> {
         if self.window.is_empty() {
             return None;
         }
-        let next = match self.silent_at() {
+        let next = match self.silence_deadline() {
             None => self.window.lingers_until().unwrap_or_default().max(self.paused_until),
-            Some(silent_at) => self.paced_until.map_or(silent_at, |paced| paced.min(silent_at)),
+            Some(silence_deadline) => self.paced_until.map_or(silence_deadline, |paced| paced.min(silence_deadline)),
         };
         Some(self.timeout_at().min(next))
     }
 
     /// Returns the current stream if requests are in flight on it.
     fn busy_stream(&self) -> Option<&PublishStream> {
-        self.stream.as_ref().filter(|_| self.window.in_flight() > 0)
+        self.stream.as_ref().filter(|_| self.window.requests_in_flight() > 0)
     }
 
     /// Returns the time at which the requests in flight are sent to another node, unless this node responds before.
-    fn silent_at(&self) -> Option<Duration> {
+    fn silence_deadline(&self) -> Option<Duration> {
         self.busy_stream().map(|stream| stream.watch.silent_at(self.last_activity_at, self.core.config.answer_timeout))
     }
 
@@ -363,7 +365,7 @@ impl<P: Platform> PublishTask<P> {
         if self.window.is_empty() {
             return;
         }
-        if self.silent_at().is_some_and(|at| now >= at) {
+        if self.silence_deadline().is_some_and(|at| now >= at) {
             if let Some(stream) = &self.stream {
                 stream.abandon();
                 self.core.note_silence(&stream.node);
@@ -372,20 +374,20 @@ impl<P: Platform> PublishTask<P> {
         } else if now >= self.timeout_at() {
             let lost = || Error::outcome_unknown("publish: no answer before the timeout");
             let error = self.last_error.clone().unwrap_or_else(lost);
-            self.fail(error);
-        } else if self.window.in_flight() == 0 && now >= self.paused_until {
+            self.fail_publisher(error);
+        } else if self.window.requests_in_flight() == 0 && now >= self.paused_until {
             self.window.rewind();
         }
     }
 
     async fn handle_response(&mut self, tag: u64, response: &PublishResponse) {
-        let (first, now) = (self.window.first(), self.core.platform.now());
+        let (first, now) = (self.window.first_number(), self.core.platform.now());
         self.record_attempt();
         self.last_activity_at = now;
-        let verdict = self.window.answer(tag, response, now);
-        if self.window.first() > first {
+        let verdict = self.window.apply_response(tag, response, now);
+        if self.window.first_number() > first {
             self.deadline = Deadline::new(now + self.timeout);
-            (self.resends, self.opening_corrections, self.last_error) = (0, 0, None);
+            (self.resends_in_a_row, self.opening_corrections, self.last_error) = (0, 0, None);
             *self.producer.no_space_error.lock() = None;
             self.failover.reset();
             if let Some(stream) = &self.stream {
@@ -394,16 +396,16 @@ impl<P: Platform> PublishTask<P> {
         }
         match verdict {
             NextAction::Continue => self.follow_leader(response.leader),
-            NextAction::Resend(_) if self.resends < RESENDS_MAX => self.resends += 1,
-            NextAction::Resend(error) => self.pause(error),
-            NextAction::Retry(error) => self.retry(error).await,
-            NextAction::Reopen if !self.producer.is_chosen => self.replace_producer(),
-            NextAction::Reopen => self.fail(Error::new(
+            NextAction::Resend(_) if self.resends_in_a_row < IMMEDIATE_RESENDS_MAX => self.resends_in_a_row += 1,
+            NextAction::Resend(error) => self.back_off_or_fail(error),
+            NextAction::Retry(error) => self.handle_request_failure(error).await,
+            NextAction::Reopen if !self.producer.has_caller_chosen_id => self.replace_producer(),
+            NextAction::Reopen => self.fail_publisher(Error::new(
                 ErrorCode::UnknownProducer,
                 "publish: the named producer has expired in this room; open a new producer",
             )),
             NextAction::NotOpened(error) => self.correct_opening_time(error, response.time_ms),
-            NextAction::Fatal(error) => self.fail(error),
+            NextAction::Fatal(error) => self.fail_publisher(error),
         }
     }
 
@@ -418,8 +420,8 @@ impl<P: Platform> PublishTask<P> {
         let age_ms = |opened_ms: u64| time_ms.checked_sub(opened_ms).unwrap_or(elapsed.as_millis() as u64);
         // Within the time for which nodes remember a producer, `UNKNOWN_PRODUCER` proves that no attempt was stored.
         let is_certain = |opened_ms: u64| !self.window.any_maybe_stored() || age_ms(opened_ms) < kept_ms;
-        if self.opening_corrections == OPENING_CORRECTIONS_MAX || !self.opened_ms.is_some_and(is_certain) {
-            return self.fail(error);
+        if self.opening_corrections == OPENING_TIME_CORRECTIONS_MAX || !self.opened_ms.is_some_and(is_certain) {
+            return self.fail_publisher(error);
         }
         self.opening_corrections += 1;
         self.core.note_cluster_ms(time_ms);
@@ -427,16 +429,16 @@ impl<P: Platform> PublishTask<P> {
     }
 
     /// Handles the failure of a request; the stream itself still works.
-    async fn retry(&mut self, error: Error) {
+    async fn handle_request_failure(&mut self, error: Error) {
         if let Some(leader) = error.leader {
             self.core.nodes().note_leader(self.shard, leader.0);
         }
         let is_repeated = self.last_error.as_ref().is_some_and(|last| last.code == error.code);
         match error.code {
             // The leader's disk is full, which is no reason to leave this node: it forwards to the next leader.
-            ErrorCode::RateLimited | ErrorCode::DiskFull => self.pause(error),
+            ErrorCode::RateLimited | ErrorCode::DiskFull => self.back_off_or_fail(error),
             // A burst passes, and leaving would lose the answers to the other requests in flight.
-            ErrorCode::Overloaded if !is_repeated => self.pause(error),
+            ErrorCode::Overloaded if !is_repeated => self.back_off_or_fail(error),
             _ => self.handle_stream_failure(error).await,
         }
     }
@@ -458,7 +460,7 @@ impl<P: Platform> PublishTask<P> {
     fn drop_stream(&mut self) {
         self.stream = None;
         self.must_change_stream = false;
-        self.window.lose_connection();
+        self.window.handle_connection_loss();
         // Answers that still arrive from the old stream are ignored.
         (self.reply, self.answers) = mpsc::unbounded_channel();
     }
@@ -474,22 +476,22 @@ impl<P: Platform> PublishTask<P> {
         let stream = self.stream.take();
         self.drop_stream();
         if let Some(stream) = stream {
-            self.fail_at(&stream.node, stream.generation, error).await;
+            self.handle_node_failure(&stream.node, stream.generation, error).await;
         }
     }
 
-    async fn fail_at(&mut self, address: &str, generation: u64, error: Error) {
+    async fn handle_node_failure(&mut self, address: &str, generation: u64, error: Error) {
         if !self.failover.should_sign_in_again(&self.core, generation, &error).await {
             self.failover.note_node_failed(&self.core, address, &error);
-            self.pause(error);
+            self.back_off_or_fail(error);
         }
     }
 
     /// Schedules the next attempt after a backoff, or fails the publisher if the error is permanent.
-    fn pause(&mut self, error: Error) {
+    fn back_off_or_fail(&mut self, error: Error) {
         let is_signed_out = error.code == ErrorCode::Unauthenticated && !self.failover.may_sign_in();
         if is_signed_out || matches!(error.code.retry(), Retry::Never) {
-            return self.fail(error);
+            return self.fail_publisher(error);
         }
         let after = self.failover.pause(&self.core.platform, &error);
         self.paused_until = self.core.platform.now() + after;
@@ -504,14 +506,14 @@ impl<P: Platform> PublishTask<P> {
         self.last_error = Some(error.or_earlier_answer(self.last_error.take()));
     }
 
-    fn fail(&mut self, error: Error) {
-        self.is_in_doubt |= self.window.fail_all(&error);
+    fn fail_publisher(&mut self, error: Error) {
+        self.has_unknown_outcome |= self.window.fail_all(&error);
         self.failure = Some(error);
     }
 }
 
 /// Converts the error that stopped the publisher into the error for a later message, which was never sent.
-fn never_sent(error: &Error) -> Error {
+fn never_sent_error(error: &Error) -> Error {
     let code = if error.code == ErrorCode::OutcomeUnknown { ErrorCode::Invalid } else { error.code };
     Error::new(code, format!("{PUBLISHER_STOPPED}{error}"))
 }

@@ -79,7 +79,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// acknowledgements that mark all `messages` as duplicates, and the caller must not send them.
     ///
     /// Without a digest under the same key, the nodes would append the end of this batch to the beginning of that one.
-    pub(super) async fn check_interrupted_batch(
+    pub(super) async fn detect_conflicting_batch(
         &self,
         id: &MessageId,
         messages: &[Message],
@@ -103,7 +103,7 @@ impl<P: Platform> RoomPublisher<P> {
 
     /// Looks up message ids in the publisher's room. The result is empty if the cluster is too old for such lookups.
     pub(crate) async fn find_ids(&self, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
-        if !self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
+        if !self.publisher.has_feature_level(&self.client, BATCH_IDS_LEVEL).await? {
             return Ok(Vec::new());
         }
         self.client.find_ids(self.room(), ids).await

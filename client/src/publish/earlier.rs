@@ -13,10 +13,11 @@ use crate::read::look_back::Seen;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
-/// Maximum time by which a client's clock may be ahead of log time when the client opens a producer.
+/// Maximum time by which a client's clock may be ahead of the timestamps in the cluster's log when the client opens a
+/// producer.
 pub(super) const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// What the room's timeline shows of a producer's earlier run.
+/// The result of searching a room for the messages that a producer stored in an earlier run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct EarlierRun {
     /// How many of the producer's numbers were used up by refusals, and so belong to no stored message.

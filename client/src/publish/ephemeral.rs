@@ -81,7 +81,7 @@ impl<P: Platform> EphemeralTask<P> {
             ..PublishRequest::default()
         };
         self.next_number += batch.len() as u64;
-        match self.send(request).await {
+        match self.send_with_retries(request).await {
             Ok(response) => resolve_receipts(batch, &response),
             Err(error) => batch.into_iter().for_each(|push| drop(push.done.send(Err(error.clone())))),
         }
@@ -89,11 +89,11 @@ impl<P: Platform> EphemeralTask<P> {
     }
 
     /// Sends a request. Until the publisher's timeout, it is retried after failures that prove that it was not sent.
-    async fn send(&self, request: PublishRequest) -> Result<PublishResponse, Error> {
+    async fn send_with_retries(&self, request: PublishRequest) -> Result<PublishResponse, Error> {
         let gives_up = self.core.platform.now() + self.timeout;
         let mut failover = Failover::default();
         loop {
-            let (generation, error) = match self.attempt(&mut failover, request.clone()).await {
+            let (generation, error) = match self.try_send_once(&mut failover, request.clone()).await {
                 Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };
@@ -110,8 +110,12 @@ impl<P: Platform> EphemeralTask<P> {
         }
     }
 
-    /// Sends a request once. An error comes with the generation of the sign-in that the attempt used.
-    async fn attempt(&self, failover: &mut Failover, request: PublishRequest) -> Result<PublishResponse, (u64, Error)> {
+    /// Sends a request once. An error comes with the counter that identifies the sign-in whose token the attempt used.
+    async fn try_send_once(
+        &self,
+        failover: &mut Failover,
+        request: PublishRequest,
+    ) -> Result<PublishResponse, (u64, Error)> {
         let node = self.core.node(&self.core.target(Target::Any)).await.map_err(|error| (0, error))?;
         let stream = match self.core.publish_stream(&node).await {
             Ok(stream) => stream,

@@ -9,7 +9,7 @@ use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_WINDOW};
 use unibus_proto::v1::OutgoingMessage;
 
 use super::inbox::{Command, Outbox, QueuedMessage};
-use super::publisher::publisher_ended;
+use super::publisher::publisher_ended_error;
 use crate::e2e::SendWindow;
 use crate::message::outgoing::Outgoing;
 use crate::{Error, Receipt};
@@ -38,7 +38,8 @@ impl WindowHandle {
         }
     }
 
-    /// Sends a message, and waits only while the window is full.
+    /// Queues a message for sending, and returns the future of its answer. Waits only while too many messages are
+    /// unanswered.
     pub async fn enqueue(&self, mut message: Outgoing) -> Result<Receipt, Error> {
         let size = message.size();
         let traceparent = message.traceparent.take();
@@ -51,12 +52,13 @@ impl WindowHandle {
         size: usize,
         traceparent: Option<Arc<str>>,
     ) -> Result<Receipt, Error> {
-        let count = self.count_permits.clone().acquire_owned().await.map_err(|_| publisher_ended())?;
-        let bytes = self.byte_permits.clone().acquire_many_owned(size as u32).await.map_err(|_| publisher_ended())?;
-        self.admit(message, size, traceparent, (count, bytes))
+        let count = self.count_permits.clone().acquire_owned().await.map_err(|_| publisher_ended_error())?;
+        let bytes =
+            self.byte_permits.clone().acquire_many_owned(size as u32).await.map_err(|_| publisher_ended_error())?;
+        self.queue_with_permits(message, size, traceparent, (count, bytes))
     }
 
-    fn admit(
+    fn queue_with_permits(
         &self,
         message: OutgoingMessage,
         size: usize,
@@ -72,7 +74,7 @@ impl WindowHandle {
     pub async fn flush(&self) -> Result<(), Error> {
         let (done, flushed) = oneshot::channel();
         self.commands.send(Command::Flush(done))?;
-        flushed.await.map_err(|_| publisher_ended())?
+        flushed.await.map_err(|_| publisher_ended_error())?
     }
 }
 
@@ -86,7 +88,9 @@ impl SendWindow for WindowHandle {
         let count = self.count_permits.clone().try_acquire_owned().ok();
         let permits = count.zip(self.byte_permits.clone().try_acquire_many_owned(size as u32).ok());
         permits
-            .map(|permits| self.admit(message.clone().into_wire(), size, message.traceparent.clone(), permits))
+            .map(|permits| {
+                self.queue_with_permits(message.clone().into_wire(), size, message.traceparent.clone(), permits)
+            })
             .transpose()
     }
 

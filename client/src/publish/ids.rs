@@ -17,7 +17,7 @@ use crate::message::outgoing::Outgoing;
 use crate::{Ack, Error, ErrorCode, Message, MessageId, Platform, PublisherBuilder, RoomPublisher};
 
 /// Maximum number of attempts to publish under a key while other programs publish under the same key.
-const ATTEMPTS_MAX: usize = 8;
+const KEY_CONFLICT_ATTEMPTS_MAX: usize = 8;
 
 impl<P: Platform> RoomPublisher<P> {
     /// Like [`send`](Self::send), but a message whose [id](MessageId) the room remembers is not stored again. Its answer
@@ -36,16 +36,20 @@ impl<P: Platform> RoomPublisher<P> {
     /// ```
     pub async fn send_with_id(&self, id: impl Into<MessageId>, message: impl Into<Message>) -> Result<Ack, Error> {
         let _running = self.begin_call(1).await;
-        self.send_one(id.into(), message.into()).await
+        self.send_one_with_id(id.into(), message.into()).await
     }
 
-    async fn send_one(&self, id: MessageId, message: Message) -> Result<Ack, Error> {
-        self.submit_each(&Series::default(), vec![(id, message)]).await?.swap_remove(0).await
+    async fn send_one_with_id(&self, id: MessageId, message: Message) -> Result<Ack, Error> {
+        self.submit_with_own_ids(&Series::default(), vec![(id, message)]).await?.swap_remove(0).await
     }
 
     /// Sends messages that each have an id of their own.
-    async fn submit_each(&self, series: &Series, messages: Vec<(MessageId, Message)>) -> Result<Vec<AckFuture>, Error> {
-        self.publisher.require_ids(&self.client).await?;
+    async fn submit_with_own_ids(
+        &self,
+        series: &Series,
+        messages: Vec<(MessageId, Message)>,
+    ) -> Result<Vec<AckFuture>, Error> {
+        self.publisher.require_message_id_support(&self.client).await?;
         let knows_digests = self.publisher.level() >= BATCH_IDS_LEVEL;
         let digester = self.digester().await;
         let outgoing = |(id, message): (MessageId, Message)| {
@@ -80,15 +84,15 @@ impl<P: Platform> RoomPublisher<P> {
         let id = id.into();
         let size = messages.len();
         if size == 1 {
-            return Ok(vec![self.send_one(id, messages.remove(0)).await?]);
+            return Ok(vec![self.send_one_with_id(id, messages.remove(0)).await?]);
         }
         id.check()?;
         messages.iter().try_for_each(Message::check)?;
-        self.publisher.require_ids(&self.client).await?;
+        self.publisher.require_message_id_support(&self.client).await?;
 
-        let ids: Vec<MessageId> = if self.publisher.has_level(&self.client, BATCH_IDS_LEVEL).await? {
+        let ids: Vec<MessageId> = if self.publisher.has_feature_level(&self.client, BATCH_IDS_LEVEL).await? {
             let id = self.digester().await.attach(id, &hash_messages(&messages));
-            if let Some(dropped) = Box::pin(self.check_interrupted_batch(&id, &messages)).await? {
+            if let Some(dropped) = Box::pin(self.detect_conflicting_batch(&id, &messages)).await? {
                 return Ok(dropped);
             }
             (0..size).map(|index| id.in_batch(index, size)).collect()
@@ -116,7 +120,7 @@ impl<P: Platform> RoomPublisher<P> {
             }
             _ => id.alias(""),
         };
-        self.publisher.require_ids(&self.client).await?;
+        self.publisher.require_message_id_support(&self.client).await?;
         self.publisher.submit(vec![(id, message).into()], &Series::default()).await?.swap_remove(0).await
     }
 
@@ -149,7 +153,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// ```
     pub async fn submit_with_ids(&self, messages: Vec<(MessageId, Message)>) -> Result<Vec<AckFuture>, Error> {
         let _running = self.begin_call(messages.len()).await;
-        let answers = self.submit_each(&self.publisher.series, messages).await?;
+        let answers = self.submit_with_own_ids(&self.publisher.series, messages).await?;
         Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 
@@ -167,7 +171,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// ```
     #[doc(hidden)]
     pub async fn knows_ids(&self) -> Result<bool, Error> {
-        self.publisher.has_level(&self.client, IDS_LEVEL).await
+        self.publisher.has_feature_level(&self.client, IDS_LEVEL).await
     }
 
     /// Publishes messages under an idempotency key. If any program of this device has published them under that key
@@ -197,7 +201,7 @@ impl<P: Platform> RoomPublisher<P> {
             && (1..=MESSAGE_ID_BYTES_MAX).contains(&key.len())
             && self.knows_ids().await?
         {
-            return Ok(vec![self.send_one(self.id_of_key(key), message.clone()).await?]);
+            return Ok(vec![self.send_one_with_id(self.id_of_key(key), message.clone()).await?]);
         }
         if !self.is_encrypted() {
             return self.send_plaintext_as_producer(self.client.producer_named(key), kept, messages).await;
@@ -210,7 +214,7 @@ impl<P: Platform> RoomPublisher<P> {
         for (index, message) in (0..).zip(messages) {
             let name = if is_single { key.to_owned() } else { line_id(key, index) };
             let sent = match uses_ids {
-                true => self.send_one(self.id_of_key(&name), message).await,
+                true => self.send_one_with_id(self.id_of_key(&name), message).await,
                 false => self.send_as_producer(self.client.producer_named(&name), kept, message).await,
             };
             acks.push(sent.map_err(|error| if index > 0 { into_batch_error(error) } else { error })?);
@@ -239,9 +243,9 @@ impl<P: Platform> RoomPublisher<P> {
         if !self.is_encrypted() {
             return self.builder_for_producer(producer, kept).open().await?.send(message).await;
         }
-        for _ in 0..ATTEMPTS_MAX {
+        for _ in 0..KEY_CONFLICT_ATTEMPTS_MAX {
             let builder = self.builder_for_producer(producer, kept).go_on().opened_within(PRODUCER_LIFETIME);
-            let publisher = builder.open_with(self.sealer.clone()).await?;
+            let publisher = builder.open_with_sealer(self.sealer.clone()).await?;
             if let Some(seen) = publisher.last_earlier_message() {
                 let sequence = seen.sequence;
                 let time_ms = seen.time_ms;
@@ -256,8 +260,8 @@ impl<P: Platform> RoomPublisher<P> {
         Err(Error::new(
             ErrorCode::Overloaded,
             format!(
-                "publish: gave up after {ATTEMPTS_MAX} attempts, each of which conflicted with a concurrent request \
-                 that uses the same idempotency key; try again"
+                "publish: gave up after {KEY_CONFLICT_ATTEMPTS_MAX} attempts, each of which conflicted with a \
+                 concurrent request that uses the same idempotency key; try again"
             ),
         ))
     }

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 use futures::FutureExt;
 
-use crate::bus::{Unibus, subject};
+use crate::bus::{Unibus, parse_subject};
 use crate::e2e::{AckFuture, RoomSealer};
 use crate::{Error, Message, Platform, Publisher, TokioPlatform};
 
@@ -34,10 +34,11 @@ impl<P: Platform> Unibus<P> {
     /// ```
     #[doc(hidden)]
     pub async fn importer(&self, room: &str, name: &str) -> Result<Importer<P>, Error> {
-        let subject = subject(room)?;
-        let room = self.client.room_to_publish((&subject).into()).await?;
+        let subject = parse_subject(room)?;
+        let room = self.client.look_up_room_for_publishing((&subject).into()).await?;
         let sealer = RoomSealer::resolve(self.keys(), &subject, &room).await?;
-        let publisher = self.client.publisher(&subject).in_room(room).named(name).go_on().open_with(sealer).await?;
+        let publisher =
+            self.client.publisher(&subject).in_room(room).named(name).go_on().open_with_sealer(sealer).await?;
         Ok(Importer { publisher, platform: PhantomData })
     }
 }

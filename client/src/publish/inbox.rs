@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use unibus_proto::v1::OutgoingMessage;
 
-use super::publisher::publisher_ended;
+use super::publisher::publisher_ended_error;
 use crate::Error;
 use crate::message::ack::Ack;
 
@@ -30,7 +30,8 @@ pub(super) struct QueuedMessage {
     /// The W3C `traceparent` of the call that published the message.
     pub traceparent: Option<Arc<str>>,
     pub done: oneshot::Sender<Result<Ack, Error>>,
-    /// The message's permits for the window's limits on count and bytes. They are released when it is answered.
+    /// The semaphore permits that count this message against the limits on unanswered messages and bytes. They are
+    /// released when it is answered.
     pub permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
 }
 
@@ -79,7 +80,7 @@ fn lock(queue: &Mutex<CommandQueue>) -> MutexGuard<'_, CommandQueue> {
 }
 
 /// Wakes the task if its threshold is reached.
-fn wake(mut queue: MutexGuard<'_, CommandQueue>) {
+fn wake_if_threshold_reached(mut queue: MutexGuard<'_, CommandQueue>) {
     if queue.sleeping_task.as_ref().is_some_and(|(threshold, _)| queue.should_wake(*threshold)) {
         let sleeping_task = queue.sleeping_task.take();
         drop(queue);
@@ -98,7 +99,7 @@ impl Outbox {
     pub fn send(&self, command: Command) -> Result<(), Error> {
         let mut queue = lock(&self.0);
         if queue.closed {
-            return Err(publisher_ended());
+            return Err(publisher_ended_error());
         }
         match &command {
             Command::Push(push) => {
@@ -108,7 +109,7 @@ impl Outbox {
             Command::Flush(_) => queue.flushes += 1,
         }
         queue.commands.push_back(command);
-        wake(queue);
+        wake_if_threshold_reached(queue);
         Ok(())
     }
 }
@@ -123,7 +124,7 @@ impl Drop for Outbox {
     fn drop(&mut self) {
         let mut queue = lock(&self.0);
         queue.closed = true;
-        wake(queue);
+        wake_if_threshold_reached(queue);
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{Client, Error};
 
 impl<P: Platform> Client<P> {
     /// Looks up a room like [`room`](Self::room). If the client has no publish stream yet, it opens one meanwhile.
-    pub(crate) async fn room_to_publish(&self, room: RoomKey) -> Result<v1::Room, Error> {
+    pub(crate) async fn look_up_room_for_publishing(&self, room: RoomKey) -> Result<v1::Room, Error> {
         let mut lookup = pin!(self.room(room.clone()));
         // The lookup is polled first, so it has begun the sign-in that the other branch waits for.
         tokio::select! {

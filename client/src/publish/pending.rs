@@ -12,7 +12,7 @@ use crate::message::ack::AckFuture;
 use crate::{Ack, Error};
 
 /// Minimum number of remembered answers at which the resolved ones are pruned.
-const PRUNE_AT_MIN: usize = 64;
+const PRUNE_THRESHOLD_MIN: usize = 64;
 
 /// Tracks the publishes of a client that may be unanswered, so that `Unibus::close` can wait for them.
 #[derive(Default)]
@@ -44,8 +44,8 @@ impl PendingPublishes {
     pub fn track(&self, producer: ProducerId, mut answers: Vec<AckFuture>) -> Vec<AckFuture> {
         let Some(last) = answers.pop().map(FutureExt::shared) else { return answers };
         let mut known = self.answers.lock();
-        if known.by_producer.len() >= known.prune_at.max(PRUNE_AT_MIN) {
-            known.prune();
+        if known.by_producer.len() >= known.prune_at.max(PRUNE_THRESHOLD_MIN) {
+            known.prune_resolved();
         }
         known.by_producer.insert(producer, last.clone());
         answers.push(last.boxed());
@@ -71,7 +71,7 @@ impl PendingPublishes {
 }
 
 impl LastAnswers {
-    fn prune(&mut self) {
+    fn prune_resolved(&mut self) {
         self.by_producer.retain(|_, answer| {
             if answer.peek().is_some() {
                 return false;
@@ -120,7 +120,7 @@ mod tests {
         for number in 0..1_000 {
             drop(publishes.track(producer(number), vec![ready(Err(Error::outcome_unknown(number))).boxed()]));
         }
-        assert!(publishes.answers.lock().by_producer.len() <= PRUNE_AT_MIN);
+        assert!(publishes.answers.lock().by_producer.len() <= PRUNE_THRESHOLD_MIN);
         assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::outcome_unknown(0))));
     }
 }

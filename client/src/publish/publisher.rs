@@ -122,7 +122,7 @@ impl<P: Platform> PublisherBuilder<P> {
     }
 
     /// Returns whether the caller has chosen the producer, which may have published before.
-    pub(crate) fn is_chosen(&self) -> bool {
+    pub(crate) fn has_caller_chosen_id(&self) -> bool {
         self.producer_id.is_some()
     }
 
@@ -143,9 +143,9 @@ impl<P: Platform> PublisherBuilder<P> {
     }
 
     /// Looks up the room, within the publisher's time limit.
-    pub(super) async fn look_up(&self) -> Result<v1::Room, Error> {
+    pub(super) async fn look_up_room(&self) -> Result<v1::Room, Error> {
         let retries_end = self.client.core.deadline_for_step(self.timeout);
-        retries::with_deadline(retries_end, self.client.room_to_publish(self.room.clone())).await
+        retries::with_deadline(retries_end, self.client.look_up_room_for_publishing(self.room.clone())).await
     }
 
     /// Looks up the room and starts the publisher.
@@ -153,7 +153,7 @@ impl<P: Platform> PublisherBuilder<P> {
     pub async fn open(mut self) -> Result<Publisher, Error> {
         let room = match self.looked_up_room.take() {
             Some(room) => *room,
-            None => self.look_up().await?,
+            None => self.look_up_room().await?,
         };
         if self.ttl.is_some() {
             let step = format!("publish to {}", room.subject);
@@ -174,14 +174,14 @@ impl<P: Platform> PublisherBuilder<P> {
             core.nodes().note_leader(GroupId(room.shard), room.leader);
         }
         let (commands, inbox) = inbox();
-        let (platform, is_chosen) = (core.platform.clone(), self.producer_id.is_some());
+        let (platform, has_caller_chosen_id) = (core.platform.clone(), self.producer_id.is_some());
         let (mut first_number, mut earlier) = (1, EarlierRun::default());
         let mut point = ResumePoint { producer: producer_id, opened_ms: core.cluster_ms(), before: 0 };
         let shared = Arc::new(Mutex::new(point));
         let no_space_error = Arc::new(Mutex::new(None));
         if room.policy.is_some_and(|policy| !policy.persist) {
-            if is_chosen {
-                return Err(not_resumable(&room));
+            if has_caller_chosen_id {
+                return Err(not_resumable_error(&room));
             }
             let actor = EphemeralTask::new(core, room_id, producer_id, self.timeout, inbox);
             platform.spawn_io(Box::pin(actor.run()));
@@ -199,11 +199,11 @@ impl<P: Platform> PublisherBuilder<P> {
             *shared.lock() = point;
             // A message is sent again only within the time limit of the publisher.
             let own = || 2 * self.timeout.min(PRODUCER_LIFETIME / 4) + PRODUCER_OPENING;
-            let remembered_for = self.remembered_for.or_else(|| (!is_chosen).then(own));
+            let remembered_for = self.remembered_for.or_else(|| (!has_caller_chosen_id).then(own));
             let ttl_ms = self.ttl.map_or(0, |ttl| (ttl.as_millis() as u64).max(1));
             let producer = Producer {
                 id: producer_id,
-                is_chosen,
+                has_caller_chosen_id,
                 remembered_for,
                 ttl_ms,
                 first_number,
@@ -231,9 +231,9 @@ impl<P: Platform> PublisherBuilder<P> {
         })
     }
 
-    /// Like [`open`](Self::open). If `sealer` is given, the publisher gets a sealing stage that encrypts all its
-    /// messages.
-    pub(crate) async fn open_with(self, sealer: Option<RoomSealer<P>>) -> Result<Publisher, Error> {
+    /// Like [`open`](Self::open). If `sealer` is given, the publisher gets a background task that encrypts all its
+    /// messages with it.
+    pub(crate) async fn open_with_sealer(self, sealer: Option<RoomSealer<P>>) -> Result<Publisher, Error> {
         let mut publisher = self.open().await?;
         publisher.sealing = sealer.map(|sealer| SealingStage::start(sealer, &publisher));
         Ok(publisher)
@@ -262,10 +262,10 @@ pub struct Publisher {
     queue: SealingQueue,
     /// The stage that encrypts the messages; `None` if they are sent as they are.
     pub(super) sealing: Option<SealingStage>,
-    /// The series shared by all messages whose callers do not wait for each answer. In an encrypted room, one failure
-    /// stops the later ones.
+    /// Holds the first error among the messages whose callers do not wait for each answer. In an encrypted room, that
+    /// failure stops the later ones.
     pub(crate) series: Series,
-    /// Per-publisher state of the types in `compat`, such as their sealing stage.
+    /// State that the older API in `compat` keeps for this publisher, such as its encryption task.
     pub(crate) compat_state: Singletons,
 }
 
@@ -317,18 +317,18 @@ impl Publisher {
         let message = Outgoing::from(message.into());
         match &self.sealing {
             Some(stage) => Ok(self.queue.push(stage, vec![message], &Series::default()).await?.swap_remove(0)),
-            None => self.enter_window(message).await,
+            None => self.enqueue_unencrypted(message).await,
         }
     }
 
     /// Sends messages and returns the futures of their answers. Waits only while too many messages are in flight. In an
     /// encrypted room, no message of `series` is sent after an earlier one has failed.
     pub(crate) async fn submit(&self, messages: Vec<Outgoing>, series: &Series) -> Result<Vec<AckFuture>, Error> {
-        self.submit_through(self.sealing.as_ref(), messages, series).await
+        self.submit_with_sealing_stage(self.sealing.as_ref(), messages, series).await
     }
 
-    /// Like [`submit`](Self::submit), through the given sealing stage instead of the publisher's own.
-    pub(crate) async fn submit_through(
+    /// Like [`submit`](Self::submit), but encrypts with the task `sealing` instead of the publisher's own.
+    pub(crate) async fn submit_with_sealing_stage(
         &self,
         sealing: Option<&SealingStage>,
         messages: Vec<Outgoing>,
@@ -340,7 +340,7 @@ impl Publisher {
         }
         let mut answers = Vec::with_capacity(messages.len());
         for message in messages {
-            answers.push(self.enter_window(message).await?.boxed());
+            answers.push(self.enqueue_unencrypted(message).await?.boxed());
         }
         Ok(answers)
     }
@@ -353,15 +353,15 @@ impl Publisher {
         messages: Vec<Message>,
     ) -> Result<Vec<AckFuture>, Error> {
         let messages = messages.into_iter().map(Outgoing::from).collect();
-        let answers = self.submit_through(sealing, messages, &Series::default()).await?;
+        let answers = self.submit_with_sealing_stage(sealing, messages, &Series::default()).await?;
         if sealing.is_none() {
             return Ok(answers);
         }
         Ok(await_all_stored(answers).await?.into_iter().map(|ack| ready(Ok(ack)).boxed()).collect())
     }
 
-    /// Passes a message that needs no sealing to the window.
-    async fn enter_window(&self, mut outgoing: Outgoing) -> Result<Receipt, Error> {
+    /// Signs a message if the room requires that, validates it, and queues it for sending without encryption.
+    async fn enqueue_unencrypted(&self, mut outgoing: Outgoing) -> Result<Receipt, Error> {
         if let Some(signer) = &self.signer {
             signer.sign(&mut outgoing.message);
             // The signature may leave no space for the trace, which it covers.
@@ -385,7 +385,7 @@ impl Publisher {
 
     /// Returns whether the cluster has reached a feature level, and looks it up again if the known level is lower. An
     /// older node would ignore the fields of that level.
-    pub(crate) async fn has_level<P: Platform>(&self, client: &Client<P>, level: u32) -> Result<bool, Error> {
+    pub(crate) async fn has_feature_level<P: Platform>(&self, client: &Client<P>, level: u32) -> Result<bool, Error> {
         if self.level() < level {
             self.level.fetch_max(client.room(self.room_id()).await?.feature_level, Ordering::Relaxed);
         }
@@ -393,7 +393,7 @@ impl Publisher {
     }
 
     /// Fails unless the room can remember message ids. Waits for a cluster that is about to enable them.
-    pub(crate) async fn require_ids<P: Platform>(&self, client: &Client<P>) -> Result<(), Error> {
+    pub(crate) async fn require_message_id_support<P: Platform>(&self, client: &Client<P>) -> Result<(), Error> {
         if self.room.policy.is_some_and(|policy| !policy.persist) {
             let message = "message id: the room is ephemeral and remembers no ids; publish without one";
             return Err(Error::new(ErrorCode::Invalid, message));
@@ -446,7 +446,7 @@ pub(super) fn into_batch_error(error: Error) -> Error {
         .after_partial_effect()
 }
 
-fn not_resumable(room: &v1::Room) -> Error {
+fn not_resumable_error(room: &v1::Room) -> Error {
     let message = format!(
         "publish to {}: the room is ephemeral and keeps no record of what a producer has already sent, so an \
          interrupted publish cannot be resumed; publish without a producer name or resume point",
@@ -455,6 +455,6 @@ fn not_resumable(room: &v1::Room) -> Error {
     Error::new(ErrorCode::Invalid, message)
 }
 
-pub(super) fn publisher_ended() -> Error {
+pub(super) fn publisher_ended_error() -> Error {
     Error::new(ErrorCode::Invalid, "the publisher has ended; open a new one")
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_WINDOW};
 
-use super::publisher::publisher_ended;
+use super::publisher::publisher_ended_error;
 use crate::message::outgoing::Outgoing;
 use crate::transport::trace;
 use crate::{Ack, Error, Receipt};
@@ -87,15 +87,19 @@ impl SealingQueue {
 
         let mut messages = messages.into_iter();
         while !messages.as_slice().is_empty() {
-            let (chunk_len, chunk_bytes) = first_chunk(messages.as_slice());
-            let count =
-                self.count_permits.clone().acquire_many_owned(chunk_len as u32).await.map_err(|_| publisher_ended())?;
+            let (chunk_len, chunk_bytes) = measure_first_chunk(messages.as_slice());
+            let count = self
+                .count_permits
+                .clone()
+                .acquire_many_owned(chunk_len as u32)
+                .await
+                .map_err(|_| publisher_ended_error())?;
             let bytes = self
                 .byte_permits
                 .clone()
                 .acquire_many_owned(chunk_bytes as u32)
                 .await
-                .map_err(|_| publisher_ended())?;
+                .map_err(|_| publisher_ended_error())?;
             let permits = Arc::new((count, bytes));
 
             let chunk = messages.by_ref().take(chunk_len).map(|mut plaintext| {
@@ -104,7 +108,7 @@ impl SealingQueue {
                 receipts.push(receipt);
                 PendingMessage { plaintext, refusals: 0, series: series.clone(), done, _permits: permits.clone() }
             });
-            stage.0.send(chunk.collect()).map_err(|_| publisher_ended())?;
+            stage.0.send(chunk.collect()).map_err(|_| publisher_ended_error())?;
         }
         Ok(receipts)
     }
@@ -116,7 +120,7 @@ impl SealingQueue {
 }
 
 /// Returns the number of messages and of bytes in the first chunk of `messages`.
-fn first_chunk(messages: &[Outgoing]) -> (usize, usize) {
+fn measure_first_chunk(messages: &[Outgoing]) -> (usize, usize) {
     let mut count = 0;
     let mut bytes = 0;
     while count < messages.len().min(CHUNK_MESSAGES_MAX) && bytes < CHUNK_BYTES_MAX {

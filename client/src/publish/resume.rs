@@ -79,12 +79,12 @@ impl<P: Platform> Client<P> {
     /// minutes, instead of keeping it for the full time. Call it when all messages are answered.
     #[doc(hidden)]
     pub async fn release(&self, publisher: &Publisher) -> Result<(), Error> {
-        self.core.next_number(&publisher.room, publisher.producer_id(), PRODUCER_OPENING).await.map(drop)
+        self.core.query_next_number(&publisher.room, publisher.producer_id(), PRODUCER_OPENING).await.map(drop)
     }
 
     /// The number of messages that the nodes have stored or refused for a producer.
     pub(crate) async fn answered(&self, room: &v1::Room, producer: ProducerId) -> Result<u64, Error> {
-        let next = self.core.next_number(room, producer, Duration::ZERO).await?;
+        let next = self.core.query_next_number(room, producer, Duration::ZERO).await?;
         Ok(next.saturating_sub(1))
     }
 
@@ -96,7 +96,7 @@ impl<P: Platform> Client<P> {
         // An older node drops the request if the client has disconnected.
         if node.link.reports_progress()
             && node.link.round_trip() >= LONG_ROUND_TRIP
-            && let Some(stream) = core.publish_streams().open_to(&node.address)
+            && let Some(stream) = core.publish_streams().usable_stream_to(&node.address)
             && core.platform.now() < stream.renew_at
             && stream.submit(request, &mpsc::unbounded_channel().0).is_ok()
         {
@@ -123,7 +123,7 @@ impl<P: Platform> Core<P> {
 
     /// Asks for the number of a producer's next message, which is 1 for an unknown producer. The nodes then remember
     /// the producer for the time `kept` from now on. Zero leaves that time unchanged.
-    async fn next_number(&self, room: &v1::Room, producer: ProducerId, kept: Duration) -> Result<u64, Error> {
+    async fn query_next_number(&self, room: &v1::Room, producer: ProducerId, kept: Duration) -> Result<u64, Error> {
         let request = self.next_number_request(room, producer, kept);
         let answer = self.publish_once(&self.leader_target(GroupId(room.shard)), request).await?;
         let Some(MessageOutcome::Reject(reject)) = answer.outcomes.into_iter().next().and_then(|became| became.outcome)
@@ -143,7 +143,7 @@ impl<P: Platform> Core<P> {
     /// Returns the number of the first message of a resumed run. Fails if the nodes may have forgotten the run's
     /// progress.
     pub(super) async fn first_number(&self, room: &v1::Room, point: &ResumePoint) -> Result<u64, Error> {
-        let next = self.next_number(room, point.producer, Duration::ZERO).await?;
+        let next = self.query_next_number(room, point.producer, Duration::ZERO).await?;
         if next == 1 && self.cluster_ms() >= point.opened_ms.saturating_add(PRODUCER_LIFETIME.as_millis() as u64) {
             let message = format!(
                 "publish to {}: the interrupted publish cannot be resumed, because nodes remember a producer's \

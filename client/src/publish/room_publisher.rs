@@ -8,7 +8,7 @@ use unibus_proto::v1;
 
 use super::compare::StoredMessages;
 use super::pending::PendingPublishes;
-use crate::bus::{Unibus, subject};
+use crate::bus::{Unibus, parse_subject};
 use crate::e2e::RoomSealer;
 use crate::e2e::digest::Digester;
 use crate::message::ack::AckFuture;
@@ -33,7 +33,7 @@ use crate::{
 pub struct RoomPublisher<P: Platform = TokioPlatform> {
     pub(crate) client: Client<P>,
     pub(crate) publisher: Publisher,
-    /// The sealer that the sealing stage uses; `None` in a plaintext room.
+    /// Encrypts the messages for the room's members; `None` in a plaintext room.
     pub(super) sealer: Option<RoomSealer<P>>,
     pub(super) pending: Arc<PendingPublishes>,
 }
@@ -71,23 +71,24 @@ impl<P: Platform> Unibus<P> {
         room: &str,
         set: impl FnOnce(PublisherBuilder<P>) -> PublisherBuilder<P>,
     ) -> Result<RoomPublisher<P>, Error> {
-        let subject = subject(room)?;
+        let subject = parse_subject(room)?;
         let builder = set(self.client.publisher(&subject));
-        let room = builder.look_up().await?;
+        let room = builder.look_up_room().await?;
         let sealer = RoomSealer::resolve(self.keys(), &subject, &room).await?;
         let builder = builder.in_room(room);
 
         // A sealed message has other bytes each time, so nodes recognize the messages of an earlier run only by their
         // number.
-        let goes_on = sealer.is_some() && builder.is_chosen();
+        let goes_on = sealer.is_some() && builder.has_caller_chosen_id();
         let builder = if goes_on { builder.go_on() } else { builder };
-        let publisher = builder.open_with(sealer.clone()).await?;
+        let publisher = builder.open_with_sealer(sealer.clone()).await?;
         Ok(RoomPublisher { client: self.client.clone(), publisher, sealer, pending: self.client.core.shared() })
     }
 }
 
 impl<P: Platform> RoomPublisher<P> {
-    /// Returns the digester that attaches a digest of the content to this publisher's message ids.
+    /// Returns the hasher that adds a digest of the content to this publisher's message ids, by which the nodes detect
+    /// an id that is reused for other content.
     pub(crate) async fn digester(&self) -> Digester {
         match &self.sealer {
             Some(sealer) => sealer.digester(self.room()).await,
@@ -203,7 +204,7 @@ impl<P: Platform> RoomPublisher<P> {
         let (Some(_), Some(mut later)) = (&self.sealer, self.published_before().checked_sub(count)) else {
             return Ok(false);
         };
-        let subject = subject(&self.room().subject)?;
+        let subject = parse_subject(&self.room().subject)?;
         let producer = self.publisher.producer_id();
         let is_wanted = |seen: &Seen| {
             let is_it = seen.producer == producer && later == 0;

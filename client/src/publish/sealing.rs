@@ -20,7 +20,7 @@ use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
 const SEAL_BATCH_SIZE: usize = 64;
 
 impl SealingStage {
-    /// Spawns a sealing task that feeds the window of `publisher`.
+    /// Spawns the task that encrypts messages and passes them on to the send queue of `publisher`.
     pub(crate) fn start<P: Platform>(sealer: RoomSealer<P>, publisher: &Publisher) -> Self {
         let platform = sealer.sealer.client().core.platform.clone();
         let task = SealingTask {
@@ -49,12 +49,12 @@ struct SealingTask<P: Platform> {
     window: WindowHandle,
     /// Messages that are not sealed yet, in order.
     waiting: VecDeque<PendingMessage>,
-    /// Sealed messages without an answer. All belong to `session`.
-    in_flight: VecDeque<InFlight>,
+    /// Encrypted messages that were sent and have no answer yet. All were encrypted in `session`.
+    in_flight: VecDeque<InFlightMessage>,
     session: Option<KeyringSession>,
 }
 
-struct InFlight {
+struct InFlightMessage {
     message: PendingMessage,
     receipt: Receipt,
     /// The message's index in its encryption session.
@@ -113,7 +113,7 @@ impl<P: Platform> SealingTask<P> {
             let session = self.session.as_mut().expect("there is a session");
             let (sealed, index) = self.sealer.seal(session, &message.plaintext, now_ms);
             match self.window.enqueue(sealed).await {
-                Ok(receipt) => self.in_flight.push_back(InFlight { message, receipt, index }),
+                Ok(receipt) => self.in_flight.push_back(InFlightMessage { message, receipt, index }),
                 Err(error) => message.finish(Err(error)),
             }
         }
@@ -139,8 +139,8 @@ impl<P: Platform> SealingTask<P> {
         }
     }
 
-    /// Waits for the messages in flight, and then begins a new keyring session. A room whose keys travel in letters is
-    /// left without a session.
+    /// Waits for the messages in flight, and then begins a new encryption session. A room that sends its keys to each
+    /// device in letters, instead of using a keyring, is left without a session.
     async fn replace_session(&mut self, now_ms: u64) -> Result<(), Error> {
         // Messages of the new session could overtake those in flight, which nodes may still refuse.
         while let Some(oldest) = self.in_flight.front_mut() {
@@ -158,7 +158,7 @@ impl<P: Platform> SealingTask<P> {
     /// the later ones, and all of them go back to the front of the queue.
     async fn handle_answer(&mut self, mut answer: Result<Ack, Error>) {
         let mut refused = Vec::new();
-        while let Some(InFlight { mut message, index, .. }) = self.in_flight.pop_front() {
+        while let Some(InFlightMessage { mut message, index, .. }) = self.in_flight.pop_front() {
             match answer {
                 Err(error) if error.code == ErrorCode::EpochStale => {
                     message.refusals += 1;

@@ -36,7 +36,7 @@ pub(super) enum StreamReply {
 #[derive(Clone)]
 pub(super) struct PublishStream {
     pub node: Arc<str>,
-    /// The generation of the sign-in whose token opened the stream.
+    /// The counter that identifies the sign-in whose token opened the stream.
     pub generation: u64,
     /// The time after which publishers should switch to a stream with a fresh token, because nodes check the token with
     /// each request.
@@ -72,7 +72,7 @@ impl PublishStreams {
     }
 
     /// Returns the stream to a node if one is open and usable, without waiting.
-    pub(super) fn open_to(&self, address: &Arc<str>) -> Option<PublishStream> {
+    pub(super) fn usable_stream_to(&self, address: &Arc<str>) -> Option<PublishStream> {
         self.slot(address).try_lock().ok()?.clone().filter(PublishStream::is_usable)
     }
 
@@ -128,8 +128,8 @@ impl<P: Platform> Core<P> {
         self.shared()
     }
 
-    /// Returns the publish stream to a node, and opens one if none is usable. An error comes with the generation of the
-    /// sign-in that was used.
+    /// Returns the publish stream to a node, and opens one if none is usable. An error comes with the counter that
+    /// identifies the sign-in that was used.
     pub(super) fn publish_stream<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<PublishStream, (u64, Error)>> {
         Box::pin(async move {
             let slot = self.publish_streams().slot(&node.address);

@@ -23,12 +23,13 @@ const REQUESTS_MAX: usize = 8;
 const PACED_REQUESTS_PER_ROUND_TRIP: u32 = 16;
 /// Maximum number of requests in flight on a high-latency connection: the paced ones, and 8 MiB of full ones.
 const LONG_PATH_REQUESTS_MAX: usize = 48;
-/// Minimum content of a request that is sent while one other request is in flight.
+/// Minimum number of messages or bytes for which a request is sent while one other request is in flight.
 const SECOND_REQUEST_MIN: FlushThreshold = FlushThreshold { messages: 8, bytes: 16 << 10 };
 /// Round-trip time from which a second request is sent at once, because waiting for an answer would add noticeable
 /// latency.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(5);
-/// The content of a full request, which is the minimum while two or more requests are in flight.
+/// The number of messages or bytes that fills a request. While two or more requests are in flight, only full ones are
+/// sent.
 const FULL_REQUEST: FlushThreshold = FlushThreshold { messages: BATCH_MESSAGES_MAX, bytes: REQUEST_BYTES_TARGET };
 /// Approximate interval between requests while messages arrive steadily. Each request carries one interval's messages.
 const STEADY_INTERVAL: Duration = Duration::from_millis(1);
@@ -123,7 +124,8 @@ pub(super) struct Window {
     limit: FlightLimit,
 }
 
-/// A short wait for more messages although no request is in flight: the content to wait for, and the end of the wait.
+/// A short wait for more messages to fill a request, although no request is in flight. It ends when enough messages
+/// have arrived, or at a deadline.
 struct Linger {
     min_content: FlushThreshold,
     until: Duration,
@@ -151,22 +153,22 @@ impl Window {
     }
 
     /// Number of the first message without an answer.
-    pub fn first(&self) -> u64 {
+    pub fn first_number(&self) -> u64 {
         self.first
     }
 
     /// Returns how many of the caller's messages are answered. One that was sealed and sent again counts once.
-    pub fn answered(&self) -> u64 {
+    pub fn answered_count(&self) -> u64 {
         self.first - 1 - self.resealed_count
     }
 
     /// Returns the number that the next pushed message will get.
-    pub fn end(&self) -> u64 {
+    pub fn end_number(&self) -> u64 {
         self.first + self.slots.len() as u64
     }
 
     /// Returns the number of requests in flight, without those whose messages are being sent again.
-    pub fn in_flight(&self) -> usize {
+    pub fn requests_in_flight(&self) -> usize {
         self.sent.values().filter(|sent| !sent.is_superseded).count()
     }
 
@@ -183,11 +185,11 @@ impl Window {
     }
 
     /// Returns the first number, the end number (exclusive) and the size in bytes of the next request's messages.
-    fn next_extent(&self) -> (u64, u64, usize) {
+    fn next_batch_extent(&self) -> (u64, u64, usize) {
         let waiting = |number: &u64| self.slots[(number - self.first) as usize].result.is_none();
-        let start = (self.next_to_send..self.end()).find(waiting).unwrap_or(self.end());
+        let start = (self.next_to_send..self.end_number()).find(waiting).unwrap_or(self.end_number());
         let (mut end, mut bytes) = (start, 0);
-        while end < self.end() && waiting(&end) {
+        while end < self.end_number() && waiting(&end) {
             let size = self.slots[(end - self.first) as usize].push.size;
             let full = (end - start) as usize == BATCH_MESSAGES_MAX;
             if full || (end > start && (bytes >= REQUEST_BYTES_TARGET || bytes + size > BATCH_BYTES_MAX)) {
@@ -202,8 +204,8 @@ impl Window {
     /// Decides whether the next request waits for more messages after the answer to `sent`, which it does if messages
     /// arrive steadily. It waits for at most one message more than `sent` carried, because a caller with a fixed number
     /// of messages in flight sends that many again, and no more.
-    fn linger(&self, sent: &SentRequest, now: Duration) -> Option<Linger> {
-        let waiting = self.end() - self.next_to_send;
+    fn decide_linger(&self, sent: &SentRequest, now: Duration) -> Option<Linger> {
+        let waiting = self.end_number() - self.next_to_send;
         let came = u128::from(sent.count + waiting) * STEADY_INTERVAL.as_nanos();
         let took = now.saturating_sub(sent.previous_sent_at).as_nanos().max(1);
         let messages = (came + took / 2) / took;
@@ -226,9 +228,9 @@ impl Window {
         self.limit.is_long_path().then(|| self.last_sent_at + self.round_trip / PACED_REQUESTS_PER_ROUND_TRIP)
     }
 
-    /// Returns the minimum content of a request that is sent at `now`.
+    /// Returns how many messages or bytes must be waiting for a request to be sent at `now`.
     fn min_content(&self, now: Duration) -> FlushThreshold {
-        match (self.in_flight(), &self.linger, self.paced_until()) {
+        match (self.requests_in_flight(), &self.linger, self.paced_until()) {
             (0, Some(linger), _) if now < linger.until => linger.min_content,
             (2..LONG_PATH_REQUESTS_MAX, _, Some(until)) if now < until => FULL_REQUEST,
             (2..LONG_PATH_REQUESTS_MAX, _, Some(_)) => FlushThreshold::ANY,
@@ -241,13 +243,14 @@ impl Window {
         self.linger = None;
     }
 
-    /// Takes the messages of the next request. If none may be sent yet, the error is the content that is still missing.
-    pub fn batch(&mut self, now: Duration) -> Result<Batch, FlushThreshold> {
+    /// Takes the messages of the next request. If none may be sent yet, the error says how many more messages or bytes
+    /// must arrive.
+    pub fn take_next_batch(&mut self, now: Duration) -> Result<Batch, FlushThreshold> {
         let min_content = self.min_content(now);
         if min_content == FlushThreshold::NONE {
             return Err(min_content);
         }
-        let (start, end, bytes) = self.next_extent();
+        let (start, end, bytes) = self.next_batch_extent();
         let messages = (end - start) as usize;
         if messages == 0 || messages < min_content.messages && bytes < min_content.bytes {
             return Err(FlushThreshold {
@@ -255,7 +258,7 @@ impl Window {
                 bytes: min_content.bytes.saturating_sub(bytes),
             });
         }
-        if self.in_flight() > 0 && self.bytes_in_flight() + bytes > self.limit.bytes() {
+        if self.requests_in_flight() > 0 && self.bytes_in_flight() + bytes > self.limit.bytes() {
             return Err(FlushThreshold::NONE);
         }
         let range = (start - self.first) as usize..(end - self.first) as usize;
@@ -304,7 +307,7 @@ impl Window {
 
     /// Records the loss of the connection. Its requests will get no answer, so their messages may or may not be stored,
     /// and are sent again.
-    pub fn lose_connection(&mut self) {
+    pub fn handle_connection_loss(&mut self) {
         self.limit = FlightLimit::default();
         self.rewind();
         for sent in std::mem::take(&mut self.sent).into_values() {
@@ -321,7 +324,7 @@ impl Window {
     }
 
     /// Applies the answer to the request `tag`, which arrived at the time `at`, and returns what to do next.
-    pub fn answer(&mut self, tag: u64, response: &PublishResponse, at: Duration) -> NextAction {
+    pub fn apply_response(&mut self, tag: u64, response: &PublishResponse, at: Duration) -> NextAction {
         let Some(sent) = self.sent.remove(&tag) else { return NextAction::Continue };
         self.round_trip = at.saturating_sub(sent.at);
         if let Some(failure) = &response.failure {
@@ -329,7 +332,7 @@ impl Window {
             if error.outcome == Outcome::Unknown {
                 self.mark_maybe_stored(&sent);
             }
-            return if sent.is_superseded { NextAction::Continue } else { self.fail(error) };
+            return if sent.is_superseded { NextAction::Continue } else { self.handle_request_failure(error) };
         }
         self.limit.note_answer(sent.bytes_in_flight, self.round_trip);
         let mut verdict = NextAction::Continue;
@@ -351,17 +354,17 @@ impl Window {
                     numbers.for_each(|number| self.set_result(number, Ok(ack(number, stored.first_sequence, true))));
                 }
                 Some(MessageOutcome::Reject(reject)) if !sent.is_superseded && verdict == NextAction::Continue => {
-                    verdict = self.reject(&sent, numbers, reject);
+                    verdict = self.handle_rejection(&sent, numbers, reject);
                 }
-                Some(MessageOutcome::Reject(reject)) if uses_number(reject.error_code()) => {
-                    numbers.for_each(|number| self.set_result(number, Err(error_of(reject))));
+                Some(MessageOutcome::Reject(reject)) if refusal_consumes_number(reject.error_code()) => {
+                    numbers.for_each(|number| self.set_result(number, Err(reject_to_error(reject))));
                 }
                 // An answer that fits no stored room leaves the message without one.
                 Some(MessageOutcome::Reject(_) | MessageOutcome::Accepted(_)) | None => {}
             }
         }
         self.deliver_results();
-        self.linger = self.linger(&sent, at);
+        self.linger = self.decide_linger(&sent, at);
         if verdict == NextAction::Continue && !sent.is_superseded && self.has_unanswered(&sent) {
             self.rewind();
             return NextAction::Retry(Error::outcome_unknown(
@@ -375,8 +378,8 @@ impl Window {
         (sent.first..sent.first + sent.count).any(|number| self.slot(number).is_some_and(|slot| slot.result.is_none()))
     }
 
-    fn reject(&mut self, sent: &SentRequest, numbers: std::ops::Range<u64>, reject: &Reject) -> NextAction {
-        let error = error_of(reject);
+    fn handle_rejection(&mut self, sent: &SentRequest, numbers: std::ops::Range<u64>, reject: &Reject) -> NextAction {
+        let error = reject_to_error(reject);
         match error.code {
             // Messages that were answered before this request was sent precede it in the log, so the room cannot lack
             // them.
@@ -413,7 +416,7 @@ impl Window {
         }
     }
 
-    fn fail(&mut self, error: Error) -> NextAction {
+    fn handle_request_failure(&mut self, error: Error) -> NextAction {
         let again = matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::OutOfOrder);
         if error.is_transient() || again {
             self.rewind();
@@ -442,7 +445,7 @@ impl Window {
     }
 
     /// Renumbers the unresolved messages as the first ones of a new producer.
-    pub fn reopen(&mut self) {
+    pub fn renumber_for_new_producer(&mut self) {
         (self.first, self.next_to_send, self.resealed_count) = (1, 1, 0);
         self.sent.clear();
         self.slots.iter_mut().for_each(|slot| slot.attempts = 0);
@@ -470,7 +473,7 @@ impl Window {
     /// Fails all unanswered messages with `error`. A message whose attempt got no answer may have been stored, so its
     /// outcome is unknown. Returns whether there was such a message.
     pub fn fail_all(&mut self, error: &Error) -> bool {
-        self.lose_connection();
+        self.handle_connection_loss();
         let is_in_doubt = self.slots.iter().any(|slot| slot.maybe_stored && slot.result.is_none());
         let certain = error.clone().without_effect();
         let maybe_stored = certain.clone().unanswered();
@@ -484,13 +487,13 @@ impl Window {
 }
 
 /// Returns whether a refusal with this code uses up the message's number, because the log records the refusal.
-fn uses_number(code: ErrorCode) -> bool {
+fn refusal_consumes_number(code: ErrorCode) -> bool {
     code.retry() == Retry::Never || matches!(code, ErrorCode::EpochStale | ErrorCode::OutOfRange)
 }
 
 /// Converts the nodes' refusal of a message into an error. `OUT_OF_RANGE` can only mean that the message replies to one
 /// that a restore has lost.
-fn error_of(reject: &Reject) -> Error {
+fn reject_to_error(reject: &Reject) -> Error {
     let error = Error::from_reject(reject);
     if error.code == ErrorCode::OutOfRange { error.into_lost_message() } else { error }
 }

@@ -28,7 +28,7 @@ fn push(window: &mut Window, messages: usize) {
 /// Sends the waiting messages as requests of `each` messages.
 fn send_all(window: &mut Window, tags: std::ops::RangeInclusive<u64>) {
     for tag in tags {
-        let Ok(batch) = window.batch(NOW) else { panic!("nothing to send") };
+        let Ok(batch) = window.take_next_batch(NOW) else { panic!("nothing to send") };
         window.note_sent(tag, batch.first, batch.messages.len(), NOW);
     }
 }
@@ -49,7 +49,7 @@ fn refused(first: u64, count: u32, code: ErrorCode, expected: u64) -> PublishRes
 fn answered_after(time: Duration) -> Window {
     let mut window = window(1);
     send_all(&mut window, 0..=0);
-    assert_eq!(window.answer(0, &stored(1, 1), NOW + time), NextAction::Continue);
+    assert_eq!(window.apply_response(0, &stored(1, 1), NOW + time), NextAction::Continue);
     window
 }
 
@@ -60,7 +60,7 @@ fn the_more_requests_are_on_their_way_the_more_another_one_carries() {
     let mut window = answered_after(SLOW_ROUND_TRIP / 2);
     let mut carried = |tag: u64, pushed: usize| {
         push(&mut window, pushed);
-        let batch = window.batch(NOW).ok()?;
+        let batch = window.take_next_batch(NOW).ok()?;
         window.note_sent(tag, batch.first, batch.messages.len(), NOW);
         Some(batch.messages.len())
     };
@@ -72,8 +72,8 @@ fn the_more_requests_are_on_their_way_the_more_another_one_carries() {
         assert_eq!(carried(tag, BATCH_MESSAGES_MAX), Some(BATCH_MESSAGES_MAX));
     }
     assert_eq!(carried(9, BATCH_MESSAGES_MAX), None);
-    assert_eq!(window.answer(1, &stored(2, 1), NOW), NextAction::Continue);
-    assert_eq!(window.batch(NOW).ok().map(|batch| batch.messages.len()), Some(BATCH_MESSAGES_MAX));
+    assert_eq!(window.apply_response(1, &stored(2, 1), NOW), NextAction::Continue);
+    assert_eq!(window.take_next_batch(NOW).ok().map(|batch| batch.messages.len()), Some(BATCH_MESSAGES_MAX));
 }
 
 /// A refused seal uses up a number, and the message has its answer with the next one.
@@ -81,11 +81,11 @@ fn the_more_requests_are_on_their_way_the_more_another_one_carries() {
 fn a_message_that_is_sealed_anew_counts_once() {
     let mut window = window(1);
     send_all(&mut window, 0..=0);
-    assert_eq!(window.answer(0, &refused(1, 1, ErrorCode::EpochStale, 0), NOW), NextAction::Continue);
+    assert_eq!(window.apply_response(0, &refused(1, 1, ErrorCode::EpochStale, 0), NOW), NextAction::Continue);
     push(&mut window, 1);
     send_all(&mut window, 1..=1);
-    assert_eq!(window.answer(1, &stored(2, 1), NOW), NextAction::Continue);
-    assert_eq!((window.first(), window.answered()), (3, 1));
+    assert_eq!(window.apply_response(1, &stored(2, 1), NOW), NextAction::Continue);
+    assert_eq!((window.first_number(), window.answered_count()), (3, 1));
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn a_second_request_to_a_far_node_leaves_at_once() {
         push(&mut window, 1);
         send_all(&mut window, 1..=1);
         push(&mut window, 1);
-        assert_eq!(window.batch(NOW).is_ok(), leaves, "{round_trip:?}");
+        assert_eq!(window.take_next_batch(NOW).is_ok(), leaves, "{round_trip:?}");
     }
 }
 
@@ -112,9 +112,9 @@ fn stream(gap: u32) -> (Window, Duration, Vec<usize>) {
             push(&mut window, 1);
         }
         if let Some((_, first, count)) = on_its_way.take_if(|(left, ..)| *left == step) {
-            assert_eq!(window.answer(1, &stored(first, count), now), NextAction::Continue);
+            assert_eq!(window.apply_response(1, &stored(first, count), now), NextAction::Continue);
         }
-        if let Ok(batch) = window.batch(now) {
+        if let Ok(batch) = window.take_next_batch(now) {
             window.note_sent(1, batch.first, batch.messages.len(), now);
             on_its_way = Some((step + 6, batch.first, batch.messages.len() as u32));
             carried.push(batch.messages.len());
@@ -136,10 +136,10 @@ fn requests_of_a_stream_are_a_millisecond_apart() {
     let (mut window, now, _) = stream(2);
     let until = window.lingers_until().expect("it waits");
     assert!(now < until && until <= now + STEADY_INTERVAL);
-    assert!(window.batch(now).is_err() && window.batch(until).is_ok());
+    assert!(window.take_next_batch(now).is_err() && window.take_next_batch(until).is_ok());
     let (mut window, now, _) = stream(2);
     window.stop_lingering();
-    assert!(window.batch(now).is_ok());
+    assert!(window.take_next_batch(now).is_ok());
 }
 
 /// A caller with a fixed number of messages in flight, who sends one for each answer, never waits for the clock.
@@ -150,7 +150,7 @@ fn a_fixed_number_on_the_way_is_no_stream() {
         push(&mut window, first);
         let (mut sent, mut next) = (VecDeque::new(), 2);
         for tag in 1..=30 {
-            while let Ok(batch) = window.batch(NOW) {
+            while let Ok(batch) = window.take_next_batch(NOW) {
                 let (number, count) = (batch.first, batch.messages.len());
                 window.note_sent(next, number, count, NOW);
                 sent.push_back((next, number, count));
@@ -162,7 +162,7 @@ fn a_fixed_number_on_the_way_is_no_stream() {
             }
             let (tag, number, count) =
                 sent.pop_front().unwrap_or_else(|| panic!("{fixed}, {first} at first: nothing sent"));
-            assert_eq!(window.answer(tag, &stored(number, count as u32), NOW), NextAction::Continue);
+            assert_eq!(window.apply_response(tag, &stored(number, count as u32), NOW), NextAction::Continue);
             push(&mut window, count);
         }
     }
@@ -175,13 +175,13 @@ const FULL: u32 = BATCH_MESSAGES_MAX as u32;
 fn an_overtaken_request_is_no_loss() {
     let mut window = window(2 * BATCH_MESSAGES_MAX + 300);
     send_all(&mut window, 1..=1);
-    assert_eq!(window.answer(1, &stored(1, FULL), NOW), NextAction::Continue);
+    assert_eq!(window.apply_response(1, &stored(1, FULL), NOW), NextAction::Continue);
     send_all(&mut window, 2..=3);
     let second = u64::from(FULL) + 1;
-    assert_eq!(window.answer(2, &stored(second, FULL), NOW), NextAction::Continue);
+    assert_eq!(window.apply_response(2, &stored(second, FULL), NOW), NextAction::Continue);
     let overtook = refused(second + u64::from(FULL), FULL, ErrorCode::OutOfOrder, second);
-    assert!(matches!(window.answer(3, &overtook, NOW), NextAction::Resend(_)));
-    assert_eq!(window.batch(NOW).ok().map(|batch| batch.first), Some(second + u64::from(FULL)));
+    assert!(matches!(window.apply_response(3, &overtook, NOW), NextAction::Resend(_)));
+    assert_eq!(window.take_next_batch(NOW).ok().map(|batch| batch.first), Some(second + u64::from(FULL)));
 }
 
 /// P3: the same for the request that opens the producer.
@@ -190,8 +190,8 @@ fn an_overtaken_opening_is_sent_again() {
     let mut window = window(2 * BATCH_MESSAGES_MAX);
     send_all(&mut window, 1..=2);
     let overtook = refused(u64::from(FULL) + 1, FULL, ErrorCode::UnknownProducer, 0);
-    assert!(matches!(window.answer(2, &overtook, NOW), NextAction::Resend(_)));
-    assert_eq!(window.batch(NOW).ok().map(|batch| batch.first), Some(1));
+    assert!(matches!(window.apply_response(2, &overtook, NOW), NextAction::Resend(_)));
+    assert_eq!(window.take_next_batch(NOW).ok().map(|batch| batch.first), Some(1));
 }
 
 /// P1: messages that were answered before a request was sent must exist when the request is decided.
@@ -199,10 +199,10 @@ fn an_overtaken_opening_is_sent_again() {
 fn a_loss_of_what_was_answered_is_said() {
     let mut window = window(2 * BATCH_MESSAGES_MAX);
     send_all(&mut window, 1..=1);
-    assert_eq!(window.answer(1, &stored(1, FULL), NOW), NextAction::Continue);
+    assert_eq!(window.apply_response(1, &stored(1, FULL), NOW), NextAction::Continue);
     send_all(&mut window, 2..=2);
     let lost = refused(u64::from(FULL) + 1, FULL, ErrorCode::OutOfOrder, 7);
-    assert!(matches!(window.answer(2, &lost, NOW), NextAction::Fatal(_)));
+    assert!(matches!(window.apply_response(2, &lost, NOW), NextAction::Fatal(_)));
 }
 
 #[test]
@@ -213,13 +213,13 @@ fn on_a_long_path_a_message_waits_for_no_answer() {
     for tag in 1..=11 {
         now += Duration::from_millis(20);
         push(&mut window, 1);
-        let Ok(batch) = window.batch(now) else { panic!("message {tag} waits") };
+        let Ok(batch) = window.take_next_batch(now) else { panic!("message {tag} waits") };
         window.note_sent(tag, batch.first, 1, now);
     }
 
     push(&mut window, 5);
-    assert!(window.batch(now).is_err(), "a burst shares a request");
+    assert!(window.take_next_batch(now).is_err(), "a burst shares a request");
     let until = window.paced_until().expect("the path is long");
     assert!(until < now + round_trip / 10);
-    assert_eq!(window.batch(until).ok().map(|batch| batch.messages.len()), Some(5));
+    assert_eq!(window.take_next_batch(until).ok().map(|batch| batch.messages.len()), Some(5));
 }

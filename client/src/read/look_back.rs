@@ -37,7 +37,7 @@ pub(crate) enum EntryKind {
     /// A part of a file.
     Part,
     /// A message that was erased, or whose time to live is over.
-    Emptied,
+    ErasedOrExpired,
 }
 
 impl Seen {
@@ -45,7 +45,7 @@ impl Seen {
     fn of(delivery: &Delivery) -> Option<(Self, EntryKind)> {
         let (message, kind) = match delivery.entry.as_ref()? {
             delivery::Entry::Message(message) => (message, EntryKind::Message),
-            delivery::Entry::Part(part) if part.body.is_empty() => (part, EntryKind::Emptied),
+            delivery::Entry::Part(part) if part.body.is_empty() => (part, EntryKind::ErasedOrExpired),
             delivery::Entry::Part(part) => (part, EntryKind::Part),
             delivery::Entry::Roster(_) => return None,
         };
@@ -74,8 +74,8 @@ impl<P: Platform> Client<P> {
         from: u64,
         count: u32,
     ) -> Result<(Vec<Received>, u64), Error> {
-        let malformed = |error| Error::new(ErrorCode::VersionSkew, format!("fetch a message: {error}"));
-        let room_id = RoomId::from_bytes(&room.room_id).map_err(malformed)?;
+        let malformed_error = |error| Error::new(ErrorCode::VersionSkew, format!("fetch a message: {error}"));
+        let room_id = RoomId::from_bytes(&room.room_id).map_err(malformed_error)?;
         let deliveries = self.fetch(room_id, from, count).await?.deliveries;
         let end = from + deliveries.len() as u64;
         let mut messages = Vec::new();
@@ -88,8 +88,8 @@ impl<P: Platform> Client<P> {
                 ephemeral: false,
                 time_ms,
                 user: message.user.as_str().into(),
-                device: DeviceId::from_bytes(&message.device_id).map_err(malformed)?,
-                producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed)?,
+                device: DeviceId::from_bytes(&message.device_id).map_err(malformed_error)?,
+                producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed_error)?,
                 number: message.number,
                 headers: message.headers,
                 body: message.body,

@@ -9,7 +9,7 @@ use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::position::Sequence;
 
 use super::page::{PageQuery, StoredPage};
-use crate::bus::{Unibus, invalid, subject};
+use crate::bus::{Unibus, invalid_error, parse_subject};
 use crate::e2e::{Opened, SavedKeys, Sealer};
 use crate::transport::platform::Platform;
 use crate::{
@@ -25,7 +25,8 @@ pub struct Page {
     pub messages: Vec<Opened>,
     /// The sequence at which the next page begins.
     pub next: Sequence,
-    /// The position of the first sequence that the page covers. All its messages were read in that room and history.
+    /// The position of the first sequence that the page covers. Its room, and the restore of the cluster that it names,
+    /// apply to all messages of the page.
     pub first: Position,
     /// True if no message lay beyond the page in its direction. If this is false, the next page may still be empty.
     pub at_end: bool,
@@ -214,7 +215,7 @@ impl<P: Platform> Reader<P> {
     /// # }
     /// ```
     pub async fn page(&self, room: &str, start: PageStart, count: usize) -> Result<Page, Error> {
-        let page = self.client.page(&subject(room)?.into(), PageQuery::new(start, count)).await?;
+        let page = self.client.page(&parse_subject(room)?.into(), PageQuery::new(start, count)).await?;
         let StoredPage { items, first, next, at_end, .. } = require_stored_room(page)?;
         Ok(Page { messages: self.open_items(items.into()).await?, next, first, at_end })
     }
@@ -245,7 +246,7 @@ impl<P: Platform> Reader<P> {
     /// # }
     /// ```
     pub async fn read_at(&self, room: &str, message: MessageRef) -> Result<Entry, Error> {
-        let page = self.client.scan(&subject(room)?.into(), PageQuery::new(message.into(), 1)).await?;
+        let page = self.client.scan(&parse_subject(room)?.into(), PageQuery::new(message.into(), 1)).await?;
         let mut page = require_stored_room(page)?;
         if let MessageRef::Position(position) = message {
             // A page may begin where a restore has cut the room, but the entry there is not the one that the position
@@ -303,7 +304,7 @@ impl<P: Platform> Reader<P> {
     async fn open_items(&self, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
         let sealer = self.sealer.clone();
         let (done, opened) = tokio::sync::oneshot::channel();
-        let task = async move { drop(done.send(open_all(&sealer, items).await)) };
+        let task = async move { drop(done.send(decrypt_all_items(&sealer, items).await)) };
         self.client.core.platform.spawn(in_same_trace(task.boxed()).boxed());
         opened
             .await
@@ -317,12 +318,12 @@ fn require_stored_room(page: StoredPage) -> Result<StoredPage, Error> {
         return Ok(page);
     }
     let why = "the room is ephemeral and stores no messages; subscribe to get new ones";
-    Err(invalid(&format!("read {}", page.room.subject), why))
+    Err(invalid_error(&format!("read {}", page.room.subject), why))
 }
 
 /// Decrypts the messages among `items`, and records in the key store which ones were seen.
-async fn open_all<P: Platform>(sealer: &Sealer<P>, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
-    let messages: Vec<&Received> = items.iter().filter_map(message_of).collect();
+async fn decrypt_all_items<P: Platform>(sealer: &Sealer<P>, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
+    let messages: Vec<&Received> = items.iter().filter_map(as_message).collect();
     let mut all = Vec::with_capacity(messages.len());
     sealer.open_ahead(messages).await;
 
@@ -357,7 +358,7 @@ async fn open_all<P: Platform>(sealer: &Sealer<P>, items: Vec<Item>) -> Result<V
     Ok(all)
 }
 
-fn message_of(item: &Item) -> Option<&Received> {
+fn as_message(item: &Item) -> Option<&Received> {
     if let Item::Message(message) = item { Some(message) } else { None }
 }
 

@@ -13,7 +13,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 
-use crate::bus::{Unibus, filter_of, invalid, subject};
+use crate::bus::{Unibus, invalid_error, parse_subject, single_room_filter};
 use crate::e2e::{Opener, Refusal};
 use crate::transport::core::Core;
 use crate::{Error, Item, Platform, Position, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
@@ -57,7 +57,7 @@ impl<P: Platform> Unibus<P> {
     /// ```
     #[doc(hidden)]
     pub async fn stay_subscribed(&self, room: &str) -> Result<(), Error> {
-        let filter = filter_of(&subject(room)?);
+        let filter = single_room_filter(&parse_subject(room)?);
         let mut subscription = self.client.subscribe(&filter, Start::Latest, SubscribeOptions::default()).await?;
         while let Some(item) = subscription.next().await {
             match item {
@@ -167,9 +167,9 @@ impl<P: Platform> Subscribe<P> {
 
     async fn open(self) -> Result<Messages<P>, Error> {
         let filter: SubjectFilter =
-            self.filter.parse().map_err(|why| invalid(&format!("filter {:?}", self.filter), why))?;
+            self.filter.parse().map_err(|why| invalid_error(&format!("filter {:?}", self.filter), why))?;
         if let Some(position) = self.after {
-            self.check_room(&filter, position).await?;
+            self.require_room_of_position(&filter, position).await?;
         }
         let opener = Opener::new(self.bus.keys());
         opener.expect(&filter).await?;
@@ -186,10 +186,10 @@ impl<P: Platform> Subscribe<P> {
     }
 
     /// Fails unless the filter is the subject of the position's room.
-    async fn check_room(&self, filter: &SubjectFilter, position: Position) -> Result<(), Error> {
+    async fn require_room_of_position(&self, filter: &SubjectFilter, position: Position) -> Result<(), Error> {
         let step = format!("subscribe to {filter} after a position");
         let why = "a position belongs to one room; subscribe to that room, or use a consumer for many rooms";
-        let subject = filter.as_subject().ok_or_else(|| invalid(&step, why))?;
+        let subject = filter.as_subject().ok_or_else(|| invalid_error(&step, why))?;
         position.check_room(&self.bus.client.room(subject).await?)
     }
 }
@@ -208,8 +208,9 @@ const BATCH_ITEMS_MAX: usize = 512;
 /// Total size of message bodies in bytes after which no more items are received for one batch.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// The result of one step of decrypting or saving. It also hands back the opener that the step has used.
-struct StepResult<P: Platform> {
+/// The result of decrypting one batch, or of saving which messages were seen. It also hands back the `Opener` that was
+/// borrowed for that.
+struct DecryptStepResult<P: Platform> {
     opener: Opener<P>,
     opened: Vec<(Item, Option<Refusal>)>,
     /// Items that are not decrypted yet, because of an error or the size of the batch. A later step takes them.
@@ -242,18 +243,19 @@ pub struct Messages<P: Platform = TokioPlatform> {
     opener: Option<Opener<P>>,
     /// The running step, which decrypts items or saves which messages were seen. It must run to its end, so it is kept
     /// here in case the caller drops its future.
-    step: Option<BoxFuture<'static, StepResult<P>>>,
+    step: Option<BoxFuture<'static, DecryptStepResult<P>>>,
     /// Received items that are not decrypted yet.
     received: Vec<Item>,
     opened: VecDeque<(Item, Option<Refusal>)>,
     /// An error that is returned after the items in `opened`.
     failure: Option<Error>,
-    /// The error that reports a restore's cut. It is returned after the items in `received`.
+    /// The error that reports that a restore of the cluster has lost messages. It is returned after the items in
+    /// `received`.
     cut: Option<Error>,
     has_ended: bool,
-    /// The cluster's history in which the buffered items were read. The subscription's own history is already the next
-    /// one while a cut waits behind those items.
-    item_history: u64,
+    /// Identifies the last restore of the cluster before the buffered items were read; 0 if there was none. The
+    /// subscription may already know a later restore, whose error waits behind those items.
+    history_of_buffered_items: u64,
     last_position: Option<Position>,
 }
 
@@ -270,7 +272,7 @@ impl<P: Platform> Messages<P> {
             failure: None,
             cut: None,
             has_ended: false,
-            item_history: 0,
+            history_of_buffered_items: 0,
             last_position: None,
         }
     }
@@ -292,14 +294,14 @@ impl<P: Platform> Messages<P> {
     pub async fn next(&mut self) -> Option<Result<Received, Error>> {
         loop {
             let item = self.next_item().await?;
-            if let Some(message) = self.message_of(item) {
+            if let Some(message) = self.item_to_message_result(item) {
                 return Some(message);
             }
         }
     }
 
     /// Returns the message or the error that an item stands for, and `None` for all other items.
-    fn message_of(&self, item: Result<(Item, Option<Refusal>), Error>) -> Option<Result<Received, Error>> {
+    fn item_to_message_result(&self, item: Result<(Item, Option<Refusal>), Error>) -> Option<Result<Received, Error>> {
         match item {
             Ok((Item::Message(message), None)) => Some(Ok(message)),
             Ok((Item::Message(message), Some(refusal))) => Some(Err(self.unreadable(&message, refusal))),
@@ -371,7 +373,7 @@ impl<P: Platform> Messages<P> {
     /// ```
     #[doc(hidden)]
     pub fn has_more(&mut self) -> bool {
-        self.receive_ready();
+        self.buffer_arrived_items();
         !(self.opened.is_empty() && self.received.is_empty())
     }
 
@@ -413,7 +415,8 @@ impl<P: Platform> Messages<P> {
         self.last_position
     }
 
-    /// Returns the cluster's history in which the [position](Self::position) was read; see [`Subscription::history`].
+    /// Returns the number that identifies the cluster's last restore before the [position](Self::position) was read;
+    /// see [`Subscription::history`].
     #[doc(hidden)]
     pub fn history(&self) -> Option<u64> {
         self.subscription.as_ref()?.history()
@@ -446,14 +449,15 @@ impl<P: Platform> Messages<P> {
             if let Some(opened) = self.opened.pop_front() {
                 if let (Item::Message(message), _) = &opened {
                     self.core.vitals.received.add(1);
-                    self.last_position = (!message.ephemeral).then(|| Position::of(message, self.item_history));
+                    self.last_position =
+                        (!message.ephemeral).then(|| Position::of(message, self.history_of_buffered_items));
                 }
                 return Poll::Ready(NextAction::Return(Some(Ok(opened))));
             }
             if let Some(error) = self.failure.take() {
                 return Poll::Ready(NextAction::Return(Some(Err(error))));
             }
-            self.receive_ready();
+            self.buffer_arrived_items();
             if !self.received.is_empty() {
                 self.start_decrypting();
             } else if let Some(cut) = self.cut.take() {
@@ -461,7 +465,7 @@ impl<P: Platform> Messages<P> {
             } else if self.failure.is_none() {
                 // Messages that arrived together are saved as seen with one write.
                 if self.opener.as_ref().is_some_and(Opener::has_opened) {
-                    self.start_saving();
+                    self.start_saving_seen_messages();
                 } else {
                     return Poll::Ready(if self.has_ended { NextAction::Return(None) } else { NextAction::Receive });
                 }
@@ -488,7 +492,7 @@ impl<P: Platform> Messages<P> {
 
     fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if let Some(step) = &mut self.step {
-            let StepResult { opener, opened, undecrypted, failure } = ready!(step.poll_unpin(context));
+            let DecryptStepResult { opener, opened, undecrypted, failure } = ready!(step.poll_unpin(context));
             self.step = None;
             self.opener = Some(opener);
             self.opened.extend(opened);
@@ -499,7 +503,7 @@ impl<P: Platform> Messages<P> {
     }
 
     /// Moves the items that have already arrived into `received`, up to the limits of a batch.
-    fn receive_ready(&mut self) {
+    fn buffer_arrived_items(&mut self) {
         let size = |item: &Item| if let Item::Message(message) = item { message.body.len() } else { 0 };
         let mut bytes: usize = self.received.iter().map(size).sum();
         while self.received.len() < BATCH_ITEMS_MAX
@@ -518,7 +522,7 @@ impl<P: Platform> Messages<P> {
     fn buffer_result(&mut self, received: Option<Result<Item, Error>>) {
         match received {
             Some(Ok(item)) => {
-                self.item_history = self.history().unwrap_or_default();
+                self.history_of_buffered_items = self.history().unwrap_or_default();
                 self.received.push(item);
             }
             Some(Err(error)) if error.cut().is_some() => self.cut = Some(error),
@@ -544,20 +548,20 @@ impl<P: Platform> Messages<P> {
                     Ok(item) => opened.push(item),
                     Err(error) => {
                         let undecrypted = std::iter::once(item).chain(items).collect();
-                        return StepResult { opener, opened, undecrypted, failure: Some(error) };
+                        return DecryptStepResult { opener, opened, undecrypted, failure: Some(error) };
                     }
                 }
             }
-            StepResult { opener, opened, undecrypted: items.collect(), failure: None }
+            DecryptStepResult { opener, opened, undecrypted: items.collect(), failure: None }
         };
         self.step = Some(step.boxed());
     }
 
-    fn start_saving(&mut self) {
+    fn start_saving_seen_messages(&mut self) {
         let Some(mut opener) = self.opener.take() else { return };
         let step = async move {
             let failure = opener.finish().await.err();
-            StepResult { opener, opened: Vec::new(), undecrypted: Vec::new(), failure }
+            DecryptStepResult { opener, opened: Vec::new(), undecrypted: Vec::new(), failure }
         };
         self.step = Some(step.boxed());
     }
@@ -574,7 +578,7 @@ impl<P: Platform> Stream for Messages<P> {
             match ready!(self.poll_opened(context)) {
                 NextAction::Return(None) => return Poll::Ready(None),
                 NextAction::Return(Some(item)) => {
-                    if let Some(message) = self.message_of(item) {
+                    if let Some(message) = self.item_to_message_result(item) {
                         return Poll::Ready(Some(message));
                     }
                 }

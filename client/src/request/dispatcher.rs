@@ -19,8 +19,8 @@ use unibus_proto::request::{ASK, BUSY, DIRECT, OFFER, REPLY, REQUEST, is_marked}
 
 use super::line::Listener;
 use super::protocol::{
-    Answers, FINISHED_REQUESTS_KEPT, INVITATION_LIFETIME, OFFER_LIFETIME, ProtocolMessage, WAITING_REQUESTS_MAX,
-    failure_reply, travel_time,
+    AnswerCache, FINISHED_REQUESTS_KEPT, INVITATION_LIFETIME, OFFER_LIFETIME, ProtocolMessage, WAITING_REQUESTS_MAX,
+    estimate_travel_time, failure_reply,
 };
 use super::serve::{ServiceSender, Settings};
 use crate::transport::platform::Platform;
@@ -29,20 +29,22 @@ use crate::{Error, Message, Received};
 /// Maximum run time of a handler that counts as quick. Behind a slower one, searching for a free replier is faster than
 /// waiting.
 const QUICK_HANDLER_MAX: Duration = Duration::from_millis(10);
-/// Maximum time for which a direct question waits for a handler before it is refused. It limits the delay behind a
-/// handler that turns out to be slow.
+/// Maximum time for which a request that was sent without an offer waits for a free handler before it is refused. It
+/// limits the delay behind a handler that turns out to be slow.
 const HOLD_TIME_MAX: Duration = Duration::from_millis(100);
-/// Number of held direct questions that may be served before the next offer. Each offer leaves a handler idle for a
-/// round trip.
-const HELD_PER_OFFER: u32 = 8;
-/// While direct questions are held, one in this many answers has no invitation, so that requesters search and find idle
-/// repliers.
-const ANSWERS_PER_SEARCH: u32 = 32;
-/// Extra time for which a stopping service waits for a question that was sent just before its invitation expired.
+/// Number of waiting direct requests that a service may handle before it offers a handler to a requester that is
+/// searching for one. Each offer leaves a handler idle for a round trip.
+const HELD_QUESTIONS_PER_OFFER: u32 = 8;
+/// While direct requests wait for a handler, one in this many answers does not invite another direct request, so that
+/// requesters search and find idle repliers.
+const ANSWERS_PER_SKIPPED_INVITATION: u32 = 32;
+/// Extra time for which a stopping service waits for a direct request that was sent just before the permission to send
+/// it expired.
 const INVITATION_GRACE: Duration = Duration::from_millis(500);
-/// Extra time for which a stopping service waits for the question that may follow an expired offer.
+/// Extra time for which a stopping service waits for a request after its offer to handle that request has expired.
 const OFFER_GRACE: Duration = Duration::from_secs(1);
-/// Time without an ask after which a requester has probably given up. A requester that still waits asks every second.
+/// Time after which a requester that has stopped asking for a free replier has probably given up. A requester that
+/// still waits asks every second.
 const REQUESTER_SILENCE_MAX: Duration = Duration::from_millis(1_500);
 /// Time for which the newest requester is served first after an offer has expired. If requesters give up before their
 /// turn, serving them in order would waste every offer. This way, only 4 % of the time is wasted.
@@ -90,10 +92,10 @@ enum SentMessage {
 struct HandlerResult {
     id: RequestId,
     answer: Message,
-    took: Duration,
+    run_time: Duration,
 }
 
-/// A direct question that waits for a handler, and may still be refused.
+/// A request that was sent to this service without an offer. It waits for a free handler, and may still be refused.
 struct HeldQuestion {
     id: RequestId,
     question: Received,
@@ -114,24 +116,25 @@ pub(super) struct Dispatcher<P: Platform> {
     requests_left: u64,
     is_stopping: bool,
     failure: Option<Error>,
-    /// The time until which a question may still arrive for an invitation or an expired offer.
+    /// The time until which a request may still arrive from a requester that got an invitation or a now expired offer.
     questions_expected_until: Duration,
 
     waiting_requests: WaitingRequests,
-    /// The open offers, each with the time at which it expires. That time is `None` until the offer is published.
-    offered: BTreeMap<RequestId, Option<Duration>>,
+    /// The requests for which this service has reserved a handler, each with the time at which that offer expires. The
+    /// time is `None` until the offer is published.
+    open_offers: BTreeMap<RequestId, Option<Duration>>,
     held: VecDeque<HeldQuestion>,
     held_since_offer: u32,
-    contended_answers: u32,
+    answers_under_contention: u32,
     /// True if the last handler took at most [`QUICK_HANDLER_MAX`].
-    is_quick: bool,
+    was_last_handler_quick: bool,
 
     /// Accepted requests whose answer is not published yet.
     accepted: BTreeSet<RequestId>,
     /// Accepted requests whose handler has not started. A request waits here if it arrived after its offer had expired.
     queue: VecDeque<(RequestId, Received)>,
     refused: RefusedRequests,
-    answers: Answers,
+    answers: AnswerCache,
     answered: u64,
 }
 
@@ -156,15 +159,15 @@ impl<P: Platform> Dispatcher<P> {
             failure: None,
             questions_expected_until: Duration::ZERO,
             waiting_requests: WaitingRequests::default(),
-            offered: BTreeMap::new(),
+            open_offers: BTreeMap::new(),
             held: VecDeque::new(),
             held_since_offer: 0,
-            contended_answers: 0,
-            is_quick: false,
+            answers_under_contention: 0,
+            was_last_handler_quick: false,
             accepted: BTreeSet::new(),
             queue: VecDeque::new(),
             refused: RefusedRequests::default(),
-            answers: Answers::for_handlers(settings.parallel),
+            answers: AnswerCache::for_handlers(settings.parallel),
             answered: 0,
         }
     }
@@ -189,7 +192,7 @@ impl<P: Platform> Dispatcher<P> {
             let now = self.now();
             self.end_lapsed_offers(now);
             self.assign_handlers(now);
-            self.refuse_overdue(now);
+            self.refuse_overdue_questions(now);
             if self.handlers.len() < self.parallel && !self.queue.is_empty() {
                 return self.queue.pop_front();
             }
@@ -204,10 +207,10 @@ impl<P: Platform> Dispatcher<P> {
             let step = tokio::select! {
                 biased;
                 Some(handled) = self.handlers.next() => {
-                    self.answer(handled);
+                    self.send_answer(handled);
                     Ok(())
                 }
-                Some(sent) = self.sending.next() => sent.map(|sent| self.on_sent(sent)),
+                Some(sent) = self.sending.next() => sent.map(|sent| self.handle_sent_message(sent)),
                 Some(heard) = self.messages.next(), if self.failure.is_none() => {
                     heard.map(|heard| self.handle_message(heard))
                 }
@@ -215,7 +218,7 @@ impl<P: Platform> Dispatcher<P> {
             };
             if let Err(error) = step {
                 // A service that only outwaits its invitations has done its work.
-                if self.is_stopping && self.accepted.is_empty() && self.offered.is_empty() {
+                if self.is_stopping && self.accepted.is_empty() && self.open_offers.is_empty() {
                     self.questions_expected_until = Duration::ZERO;
                     self.sending.clear();
                     return None;
@@ -232,7 +235,7 @@ impl<P: Platform> Dispatcher<P> {
         let handling = async move {
             let begun = platform.now();
             let answer = work.await.unwrap_or_else(|| failure_reply("the handler panicked"));
-            HandlerResult { id, answer, took: platform.now() - begun }
+            HandlerResult { id, answer, run_time: platform.now() - begun }
         };
         let (task, handled) = handling.remote_handle();
         self.sender.platform().spawn(task.boxed());
@@ -245,21 +248,21 @@ impl<P: Platform> Dispatcher<P> {
 
     fn is_finished(&self, now: Duration) -> bool {
         let expects_questions =
-            self.failure.is_none() && (!self.offered.is_empty() || now < self.questions_expected_until);
+            self.failure.is_none() && (!self.open_offers.is_empty() || now < self.questions_expected_until);
         self.is_stopping && self.handlers.is_empty() && self.sending.is_empty() && !expects_questions
     }
 
     fn next_deadline(&self, now: Duration) -> Option<Duration> {
-        let offers = self.offered.values().flatten().copied();
+        let offers = self.open_offers.values().flatten().copied();
         let held = self.held.front().map(|held| held.until);
         let end = (self.is_stopping && now < self.questions_expected_until).then_some(self.questions_expected_until);
         offers.chain(held).chain(end).min()
     }
 
     fn end_lapsed_offers(&mut self, now: Duration) {
-        let standing = self.offered.len();
-        self.offered.retain(|_, lapses_at| lapses_at.is_none_or(|time| now < time));
-        if self.offered.len() < standing {
+        let standing = self.open_offers.len();
+        self.open_offers.retain(|_, lapses_at| lapses_at.is_none_or(|time| now < time));
+        if self.open_offers.len() < standing {
             self.waiting_requests.newest_first_until = now + NEWEST_FIRST_PERIOD;
             self.questions_expected_until = self.questions_expected_until.max(now + OFFER_GRACE);
         }
@@ -268,34 +271,34 @@ impl<P: Platform> Dispatcher<P> {
     /// Gives each free handler to a held direct question, or offers it to a waiting requester.
     fn assign_handlers(&mut self, now: Duration) {
         while !self.is_stopping
-            && self.handlers.len() + self.queue.len() + self.offered.len() < self.parallel
-            && (self.offered.len() as u64) < self.requests_left
+            && self.handlers.len() + self.queue.len() + self.open_offers.len() < self.parallel
+            && (self.open_offers.len() as u64) < self.requests_left
         {
-            let is_turn_of_askers = self.held.is_empty() || self.held_since_offer >= HELD_PER_OFFER;
+            let is_turn_of_askers = self.held.is_empty() || self.held_since_offer >= HELD_QUESTIONS_PER_OFFER;
             if is_turn_of_askers && let Some(id) = self.waiting_requests.take(now) {
                 self.held_since_offer = 0;
-                self.offer(id);
+                self.send_offer(id);
             } else if let Some(HeldQuestion { id, question, .. }) = self.held.pop_front() {
                 self.held_since_offer = self.held_since_offer.saturating_add(1);
-                self.accept(id, question);
+                self.accept_request(id, question);
             } else {
                 break;
             }
         }
     }
 
-    fn refuse_overdue(&mut self, now: Duration) {
+    fn refuse_overdue_questions(&mut self, now: Duration) {
         while let Some(&HeldQuestion { id, until, .. }) = self.held.front()
-            && (until <= now || self.is_stopping || !self.is_quick)
+            && (until <= now || self.is_stopping || !self.was_last_handler_quick)
         {
             self.held.pop_front();
-            self.refuse(id);
+            self.refuse_request(id);
         }
     }
 
     fn handle_message(&mut self, (kind, id, message): ProtocolMessage) {
         if kind == ASK {
-            if !self.offered.contains_key(&id) && !self.answers.forgotten.may_contain(id) {
+            if !self.open_offers.contains_key(&id) && !self.answers.forgotten.may_contain(id) {
                 let now = self.now();
                 self.waiting_requests.record_ask(id, now);
             }
@@ -309,9 +312,9 @@ impl<P: Platform> Dispatcher<P> {
     }
 
     fn handle_question(&mut self, id: RequestId, question: Received) {
-        let was_offered = self.offered.remove(&id).is_some();
+        let was_offered = self.open_offers.remove(&id).is_some();
         let is_pending = self.accepted.contains(&id) || self.held.iter().any(|held| held.id == id);
-        if is_pending || !self.sender.is_addressed(&question) {
+        if is_pending || !self.sender.is_addressed_to_self(&question) {
             return;
         }
 
@@ -320,27 +323,27 @@ impl<P: Platform> Dispatcher<P> {
         if let Some(answer) = self.answers.get(id).cloned() {
             self.send_message(REPLY, id, answer);
         } else if self.refused.ids.contains(&id) {
-            self.refuse(id);
+            self.refuse_request(id);
         } else if self.answers.forgotten.may_contain(id) {
             // The request may or may not have run, so neither an answer nor a refusal would be true.
         } else if is_closed || is_direct && self.held.len() >= WAITING_REQUESTS_MAX {
-            self.refuse(id);
+            self.refuse_request(id);
         } else if is_direct {
             let until = self.now() + HOLD_TIME_MAX;
             self.held.push_back(HeldQuestion { id, question, until });
         } else if was_offered || self.queue.len() < WAITING_REQUESTS_MAX {
-            self.accept(id, question);
+            self.accept_request(id, question);
         }
     }
 
-    fn accept(&mut self, id: RequestId, question: Received) {
+    fn accept_request(&mut self, id: RequestId, question: Received) {
         self.requests_left -= 1;
         self.is_stopping |= self.requests_left == 0;
         self.accepted.insert(id);
         self.queue.push_back((id, question));
     }
 
-    fn refuse(&mut self, id: RequestId) {
+    fn refuse_request(&mut self, id: RequestId) {
         if let Some(oldest) = self.refused.insert(id) {
             self.answers.forgotten.insert(oldest);
         }
@@ -353,21 +356,22 @@ impl<P: Platform> Dispatcher<P> {
             .push(Box::pin(async move { sender.send_message(kind, id, message).await.map(|()| SentMessage::Other) }));
     }
 
-    fn offer(&mut self, id: RequestId) {
-        self.offered.insert(id, None);
+    fn send_offer(&mut self, id: RequestId) {
+        self.open_offers.insert(id, None);
         let sender = self.sender.clone();
         self.sending.push(Box::pin(async move {
             let begun = sender.platform().now();
             sender.send_message(OFFER, id, Message::default()).await?;
             let now = sender.platform().now();
-            Ok(SentMessage::Offer { id, lapses_at: now + OFFER_LIFETIME + travel_time(now - begun) })
+            Ok(SentMessage::Offer { id, lapses_at: now + OFFER_LIFETIME + estimate_travel_time(now - begun) })
         }));
     }
 
-    fn answer(&mut self, HandlerResult { id, answer, took }: HandlerResult) {
-        self.is_quick = took <= QUICK_HANDLER_MAX;
+    fn send_answer(&mut self, HandlerResult { id, answer, run_time }: HandlerResult) {
+        self.was_last_handler_quick = run_time <= QUICK_HANDLER_MAX;
         // The requester counts an invitation from its question, so a later one would be void.
-        let invites = self.may_invite && !self.is_stopping && took < INVITATION_LIFETIME && self.invites_next();
+        let invites =
+            self.may_invite && !self.is_stopping && run_time < INVITATION_LIFETIME && self.should_invite_next();
         let invites =
             invites && self.invitation_window.add(self.round, self.now() + INVITATION_LIFETIME + INVITATION_GRACE);
         let sender = self.sender.clone();
@@ -376,28 +380,28 @@ impl<P: Platform> Dispatcher<P> {
             let answer = sender.reply(id, answer.without_routing(), invites).await?;
             let now = sender.platform().now();
             let invites_until =
-                invites.then(|| now + INVITATION_LIFETIME + INVITATION_GRACE + travel_time(now - begun));
+                invites.then(|| now + INVITATION_LIFETIME + INVITATION_GRACE + estimate_travel_time(now - begun));
             Ok(SentMessage::Answer { id, answer, invites_until })
         }));
     }
 
     /// Decides from the current load whether the next answer invites a direct request.
-    fn invites_next(&mut self) -> bool {
+    fn should_invite_next(&mut self) -> bool {
         if self.held.is_empty() {
-            return self.is_quick || self.waiting_requests.waiting.is_empty();
+            return self.was_last_handler_quick || self.waiting_requests.waiting.is_empty();
         }
-        self.contended_answers = (self.contended_answers + 1) % ANSWERS_PER_SEARCH;
-        self.is_quick && self.contended_answers != 0
+        self.answers_under_contention = (self.answers_under_contention + 1) % ANSWERS_PER_SKIPPED_INVITATION;
+        self.was_last_handler_quick && self.answers_under_contention != 0
     }
 
-    fn on_sent(&mut self, sent: SentMessage) {
+    fn handle_sent_message(&mut self, sent: SentMessage) {
         match sent {
             SentMessage::Offer { id, lapses_at } => {
-                self.offered.entry(id).and_modify(|offer| *offer = Some(lapses_at));
+                self.open_offers.entry(id).and_modify(|offer| *offer = Some(lapses_at));
             }
             SentMessage::Answer { id, answer, invites_until } => {
                 self.accepted.remove(&id);
-                self.answers.keep(id, answer);
+                self.answers.remember(id, answer);
                 self.answered += 1;
                 self.questions_expected_until = self.questions_expected_until.max(invites_until.unwrap_or_default());
             }
@@ -410,21 +414,21 @@ impl<P: Platform> Dispatcher<P> {
 /// in the background. Those would otherwise wait until their timeout.
 pub(super) struct DispatcherGuard<P: Platform> {
     dispatcher: Option<Box<Dispatcher<P>>>,
-    closer: Option<oneshot::Sender<Box<Dispatcher<P>>>>,
+    cleanup_sender: Option<oneshot::Sender<Box<Dispatcher<P>>>>,
 }
 
 impl<P: Platform> DispatcherGuard<P> {
     pub fn new(dispatcher: Dispatcher<P>) -> Self {
         // The task starts now, because the guard may be dropped outside of a runtime.
-        let (closer, abandoned) = oneshot::channel::<Box<Dispatcher<P>>>();
+        let (cleanup_sender, abandoned) = oneshot::channel::<Box<Dispatcher<P>>>();
         dispatcher.sender.platform().spawn(Box::pin(async move {
             let Ok(mut dispatcher) = abandoned.await else { return };
             while let Some((id, _)) = dispatcher.next().await {
                 dispatcher.accepted.remove(&id);
-                dispatcher.refuse(id);
+                dispatcher.refuse_request(id);
             }
         }));
-        Self { closer: dispatcher.may_invite.then_some(closer), dispatcher: Some(Box::new(dispatcher)) }
+        Self { cleanup_sender: dispatcher.may_invite.then_some(cleanup_sender), dispatcher: Some(Box::new(dispatcher)) }
     }
 
     pub fn dispatcher(&mut self) -> &mut Dispatcher<P> {
@@ -434,10 +438,10 @@ impl<P: Platform> DispatcherGuard<P> {
 
 impl<P: Platform> Drop for DispatcherGuard<P> {
     fn drop(&mut self) {
-        if let Some((mut dispatcher, closer)) = self.dispatcher.take().zip(self.closer.take()) {
+        if let Some((mut dispatcher, cleanup_sender)) = self.dispatcher.take().zip(self.cleanup_sender.take()) {
             dispatcher.handlers.clear();
             dispatcher.stop();
-            closer.send(dispatcher).ok();
+            cleanup_sender.send(dispatcher).ok();
         }
     }
 }

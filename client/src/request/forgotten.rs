@@ -24,10 +24,10 @@ pub(crate) struct ForgottenRequests {
 
 impl ForgottenRequests {
     pub fn insert(&mut self, id: RequestId) {
-        if counter(id) > COUNTER_MAX || self.may_contain(id) {
+        if request_counter(id) > COUNTER_MAX || self.may_contain(id) {
             return;
         }
-        self.current.insert(RequesterId::of(id), counter(id));
+        self.current.insert(RequesterId::of(id), request_counter(id));
         if self.current.len() == REQUESTERS_KEPT {
             self.previous = take(&mut self.current);
         }
@@ -37,11 +37,11 @@ impl ForgottenRequests {
     pub fn may_contain(&self, id: RequestId) -> bool {
         let requester = RequesterId::of(id);
         let highest = self.current.get(&requester).or_else(|| self.previous.get(&requester));
-        highest.is_some_and(|&highest| counter(id) <= highest)
+        highest.is_some_and(|&highest| request_counter(id) <= highest)
     }
 }
 
-fn counter(id: RequestId) -> u64 {
+fn request_counter(id: RequestId) -> u64 {
     u64::from_be_bytes(*id.0.last_chunk().expect("a request id is longer"))
 }
 

@@ -19,7 +19,7 @@ use unibus_proto::v1::Room;
 use super::protocol::{
     Invitations, ProtocolMessage, RequestTransport, ignore_transient, parse_protocol_message, perform_request,
 };
-use crate::bus::{Unibus, filter_of, room_id, subject};
+use crate::bus::{Unibus, parse_room_id, parse_subject, single_room_filter};
 use crate::e2e::{Opener, Refusal};
 use crate::transport::link::CallWatchdog;
 use crate::transport::platform::{Platform, random, timeout};
@@ -81,15 +81,16 @@ pub(super) struct Listener<P: Platform> {
     subscription: Subscription<P>,
     opener: Opener<P>,
     /// The callback that is told about requests that cannot be decrypted or verified.
-    pub on_unreadable: Option<Observer>,
-    /// The invitations of a requester, which the listener clears when the room's members change.
+    pub on_unreadable: Option<UnreadableObserver>,
+    /// The repliers that have allowed this requester to send its next request directly. The listener clears them when
+    /// the room's members change.
     invitations: Option<Arc<Invitations>>,
     /// The devices whose last request could not be read. Requesters repeat their messages, but each device is reported
     /// only once.
     unreadable: BTreeSet<DeviceId>,
 }
 
-type Observer = Box<dyn FnMut(&Received, Error) + Send>;
+type UnreadableObserver = Box<dyn FnMut(&Received, Error) + Send>;
 
 impl<P: Platform> Unibus<P> {
     /// Sends a request to one free replier of a room, and returns its answer. The whole call takes at most `patience`.
@@ -147,7 +148,7 @@ impl<P: Platform> Unibus<P> {
     ) -> Result<Reply, Error> {
         let core = &self.client.core;
         let ends = core.platform.now().saturating_add(patience);
-        let subject = subject(room)?;
+        let subject = parse_subject(room)?;
         question.check()?;
         core.vitals.requests.add(1);
 
@@ -247,8 +248,8 @@ impl<P: Platform> RequestChannels<P> {
         open.insert(channel.id, Arc::downgrade(channel));
     }
 
-    /// Drops all invitations, so that the next requests search for a replier. A subscription might report a change of
-    /// members only after those requests have begun.
+    /// Forgets all repliers that have allowed direct requests, so that the next requests search for a replier. A
+    /// subscription might report a change of members only after those requests have begun.
     pub(crate) fn drop_invitations(&self) {
         self.open.lock().values().filter_map(Weak::upgrade).for_each(|channel| channel.invitations.clear());
     }
@@ -264,7 +265,7 @@ impl<P: Platform> RequestChannels<P> {
 impl<P: Platform> RequestChannel<P> {
     async fn open(bus: Unibus<P>, subject: Subject) -> Result<Arc<Self>, Error> {
         let publisher = bus.publisher(subject.as_str()).await?;
-        let id = room_id(publisher.room())?;
+        let id = parse_room_id(publisher.room())?;
         // The channel may exist already: a request whose check wants an earlier room of this subject has skipped it.
         let is_same = |room: &Room| room.room_id == publisher.room().room_id && room.policy == publisher.room().policy;
         if let Some(channel) = bus.request_channels().find(&subject, is_same) {
@@ -278,7 +279,7 @@ impl<P: Platform> RequestChannel<P> {
         let invitations = Arc::default();
         let channel =
             Arc::new(Self { client, id, subject, publisher, requester, invitations, state: Mutex::new(state) });
-        channel.check_no_jobs().await?;
+        channel.require_no_consumers_if_stored().await?;
 
         let mut listener = Listener::open(&bus, &channel.subject, id, Selector::Requester(requester)).await?;
         listener.invitations = Some(channel.invitations.clone());
@@ -291,15 +292,15 @@ impl<P: Platform> RequestChannel<P> {
         self.publisher.room().policy.is_some_and(|policy| policy.persist)
     }
 
-    async fn check_no_jobs(&self) -> Result<(), Error> {
-        if self.is_stored() { self.client.check_no_consumers(&self.subject).await } else { Ok(()) }
+    async fn require_no_consumers_if_stored(&self) -> Result<(), Error> {
+        if self.is_stored() { self.client.require_no_consumers(&self.subject).await } else { Ok(()) }
     }
 
     async fn run(self: Arc<Self>, listener: Listener<P>) {
         let error = tokio::select! {
             biased;
-            error = self.dispatch(listener) => error,
-            () = self.until_unused() => Error::new(ErrorCode::Draining, "the subscription for answers was closed"),
+            error = self.dispatch_replies(listener) => error,
+            () = self.wait_until_unused() => Error::new(ErrorCode::Draining, "the subscription for answers was closed"),
         };
         let mut state = self.state.lock();
         state.is_retired = true;
@@ -308,7 +309,7 @@ impl<P: Platform> RequestChannel<P> {
     }
 
     /// Hands each message of a replier to its request, until the subscription fails.
-    async fn dispatch(&self, mut listener: Listener<P>) -> Error {
+    async fn dispatch_replies(&self, mut listener: Listener<P>) -> Error {
         loop {
             let (kind, id, message) = match listener.next().await {
                 Ok(heard) => heard,
@@ -322,7 +323,7 @@ impl<P: Platform> RequestChannel<P> {
         }
     }
 
-    async fn until_unused(&self) {
+    async fn wait_until_unused(&self) {
         let platform = &self.client.core.platform;
         loop {
             platform.sleep(UPKEEP_INTERVAL).await;
@@ -334,7 +335,7 @@ impl<P: Platform> RequestChannel<P> {
                 }
             }
             // The next request opens a new channel, and so gets the refusal.
-            if self.check_no_jobs().await.is_err_and(|error| !error.is_transient()) {
+            if self.require_no_consumers_if_stored().await.is_err_and(|error| !error.is_transient()) {
                 self.state.lock().is_retired = true;
             }
         }
@@ -362,7 +363,7 @@ impl<P: Platform> RequestTransport for RunningRequest<P> {
         &self.channel.invitations
     }
 
-    fn begin(&mut self) -> RequestId {
+    fn begin_attempt(&mut self) -> RequestId {
         let (sender, inbox) = mpsc::unbounded_channel();
         let mut state = self.channel.state.lock();
         state.counter += 1;
@@ -393,7 +394,7 @@ impl<P: Platform> RequestTransport for RunningRequest<P> {
         match timeout(platform, until.saturating_sub(platform.now()), inbox.recv()).await {
             Some(None) => {
                 let ended = self.channel.state.lock().ended.clone();
-                Err(ended.unwrap_or_else(subscription_ended))
+                Err(ended.unwrap_or_else(subscription_ended_error))
             }
             heard => Ok(heard.flatten()),
         }
@@ -412,7 +413,7 @@ impl<P: Platform> Listener<P> {
     /// Subscribes to the room from now on.
     pub async fn open(bus: &Unibus<P>, subject: &Subject, room: RoomId, selector: Selector) -> Result<Self, Error> {
         let opener = Opener::new(bus.keys());
-        let filter = filter_of(subject);
+        let filter = single_room_filter(subject);
         let subscription = bus.client.subscribe_as(&filter, selector).await?;
         Ok(Self { room, subscription, opener, on_unreadable: None, invitations: None, unreadable: BTreeSet::new() })
     }
@@ -420,7 +421,7 @@ impl<P: Platform> Listener<P> {
     /// Returns the next readable message that belongs to a request. Not cancel safe.
     pub async fn next(&mut self) -> Result<ProtocolMessage, Error> {
         loop {
-            let item = match self.subscription.next().await.ok_or_else(subscription_ended)? {
+            let item = match self.subscription.next().await.ok_or_else(subscription_ended_error)? {
                 Err(error) if error.is_cut_of_kept_room() => continue,
                 Ok(item) if self.subscription.excludes(&item) => continue,
                 item => item?,
@@ -463,6 +464,6 @@ impl<P: Platform> Listener<P> {
     }
 }
 
-fn subscription_ended() -> Error {
+fn subscription_ended_error() -> Error {
     Error::new(ErrorCode::Invalid, "the subscription has ended; open a new one")
 }

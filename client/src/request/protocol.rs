@@ -39,16 +39,19 @@ use crate::headers::FAILED;
 use crate::transport::platform::{Platform, timeout};
 use crate::{Ack, Client, Error, ErrorCode, Message, Received};
 
-/// The first and the longest pause before an ask is repeated. Each pause is twice the previous one, and the expected
-/// travel time of an answer is added.
+/// The first and the longest pause before a requester asks again for a free replier. Each pause is twice the previous
+/// one, and the expected travel time of an answer is added.
 const ASK_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
 /// The first and the longest pause before a question is repeated. The pauses grow as for `ASK_BACKOFF`.
 const QUESTION_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// Time for which an offer is valid. A requester that has not taken it by then has taken another one, or is gone.
+/// Time for which a replier's offer to handle a request is valid. A requester that has not taken it by then has taken
+/// another one, or is gone.
 pub(crate) const OFFER_LIFETIME: Duration = Duration::from_millis(200);
-/// Time for which an invitation is valid. It counts from the question, so a delayed reply cannot extend it.
+/// Time for which a requester may send its next request directly to the replier that has invited it. It counts from the
+/// previous question, so a delayed reply cannot extend it.
 pub(crate) const INVITATION_LIFETIME: Duration = Duration::from_secs(1);
-/// Maximum number of invitations that a requester keeps. Each of its concurrent requests leaves one.
+/// Maximum number of invitations, each good for one direct request to a replier, that a requester keeps. Each of its
+/// concurrent requests leaves one.
 const INVITATIONS_MAX: usize = 256;
 /// Shortest request timeout with which a question is sent directly. A refusal must arrive in time, or a busy replier
 /// would cause `OUTCOME_UNKNOWN`.
@@ -110,7 +113,7 @@ impl std::error::Error for ServiceError {}
 
 /// The answers that a replier has given, kept so that a repeated request gets the same answer and does not run again.
 #[derive(Default)]
-pub(crate) struct Answers {
+pub(crate) struct AnswerCache {
     by_request: BTreeMap<RequestId, Message>,
     /// The ids of the answered requests, oldest first.
     order: VecDeque<RequestId>,
@@ -119,7 +122,7 @@ pub(crate) struct Answers {
     pub forgotten: ForgottenRequests,
 }
 
-impl Answers {
+impl AnswerCache {
     /// Creates the store for a replier with `parallel` handlers. It keeps that many additional answers, because all of
     /// theirs may be lost at once.
     pub fn for_handlers(parallel: usize) -> Self {
@@ -130,7 +133,7 @@ impl Answers {
         self.by_request.get(&to)
     }
 
-    pub fn keep(&mut self, to: RequestId, answer: Message) {
+    pub fn remember(&mut self, to: RequestId, answer: Message) {
         if self.by_request.insert(to, answer).is_some() {
             return;
         }
@@ -148,7 +151,7 @@ impl Answers {
 }
 
 /// Estimates the time until the answer to a message arrives, from the latency of publishing that message.
-pub(crate) fn travel_time(latency: Duration) -> Duration {
+pub(crate) fn estimate_travel_time(latency: Duration) -> Duration {
     TRAVEL_TIME_MAX.min(TRAVEL_TIME_FACTOR * latency)
 }
 
@@ -178,7 +181,8 @@ struct Addressee {
     has_invited: bool,
 }
 
-/// The unused invitations of a requester, oldest first, each with the time at which it expires.
+/// The repliers that have each allowed a requester to send one request directly, without a search. They are listed
+/// oldest first, each with the time at which its invitation expires.
 #[derive(Default)]
 pub(crate) struct Invitations(Mutex<VecDeque<(Addressee, Duration)>>);
 
@@ -218,7 +222,7 @@ pub(crate) trait RequestTransport {
     fn platform(&self) -> &Self::Platform;
     fn invitations(&self) -> &Invitations;
     /// Returns a new request id, and listens for it in place of the previous one.
-    fn begin(&mut self) -> RequestId;
+    fn begin_attempt(&mut self) -> RequestId;
     /// Publishes a message of a request.
     async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error>;
     /// Returns the next message of the protocol, or `None` if none arrives by `until`.
@@ -252,7 +256,7 @@ async fn send_until_answered(
         }
         let latency = platform.now() - begun;
         // The receiver of a large message needs about as long for it as the sender did.
-        let again = ends.min(platform.now() + pause + travel_time(latency).max(latency));
+        let again = ends.min(platform.now() + pause + estimate_travel_time(latency).max(latency));
         while let Some((kind, of, heard)) =
             exchange.receive_message(again).await.map_err(|error| failure(error, may_have_run))?
         {
@@ -280,7 +284,7 @@ pub(crate) async fn perform_request(
     let now = exchange.platform().now_with_suspensions();
     let mut inviter = if patience >= DIRECT_TIMEOUT_MIN { exchange.invitations().take(now) } else { None };
     loop {
-        let id = exchange.begin();
+        let id = exchange.begin_attempt();
         let replier = match inviter.take() {
             Some(replier) => replier,
             None => find_replier(exchange, id, ends, patience).await?,
@@ -382,7 +386,7 @@ async fn send_question(
 
 impl<P: Platform> Client<P> {
     /// Fails if a stored room has consumers, because their workers would get requests as jobs.
-    pub(crate) async fn check_no_consumers(&self, room: &Subject) -> Result<(), Error> {
+    pub(crate) async fn require_no_consumers(&self, room: &Subject) -> Result<(), Error> {
         let (mine, others) = self.count_consumers(room).await?;
         if mine + others == 0 {
             return Ok(());
@@ -405,10 +409,10 @@ mod tests {
 
     #[test]
     fn what_was_worked_on_stays_known_when_its_answer_is_not_kept() {
-        let (mut answers, id) = (Answers::default(), |number: usize| RequestId((number as u128).to_be_bytes()));
+        let (mut answers, id) = (AnswerCache::default(), |number: usize| RequestId((number as u128).to_be_bytes()));
         for number in 0..FINISHED_REQUESTS_KEPT + 10 {
-            answers.keep(id(number), failure_reply("the replier gave up on the request"));
-            answers.keep(id(number), Message::new("answer"));
+            answers.remember(id(number), failure_reply("the replier gave up on the request"));
+            answers.remember(id(number), Message::new("answer"));
         }
         assert_eq!((answers.order.len(), answers.by_request.len()), (FINISHED_REQUESTS_KEPT, FINISHED_REQUESTS_KEPT));
         let whole = answers.by_request.values().filter(|answer| answer.body == "answer").count();

@@ -14,7 +14,7 @@ use unibus_proto::subject::Subject;
 use super::dispatcher::{Dispatcher, DispatcherGuard};
 use super::line::Listener;
 use super::protocol::{failure_reply, ignore_transient};
-use crate::bus::{Unibus, catch_panics, room_id, subject};
+use crate::bus::{Unibus, catch_panics, parse_room_id, parse_subject};
 use crate::transport::platform::Platform;
 use crate::transport::trace;
 use crate::{Ack, Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatform};
@@ -75,8 +75,8 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub async fn serve(&self, room: &str) -> Result<Service<P>, Error> {
         let publisher = self.publisher(room).await?;
-        let subject = subject(room)?;
-        let room = room_id(publisher.room())?;
+        let subject = parse_subject(room)?;
+        let room = parse_room_id(publisher.room())?;
         let is_stored = publisher.room().policy.is_some_and(|policy| policy.persist);
         // The selector applies only in an ephemeral room, where the producer never changes.
         let selector = Selector::Replier(publisher.resume_point().producer());
@@ -233,7 +233,7 @@ impl<P: Platform> ServiceSender<P> {
 
     /// Returns whether a request is addressed to this service's current producer. A requester accepts an answer only
     /// from the producer that made the offer, so a request to a producer that has failed cannot be answered.
-    pub fn is_addressed(&self, request: &Received) -> bool {
+    pub fn is_addressed_to_self(&self, request: &Received) -> bool {
         let producer = self.publisher.lock().as_ref().map(|publisher| publisher.resume_point().producer());
         producer.is_some() && addressee(&request.headers) == producer
     }
@@ -244,7 +244,7 @@ impl<P: Platform> ServiceSender<P> {
             return Ok(publisher);
         }
         let opened = Box::pin(self.bus.publisher(self.subject.as_str())).await?;
-        if room_id(opened.room())? != self.room {
+        if parse_room_id(opened.room())? != self.room {
             let message =
                 format!("serve {}: the room was removed and created again; restart the service", self.subject);
             return Err(Error::new(ErrorCode::RoomClosed, message));

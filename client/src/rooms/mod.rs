@@ -10,7 +10,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRetention, RoomRole};
 
-use crate::bus::{Unibus, invalid, room_id, subject};
+use crate::bus::{Unibus, invalid_error, parse_room_id, parse_subject};
 use crate::e2e::GivenHistory;
 use crate::{CreatedRoom, Error, ErrorCode, Platform, RoomSettings};
 
@@ -40,7 +40,7 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub async fn create_room(&self, room: &str) -> Result<CreatedRoom, Error> {
         let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
-        self.client.create_room(&subject(room)?, policy).await
+        self.client.create_room(&parse_subject(room)?, policy).await
     }
 
     /// Looks up a room. It never creates one: the error is `ROOM_NOT_FOUND` if the room does not exist or the caller
@@ -55,7 +55,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn room(&self, room: &str) -> Result<Room, Error> {
-        self.client.room(subject(room)?).await
+        self.client.room(parse_subject(room)?).await
     }
 
     /// Looks up a room by its id. Unlike a subject, an id never refers to a room that was created again.
@@ -132,7 +132,7 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub async fn ensure_room_with(&self, room: &str, settings: RoomSettings) -> Result<CreatedRoom, Error> {
         let policy = settings.policy;
-        let subject = subject(room)?;
+        let subject = parse_subject(room)?;
         let found = match self.client.room(&subject).await {
             Err(error) if error.code == ErrorCode::RoomNotFound => {
                 self.keys().check_new_room(&subject, policy)?;
@@ -148,7 +148,7 @@ impl<P: Platform> Unibus<P> {
             found => found?,
         };
 
-        self.keys.check_creator(&subject, room_id(&found)?, found.policy.unwrap_or_default()).await?;
+        self.keys.check_creator(&subject, parse_room_id(&found)?, found.policy.unwrap_or_default()).await?;
         let existing = normalize_policy(found.policy.unwrap_or_default());
         let wanted = normalize_policy(policy);
         if existing != wanted {
@@ -160,17 +160,17 @@ impl<P: Platform> Unibus<P> {
             );
             return Err(Error::new(ErrorCode::AlreadyExists, message));
         }
-        check_settings(room, &found, &settings)?;
+        require_matching_settings(room, &found, &settings)?;
 
         if settings.private {
-            Box::pin(self.check_private(room)).await?;
+            Box::pin(self.require_private_room(room)).await?;
         } else if found.roster_height == 0 {
             Box::pin(self.client.complete_room(&subject)).await?;
         }
         Ok(CreatedRoom { room: found, created: false })
     }
 
-    async fn check_private(&self, room: &str) -> Result<(), Error> {
+    async fn require_private_room(&self, room: &str) -> Result<(), Error> {
         let Some(root) = self.client.root().filter(|root| *root != Root::of(self.identity())) else { return Ok(()) };
         let members = self.members(room).await?;
         let Some(spare) = members.iter().find(|member| member.key_fingerprint == root.0[..]) else { return Ok(()) };
@@ -201,7 +201,7 @@ impl<P: Platform> Unibus<P> {
     /// ```
     #[doc(hidden)]
     pub async fn add_spare_admin(&self, room: &str) -> Result<Option<AddedMember>, Error> {
-        let subject = subject(room)?;
+        let subject = parse_subject(room)?;
         let Some(spare) = self.client.spare_admin().await? else { return Ok(None) };
         let found = self.client.room(&subject).await?;
         let chain = Box::pin(self.client.verify_chain(&found, Some(&subject))).await?;
@@ -227,7 +227,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn remove_room(&self, room: &str) -> Result<(), Error> {
-        self.client.remove_room(subject(room)?).await
+        self.client.remove_room(parse_subject(room)?).await
     }
 
     /// Lists the members of a room, ordered by handle. In an encrypted or signed room, the list is verified.
@@ -243,7 +243,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn members(&self, room: &str) -> Result<Vec<RoomMember>, Error> {
-        Ok(self.keys().room_with_members(&subject(room)?).await?.1)
+        Ok(self.keys().room_with_members(&parse_subject(room)?).await?.1)
     }
 
     /// Adds a member to a room, and gives the member the keys of earlier messages if the room shares its history. A
@@ -260,7 +260,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn add_member(&self, room: &str, user: &str, role: RoomRole) -> Result<AddedMember, Error> {
-        let subject = subject(room)?;
+        let subject = parse_subject(room)?;
         let user = parse_user(user)?;
         let sealer = self.keys();
         let added = match sealer.fingerprint_of(&user).await? {
@@ -313,7 +313,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn share_history(&self, room: &str, user: &str) -> Result<Option<GivenHistory>, Error> {
-        self.keys().share_history(&subject(room)?, &parse_user(user)?).await
+        self.keys().share_history(&parse_subject(room)?, &parse_user(user)?).await
     }
 
     /// Removes a member, and returns the sequence from which that user can neither read nor publish.
@@ -328,17 +328,17 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub async fn remove_member(&self, room: &str, user: &str) -> Result<Sequence, Error> {
         self.request_channels().drop_invitations();
-        let removed = self.client.remove_member(subject(room)?, &parse_user(user)?).await?;
+        let removed = self.client.remove_member(parse_subject(room)?, &parse_user(user)?).await?;
         Ok(Sequence(removed.sequence))
     }
 }
 
 fn parse_user(text: &str) -> Result<Handle, Error> {
-    text.parse().map_err(|why| invalid(&format!("user {text:?}"), why))
+    text.parse().map_err(|why| invalid_error(&format!("user {text:?}"), why))
 }
 
 /// Fails if an existing room differs from `settings` in `until_acked`, `keyrings` or `guests`.
-fn check_settings(room: &str, found: &Room, settings: &RoomSettings) -> Result<(), Error> {
+fn require_matching_settings(room: &str, found: &Room, settings: &RoomSettings) -> Result<(), Error> {
     let choices = [
         ("until_acked", found.until_acked, settings.until_acked),
         ("keyrings", found.keyrings, settings.keyrings),

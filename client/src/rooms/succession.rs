@@ -5,7 +5,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Dependency, RoomRole, StateKind, UserStatus};
 
-use crate::bus::{Unibus, invalid, subject};
+use crate::bus::{Unibus, invalid_error, parse_subject};
 use crate::rpc::spare_admin::is_agent_answer_room;
 use crate::state::Entry;
 use crate::{Error, ErrorCode, Handover, Platform};
@@ -42,9 +42,9 @@ impl<P: Platform> Unibus<P> {
             let why = format!(
                 "the successor is the same user; for a new key, run: unibusctl user readmit {to} --key {to}.pub"
             );
-            return Err(invalid(&format!("hand over the rooms of {from}"), why));
+            return Err(invalid_error(&format!("hand over the rooms of {from}"), why));
         }
-        let current = self.active_fingerprint(to).await?;
+        let current = self.fetch_active_key_fingerprint(to).await?;
         let key = Box::pin(self.keys().fingerprint_of(to)).await?.unwrap_or(current);
         let mut dependencies = self.client.dependencies(from).await?;
         dependencies.sort_by(|one, other| one.subject.cmp(&other.subject));
@@ -77,12 +77,12 @@ impl<P: Platform> Unibus<P> {
         }
         // The keys come first, because a worker sets aside the jobs that it cannot read.
         if !shares_all {
-            self.pass_keys(room, from, to, done).await?;
+            self.pass_keyrings_to_successor(room, from, to, done).await?;
         } else if !Box::pin(self.keys().share_all_history(room, to)).await? {
             done.lacking_keys.push(room.clone());
         }
         for name in &found.consumers {
-            let consumer: ConsumerName = name.parse().map_err(|why| invalid("consumer", why))?;
+            let consumer: ConsumerName = name.parse().map_err(|why| invalid_error("consumer", why))?;
             match self.client.hand_over_consumer(room, from, &consumer, to).await {
                 Ok(()) => done.consumers.push((room.clone(), name.clone())),
                 failed => done.note(room, failed)?,
@@ -96,9 +96,9 @@ impl<P: Platform> Unibus<P> {
             let why = format!(
                 "they need another user's signature; ask {to} to run: unibusctl user hand-over {from} --to {to}"
             );
-            return Err(invalid("schedules", why));
+            return Err(invalid_error("schedules", why));
         }
-        Box::pin(self.sign_schedules(room, |schedule: &Entry| schedule.user == from.as_str(), done)).await
+        Box::pin(self.sign_schedules_again(room, |schedule: &Entry| schedule.user == from.as_str(), done)).await
     }
 
     /// Restores the role and the keyrings of a user whose key was replaced, in every room of which the caller is an
@@ -108,28 +108,34 @@ impl<P: Platform> Unibus<P> {
     /// Cancel safe: a cancelled or failed call may leave the user outside one room, and repeating it completes it.
     #[doc(hidden)]
     pub async fn readmit(&self, user: &Handle, fingerprint: [u8; 32]) -> Result<Handover, Error> {
-        if self.active_fingerprint(user).await? != fingerprint {
+        if self.fetch_active_key_fingerprint(user).await? != fingerprint {
             let why = format!(
                 "the cluster has another key for {user}; use the public key file that was given to `user rekey`"
             );
-            return Err(invalid(&format!("readmit {user}"), why));
+            return Err(invalid_error(&format!("readmit {user}"), why));
         }
         let mut done = Handover::default();
         for room in self.client.list_rooms(None).await? {
             if room.own_role() == RoomRole::Admin {
-                let room = subject(&room.subject)?;
-                let result = Box::pin(self.readmit_to(&room, user, fingerprint, &mut done)).await;
+                let room = parse_subject(&room.subject)?;
+                let result = Box::pin(self.readmit_to_room(&room, user, fingerprint, &mut done)).await;
                 done.note(&room, ignore_removed_room(result))?;
             }
         }
         Ok(done)
     }
 
-    async fn readmit_to(&self, room: &Subject, user: &Handle, key: [u8; 32], done: &mut Handover) -> Result<(), Error> {
+    async fn readmit_to_room(
+        &self,
+        room: &Subject,
+        user: &Handle,
+        key: [u8; 32],
+        done: &mut Handover,
+    ) -> Result<(), Error> {
         if self.client.replace_member_key(room, user, key).await? {
             done.rooms.push(room.clone());
         }
-        self.pass_keys(room, user, user, done).await
+        self.pass_keyrings_to_successor(room, user, user, done).await
     }
 
     /// Signs this user's suspended schedules and delayed messages again, in all rooms that the user may read. After a
@@ -143,22 +149,28 @@ impl<P: Platform> Unibus<P> {
         let mut done = Handover::default();
         for found in self.client.dependencies(user).await? {
             if found.suspended > 0 {
-                let room = subject(&found.subject)?;
-                let result = Box::pin(self.sign_schedules(&room, is_chosen, &mut done)).await;
+                let room = parse_subject(&found.subject)?;
+                let result = Box::pin(self.sign_schedules_again(&room, is_chosen, &mut done)).await;
                 done.note(&room, ignore_removed_room(result))?;
             }
         }
         Ok(done)
     }
 
-    async fn pass_keys(&self, room: &Subject, from: &Handle, to: &Handle, done: &mut Handover) -> Result<(), Error> {
+    async fn pass_keyrings_to_successor(
+        &self,
+        room: &Subject,
+        from: &Handle,
+        to: &Handle,
+        done: &mut Handover,
+    ) -> Result<(), Error> {
         if !Box::pin(self.keys().pass_keyrings(room, Some(from), to)).await? {
             done.lacking_keys.push(room.clone());
         }
         Ok(())
     }
 
-    async fn sign_schedules(
+    async fn sign_schedules_again(
         &self,
         room: &Subject,
         is_chosen: impl Fn(&Entry) -> bool,
@@ -171,7 +183,7 @@ impl<P: Platform> Unibus<P> {
     }
 
     /// Returns the fingerprint of a user's key as the nodes report it. Fails if the user is revoked.
-    async fn active_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
+    async fn fetch_active_key_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
         let found = self.client.user(user).await?;
         if found.status() == UserStatus::Revoked {
             let message = format!("{user} has no access to the cluster; first run: unibusctl user reinstate {user}");

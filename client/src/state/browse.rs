@@ -7,14 +7,14 @@ use std::time::Duration;
 use unibus_proto::limits::STATE_HISTORY_LIFETIME;
 use unibus_proto::v1::{GetStateRequest, ListStateRequest, StateEntry, StateKind};
 
-use super::watch::check_selected;
+use super::watch::require_kind_and_prefix;
 use super::{Change, Entry, RoomState, StateError};
 use crate::e2e::ValueRank;
 use crate::{Error, Platform};
 
 /// The fractions of the maximum history lifetime that are tried in turn, down to one second. Nodes do not report how
 /// far back a room's changes reach.
-const HISTORY_DIVISORS: [u32; 6] = [1, 2, 6, 30, 360, 3_600];
+const HISTORY_SPAN_DIVISORS: [u32; 6] = [1, 2, 6, 30, 360, 3_600];
 /// Number of revisions per millisecond: a change's revision is at least its time in milliseconds multiplied by this.
 const REVISIONS_PER_MS: u64 = 1_000;
 
@@ -49,36 +49,38 @@ impl<P: Platform> RoomState<P> {
         after: &str,
         count: usize,
     ) -> Result<EntryPage, StateError> {
-        let least_bases = match &self.inner.seals {
+        let oldest_allowed_versions = match &self.inner.seals {
             Some(seals) if kind == StateKind::Key => self.inner.bases.of_prefix(seals.sealer(), prefix).await?,
             _ => BTreeMap::new(),
         };
         let room_id = self.inner.room.to_bytes();
         let request = ListStateRequest { room_id, kind: kind.into(), prefix: prefix.into(), after: after.into() };
         let page = self.core().list_state(&self.target(), request).await?;
-        check_selected(&page.entries, kind, prefix)?;
+        require_kind_and_prefix(&page.entries, kind, prefix)?;
         self.note_position(page.position);
 
         let has_more = page.has_more || page.entries.len() > count;
         let mut entries = Vec::new();
         for stored in page.entries.into_iter().take(count) {
-            let least_basis = least_bases.get(&stored.name).copied().unwrap_or_default();
-            entries.push(self.open_entry(stored, least_basis).await?);
+            let oldest_allowed_version = oldest_allowed_versions.get(&stored.name).copied().unwrap_or_default();
+            entries.push(self.open_entry(stored, oldest_allowed_version).await?);
         }
-        self.save_bases().await;
+        self.save_rollback_protection().await;
         Ok(EntryPage { entries, has_more })
     }
 
     /// Returns up to `count` of the newest changes of a key. A room keeps its changes for about an hour.
     pub async fn history(&self, key: &str, count: usize) -> Result<History, StateError> {
-        let end = self.position_now(key).await?;
+        let end = self.fetch_current_position(key).await?;
         let now_ms = self.core().cluster_ms();
-        let spans = HISTORY_DIVISORS.map(|divisor| (STATE_HISTORY_LIFETIME / divisor).as_millis() as u64);
+        let spans = HISTORY_SPAN_DIVISORS.map(|divisor| (STATE_HISTORY_LIFETIME / divisor).as_millis() as u64);
         let starts = spans.map(|span_ms| Some(now_ms.saturating_sub(span_ms)));
 
         for start_ms in [None].into_iter().chain(starts) {
             let start = start_ms.map_or(0, |ms| ms.saturating_mul(REVISIONS_PER_MS).min(end));
-            let Some(mut stored) = self.last_changes(key, start..end, count.saturating_add(1)).await? else { continue };
+            let Some(mut stored) = self.fetch_last_changes(key, start..end, count.saturating_add(1)).await? else {
+                continue;
+            };
             let left_out = if stored.len() > count { stored.pop_front() } else { None };
 
             let mut changes = Vec::new();
@@ -94,7 +96,7 @@ impl<P: Platform> RoomState<P> {
     }
 
     /// Returns the current position of the room's state, from a linearizable read of `key`.
-    async fn position_now(&self, key: &str) -> Result<u64, Error> {
+    async fn fetch_current_position(&self, key: &str) -> Result<u64, Error> {
         let request =
             GetStateRequest { room_id: self.inner.room.to_bytes(), kind: StateKind::Key.into(), name: key.into() };
         Ok(self.core().get_state(&self.target(), request).await?.position)
@@ -102,7 +104,7 @@ impl<P: Platform> RoomState<P> {
 
     /// Returns the last `count` changes of a key within a range of positions, oldest first. Returns `None` if the room
     /// no longer has all changes of that range.
-    async fn last_changes(
+    async fn fetch_last_changes(
         &self,
         key: &str,
         positions: Range<u64>,
@@ -111,7 +113,7 @@ impl<P: Platform> RoomState<P> {
         let mut last = VecDeque::new();
         let mut position = positions.start;
         while position < positions.end {
-            let answer = self.changes(StateKind::Key, key, position, Duration::ZERO).await?;
+            let answer = self.fetch_changes(StateKind::Key, key, position, Duration::ZERO).await?;
             if answer.is_reset || answer.position <= position {
                 return Ok(None);
             }

@@ -32,11 +32,14 @@ pub(super) fn parse(expression: &str) -> Result<Calendar, Error> {
     if let Some(found) = expression.chars().find(|c| !c.is_ascii_graphic() && !c.is_whitespace()) {
         return Err(refuse(&format!("found the character {found:?}")));
     }
-    if fields.iter().copied().flat_map(steps).any(|(range, _)| range.is_empty()) {
+    if fields.iter().copied().flat_map(ranges_with_steps).any(|(range, _)| range.is_empty()) {
         return Err(refuse("found a step without a start; write it like */15"));
     }
     // Crons disagree on whether such a step ends on Saturday or on Sunday.
-    if fields.get(4).is_some_and(|weekday| steps(weekday).any(|(range, _)| !range.contains(['*', '?', '-']))) {
+    if fields
+        .get(4)
+        .is_some_and(|weekday| ranges_with_steps(weekday).any(|(range, _)| !range.contains(['*', '?', '-'])))
+    {
         return Err(refuse("found a step of weekdays without an end; write it like MON-FRI/2"));
     }
 
@@ -61,7 +64,7 @@ pub(super) fn parse(expression: &str) -> Result<Calendar, Error> {
 }
 
 /// Returns the range and the step of each item in a cron field that has a step, such as `*` and `15` for `*/15`.
-fn steps(field: &str) -> impl Iterator<Item = (&str, &str)> {
+fn ranges_with_steps(field: &str) -> impl Iterator<Item = (&str, &str)> {
     field.split(',').filter_map(|item| item.split_once('/'))
 }
 
@@ -72,7 +75,9 @@ pub(super) fn warnings(calendar: &Calendar) -> Vec<String> {
     let mut warnings = Vec::new();
 
     for (field, (name, values)) in fields.iter().zip(FIELDS) {
-        if let Some(step) = steps(field).filter_map(|(_, step)| step.parse::<u32>().ok()).find(|step| *step > values) {
+        if let Some(step) =
+            ranges_with_steps(field).filter_map(|(_, step)| step.parse::<u32>().ok()).find(|step| *step > values)
+        {
             warnings.push(format!(
                 "the step {step} exceeds the {values} values of the {name} field, so it selects only the first one; for \
                  even intervals, give a period instead of a cron expression"
@@ -91,7 +96,7 @@ pub(super) fn warnings(calendar: &Calendar) -> Vec<String> {
     }
     let follows_clocks = calendar.hours.count_ones() == 24;
     let follows_clocks_in_debian = minute.starts_with('*') || hour.starts_with('*');
-    if follows_clocks != follows_clocks_in_debian && meets_clock_change(calendar) {
+    if follows_clocks != follows_clocks_in_debian && fires_during_clock_change(calendar) {
         let rule = |follows: bool| match follows {
             true => "fires a repeated time twice and a skipped time never",
             false => "fires a repeated time once and a skipped time after the gap",
@@ -106,7 +111,7 @@ pub(super) fn warnings(calendar: &Calendar) -> Vec<String> {
 }
 
 /// Returns whether a calendar selects a local time that the clocks skip or repeat.
-fn meets_clock_change(calendar: &Calendar) -> bool {
+fn fires_during_clock_change(calendar: &Calendar) -> bool {
     let local = Timetable { times: Some(Times::Calendar(Calendar { offsets: Vec::new(), ..calendar.clone() })) };
     calendar.offsets.iter().zip(calendar.offsets.iter().skip(1)).any(|(before, after)| {
         let local_ms = |seconds: i32| after.from_ms.saturating_add_signed(i64::from(seconds) * 1_000);

@@ -14,15 +14,15 @@ use tokio::sync::oneshot;
 use unibus_proto::v1::{Fence, RenewLockRequest, StateKind, WriteOutcome, WriteStateResponse};
 
 use super::watch::WATCH_WAIT;
-use super::write::unexpected_outcome;
+use super::write::unexpected_outcome_error;
 use super::{RoomState, StateError, Write};
 use crate::transport::platform::timeout;
 use crate::transport::retries;
 use crate::{Error, Platform, TokioPlatform};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(15);
-/// A holder considers its lock lost this long before it can expire, because log time can jump that far when the leader
-/// changes.
+/// A holder considers its lock lost this long before it can expire, because the cluster's clock can jump that far when
+/// the leader changes.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 /// Maximum length of one sleep. Timers stand still while the machine is suspended, so the clock is read again after
 /// each sleep.
@@ -72,7 +72,7 @@ impl<P: Platform> Acquire<P> {
         let retries_end = retries::deadline_for_wait(platform, self.wait.unwrap_or_default());
         let mut stop = pin!(stop);
         while stop.as_mut().now_or_never().is_none() {
-            let refusal = match self.request_once(retries_end).await {
+            let refusal = match self.request_lock_once(retries_end).await {
                 Ok(Ok(lock)) => return Ok(Some(lock)),
                 Ok(Err(answer)) => Ok(answer),
                 Err(error) => Err(error),
@@ -80,7 +80,7 @@ impl<P: Platform> Acquire<P> {
             tokio::select! {
                 biased;
                 () = &mut stop => break,
-                waited = retries::with_deadline(retries_end, self.await_turn(refusal, ends)) => waited?,
+                waited = retries::with_deadline(retries_end, self.wait_before_next_attempt(refusal, ends)) => waited?,
             }
         }
         Ok(None)
@@ -88,13 +88,13 @@ impl<P: Platform> Acquire<P> {
 
     /// Waits until it is worth asking for the lock again after `answer`. Fails if the error is permanent, or if the
     /// deadline `ends` has passed.
-    async fn await_turn(
+    async fn wait_before_next_attempt(
         &self,
         answer: Result<WriteStateResponse, StateError>,
         ends: Duration,
     ) -> Result<(), StateError> {
         let platform = &self.state.core().platform;
-        let Err(refusal) = async { self.await_holder(answer?, ends).await }.await;
+        let Err(refusal) = async { self.wait_for_release_then_fail(answer?, ends).await }.await;
         let left = ends.saturating_sub(platform.now());
         match refusal {
             StateError::Failed(error) if !error.is_transient() => return Err(error.into()),
@@ -111,23 +111,30 @@ impl<P: Platform> Acquire<P> {
 
     /// Converts the nodes' refusal of a lock into an error. If the lock is held, it first waits until the lock is free
     /// or the deadline `ends` has passed.
-    async fn await_holder(&self, answer: WriteStateResponse, ends: Duration) -> Result<Infallible, StateError> {
+    async fn wait_for_release_then_fail(
+        &self,
+        answer: WriteStateResponse,
+        ends: Duration,
+    ) -> Result<Infallible, StateError> {
         let name = &self.name;
         match answer.outcome() {
             WriteOutcome::ConditionFailed => {
-                self.await_change(answer.position, ends).await?;
+                self.wait_for_release(answer.position, ends).await?;
                 Err(StateError::LockHeld { name: name.clone(), token: answer.revision })
             }
             WriteOutcome::LocksPaused => {
                 Err(StateError::LocksPaused { remaining: Duration::from_millis(answer.paused_ms) })
             }
-            _ => Err(unexpected_outcome(&answer)),
+            _ => Err(unexpected_outcome_error(&answer)),
         }
     }
 
     /// Asks for the lock once, and returns the lock or the nodes' refusal. The request runs in a task of its own, so
     /// that a lock that is granted after the caller has gone is dropped, and thereby released.
-    async fn request_once(&self, retries_end: Duration) -> Result<Result<Lock<P>, WriteStateResponse>, StateError> {
+    async fn request_lock_once(
+        &self,
+        retries_end: Duration,
+    ) -> Result<Result<Lock<P>, WriteStateResponse>, StateError> {
         let state = self.state.clone();
         let name = self.name.clone();
         let ttl = self.ttl;
@@ -149,13 +156,13 @@ impl<P: Platform> Acquire<P> {
             .unwrap_or_else(|_| Err(Error::outcome_unknown("the request for a lock ended without an answer").into()))
     }
 
-    async fn await_change(&self, mut position: u64, ends: Duration) -> Result<(), Error> {
+    async fn wait_for_release(&self, mut position: u64, ends: Duration) -> Result<(), Error> {
         loop {
             let left = ends.saturating_sub(self.state.core().platform.now());
             if left.is_zero() {
                 return Ok(());
             }
-            let answer = self.state.changes(StateKind::Lock, &self.name, position, WATCH_WAIT.min(left)).await?;
+            let answer = self.state.fetch_changes(StateKind::Lock, &self.name, position, WATCH_WAIT.min(left)).await?;
             let last = answer.changes.iter().rfind(|change| change.name == self.name);
             if answer.is_reset || last.is_some_and(|change| change.content.is_none()) {
                 return Ok(());

@@ -64,7 +64,7 @@ use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
 ///
 /// Reads are cancel safe. A cancelled write may have been applied.
 pub struct RoomState<P: Platform = TokioPlatform> {
-    inner: Arc<Inner<P>>,
+    inner: Arc<SharedRoomState<P>>,
 }
 
 impl<P: Platform> Clone for RoomState<P> {
@@ -73,7 +73,7 @@ impl<P: Platform> Clone for RoomState<P> {
     }
 }
 
-struct Inner<P: Platform> {
+struct SharedRoomState<P: Platform> {
     client: Client<P>,
     subject: Subject,
     room: RoomId,
@@ -83,7 +83,7 @@ struct Inner<P: Platform> {
     /// Encrypts, signs and verifies the entries; `None` in a room that is neither encrypted nor signed.
     seals: Option<StateSealer<P>>,
     bases: HighestBases,
-    /// The highest position of the room's state that a node has reported.
+    /// The highest position in the room's sequence of state changes that a node has reported.
     position: AtomicU64,
 }
 
@@ -100,7 +100,7 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn state(&self, room: &str) -> Result<RoomState<P>, Error> {
-        RoomState::open(self.keys(), &bus::subject(room)?).await
+        RoomState::open(self.keys(), &bus::parse_subject(room)?).await
     }
 }
 
@@ -126,7 +126,7 @@ impl<P: Platform> RoomState<P> {
         client.core.nodes().note_leader(shard, found.leader);
 
         let seals = Box::pin(StateSealer::of(sealer, subject, &found)).await?;
-        let inner = Inner {
+        let inner = SharedRoomState {
             client,
             subject: subject.clone(),
             room,
@@ -137,7 +137,7 @@ impl<P: Platform> RoomState<P> {
             position: 0.into(),
         };
         let state = Self { inner: Arc::new(inner) };
-        state.refresh_bases().await?;
+        state.refresh_rollback_protection().await?;
         if let Err(error) = Box::pin(state.share()).await {
             tracing::warn!(%subject, %error, "new members could not be given the keys of the room's state");
         }
@@ -174,14 +174,14 @@ impl<P: Platform> RoomState<P> {
             let generation = self.inner.bases.generation();
             let entry = self.read_entry(kind, name).await?;
             let is_old = entry.as_ref().is_some_and(|entry| entry.is_refused_as(Refusal::Rollback));
-            if !is_old || self.refresh_bases().await? == generation {
+            if !is_old || self.refresh_rollback_protection().await? == generation {
                 return Ok(entry);
             }
         }
     }
 
     async fn read_entry(&self, kind: StateKind, name: &str) -> Result<Option<Entry>, Error> {
-        let least_basis = match &self.inner.seals {
+        let oldest_allowed_version = match &self.inner.seals {
             Some(seals) if kind == StateKind::Key => self.inner.bases.of_key(seals.sealer(), name).await?,
             _ => ValueRank::default(),
         };
@@ -191,8 +191,10 @@ impl<P: Platform> RoomState<P> {
         let Some(stored) = answer.entry else { return Ok(None) };
 
         // The signature is checked against the name that was asked for.
-        let entry = self.open_entry(StateEntry { kind: kind.into(), name: name.into(), ..stored }, least_basis).await?;
-        self.save_bases().await;
+        let entry = self
+            .open_entry(StateEntry { kind: kind.into(), name: name.into(), ..stored }, oldest_allowed_version)
+            .await?;
+        self.save_rollback_protection().await;
         Ok(Some(entry))
     }
 
@@ -277,9 +279,9 @@ impl<P: Platform> RoomState<P> {
         self.inner.position.fetch_max(position, Ordering::Relaxed);
     }
 
-    /// Verifies and decrypts an entry. A key's value that ranks below `least_basis` is older than one that this device
-    /// has seen, and is refused as a rollback.
-    async fn open_entry(&self, stored: StateEntry, least_basis: ValueRank) -> Result<Entry, Error> {
+    /// Verifies and decrypts an entry. `oldest_allowed_version` is the oldest version of a key's value that this device
+    /// accepts: an older value is refused as a rollback.
+    async fn open_entry(&self, stored: StateEntry, oldest_allowed_version: ValueRank) -> Result<Entry, Error> {
         let body = stored.content.as_ref().map(|content| content.body.clone()).unwrap_or_default();
         let is_bare_lock = stored.kind() == StateKind::Lock && body.is_empty();
         let Some(seals) = self.inner.seals.as_ref().filter(|_| !is_bare_lock) else {
@@ -296,7 +298,7 @@ impl<P: Platform> RoomState<P> {
         let mut value = seals.open(&stored).await?;
         if let Some(terms) = stored.terms().filter(|_| value.is_ok() && stored.kind() == StateKind::Key) {
             let rank = stored.content.as_ref().map(ValueRank::of).unwrap_or_default();
-            if rank < least_basis {
+            if rank < oldest_allowed_version {
                 value = Err(Refusal::Rollback);
             }
             self.inner.bases.note(&stored.name, rank, terms.ttl_ms > 0);
@@ -304,9 +306,9 @@ impl<P: Platform> RoomState<P> {
         Ok(Entry::new(self.subject(), stored, value))
     }
 
-    /// Drops the cached rollback protection if another program has reset it, and returns its generation. See
-    /// [`HighestBases::refresh`].
-    async fn refresh_bases(&self) -> Result<u64, Error> {
+    /// Reloads the record of the newest values that this device has seen, if another program has reset it. Returns a
+    /// counter that rises with each reset. See [`HighestBases::refresh`].
+    async fn refresh_rollback_protection(&self) -> Result<u64, Error> {
         match &self.inner.seals {
             Some(seals) => self.inner.bases.refresh(seals.sealer()).await,
             None => Ok(0),
@@ -315,7 +317,7 @@ impl<P: Platform> RoomState<P> {
 
     /// Saves which values this device has seen, as protection against rollbacks. A failure is only logged, because it
     /// affects only later programs.
-    async fn save_bases(&self) {
+    async fn save_rollback_protection(&self) {
         if let Some(seals) = &self.inner.seals
             && let Err(error) = self.inner.bases.save(seals.sealer()).await
         {

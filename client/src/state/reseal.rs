@@ -47,8 +47,8 @@ impl<P: Platform> RoomState<P> {
                 }
                 let may_sign = entry.user == user && entry.suspended().is_none();
                 let (write, count) = if kind == StateKind::Key {
-                    (self.put_again(&entry, value), &mut resealed.keys)
-                } else if may_sign && let Ok(write) = self.copy_schedule(&entry) {
+                    (self.prepare_key_copy(&entry, value), &mut resealed.keys)
+                } else if may_sign && let Ok(write) = self.prepare_schedule_copy(&entry) {
                     (write, &mut resealed.schedules)
                 } else {
                     resealed.schedules_left.push(entry.name);
@@ -72,10 +72,10 @@ impl<P: Platform> RoomState<P> {
     pub async fn put_copy(&self, entry: &Entry) -> Result<bool, StateError> {
         let value = entry.value()?.clone();
         let write = match entry.when() {
-            None => self.put_again(entry, value),
-            Some(_) if self.inner.feature_level < BATCH_IDS_LEVEL => self.copy_schedule(entry)?,
+            None => self.prepare_key_copy(entry, value),
+            Some(_) if self.inner.feature_level < BATCH_IDS_LEVEL => self.prepare_schedule_copy(entry)?,
             // The id outlives a delayed message that fires.
-            Some(_) => self.copy_schedule(entry)?.id(format!("copy {} {}", entry.revision, entry.time_ms)),
+            Some(_) => self.prepare_schedule_copy(entry)?.id(format!("copy {} {}", entry.revision, entry.time_ms)),
         };
         match write.if_absent().await {
             Ok(written) => Ok(written.duplicate.is_none()),
@@ -84,7 +84,7 @@ impl<P: Platform> RoomState<P> {
         }
     }
 
-    fn put_again(&self, key: &Entry, value: Bytes) -> Write<P> {
+    fn prepare_key_copy(&self, key: &Entry, value: Bytes) -> Write<P> {
         // Only the nodes state the expiry, so it counts only within the signed time to live.
         let left =
             key.due_ms.map(|due_ms| Duration::from_millis(due_ms.saturating_sub(self.core().cluster_ms()).max(1)));

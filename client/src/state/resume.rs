@@ -21,14 +21,14 @@ impl<P: Platform> RoomState<P> {
         self.sign_again(&schedule).await.map(Some)
     }
 
-    /// Puts a schedule of this room again, unless it has changed or ended since it was read. Its messages then have this
-    /// user as their author, and depend on this device.
+    /// Puts a schedule of this room again, unless it has changed or ended since it was read. Its messages then have
+    /// this user as their author, and are suspended if this device is revoked.
     ///
     /// The body, the headers and the due time stay. An overdue single message is published at once, and a suspended
     /// repeating schedule goes on with its next occurrence.
     #[doc(hidden)]
     pub async fn sign_again(&self, schedule: &Entry) -> Result<Written, StateError> {
-        self.copy_schedule(schedule)?.if_revision(schedule.revision).await
+        self.prepare_schedule_copy(schedule)?.if_revision(schedule.revision).await
     }
 
     /// [Signs schedules again](Self::sign_again), and records each success or failure in `done`. Fails only with an
@@ -49,9 +49,9 @@ impl<P: Platform> RoomState<P> {
 
     /// Prepares a write that copies the name, content and due time of `schedule`, which may belong to another room.
     /// Fails unless this device could read and verify that schedule.
-    pub(super) fn copy_schedule(&self, schedule: &Entry) -> Result<Write<P>, StateError> {
+    pub(super) fn prepare_schedule_copy(&self, schedule: &Entry) -> Result<Write<P>, StateError> {
         let body = schedule.value()?.clone();
-        Ok(self.schedule(&schedule.name, absolute_times(schedule)?, body).stored_headers(schedule.headers()))
+        Ok(self.schedule(&schedule.name, absolute_times(schedule)?, body).with_stored_headers(schedule.headers()))
     }
 }
 

@@ -79,12 +79,12 @@ pub struct Watch<P: Platform = TokioPlatform> {
     /// The position after the changes in `fetched`; `None` if a snapshot comes next.
     position: Option<u64>,
     fetched: VecDeque<StateEntry>,
-    /// For each key, the lowest rank that its next value may have. A lower one is refused as a rollback.
-    least_bases: BTreeMap<String, ValueRank>,
+    /// For each key, the oldest version that its next value may have. An older value is refused as a rollback.
+    oldest_allowed_versions: BTreeMap<String, ValueRank>,
     /// For each keyring that this device lacked, an entry that was delivered as unreadable for that reason.
     missing_keyrings: BTreeMap<Bytes, StateEntry>,
-    /// The generation of the rollback protection from which `least_bases` was loaded. It rises when a program accepts
-    /// older values.
+    /// The number of resets that the rollback protection had when `oldest_allowed_versions` was loaded from it. A
+    /// program resets it in order to accept older values.
     generation: u64,
     /// True if a value was delivered as `ROLLBACK` since the last snapshot began.
     has_seen_rollback: bool,
@@ -102,7 +102,7 @@ impl<P: Platform> Watch<P> {
             prefix,
             position: None,
             fetched: VecDeque::new(),
-            least_bases: BTreeMap::new(),
+            oldest_allowed_versions: BTreeMap::new(),
             missing_keyrings: BTreeMap::new(),
             has_begun: false,
         }
@@ -122,7 +122,7 @@ impl<P: Platform> Watch<P> {
     /// Cancel safe.
     pub async fn next(&mut self) -> Result<Change, StateError> {
         loop {
-            match self.advance().await {
+            match self.try_next_change().await {
                 Ok(Some(change)) => return Ok(change),
                 Ok(None) => {}
                 Err(error) if error.is_transient() && self.has_begun => {
@@ -134,9 +134,9 @@ impl<P: Platform> Watch<P> {
         }
     }
 
-    async fn advance(&mut self) -> Result<Option<Change>, Error> {
+    async fn try_next_change(&mut self) -> Result<Option<Change>, Error> {
         if let Some(change) = self.fetched.front().cloned() {
-            let change = self.open(change).await?;
+            let change = self.decrypt_change(change).await?;
             self.fetched.pop_front();
             return Ok(Some(change));
         }
@@ -144,31 +144,31 @@ impl<P: Platform> Watch<P> {
             return self.snapshot().await.map(|snapshot| Some(Change::Snapshot(snapshot)));
         };
         if self.has_received_keyring().await?
-            || (self.has_seen_rollback && self.state.refresh_bases().await? > self.generation)
+            || (self.has_seen_rollback && self.state.refresh_rollback_protection().await? > self.generation)
         {
             self.position = None;
             return Ok(None);
         }
-        self.state.save_bases().await;
-        let answer = self.state.changes(self.kind, &self.prefix, position, WATCH_WAIT).await?;
+        self.state.save_rollback_protection().await;
+        let answer = self.state.fetch_changes(self.kind, &self.prefix, position, WATCH_WAIT).await?;
         self.has_begun = true;
         self.position = (!answer.is_reset).then_some(answer.position);
         self.fetched = answer.changes.into();
         Ok(None)
     }
 
-    async fn open(&mut self, change: StateEntry) -> Result<Change, Error> {
+    async fn decrypt_change(&mut self, change: StateEntry) -> Result<Change, Error> {
         if change.content.is_none() {
             return Ok(Change::removal(change));
         }
-        let entry = self.open_put(change).await?;
+        let entry = self.decrypt_put_entry(change).await?;
         self.require_newer_than(&entry);
         Ok(Change::Put(entry.into()))
     }
 
-    async fn open_put(&mut self, stored: StateEntry) -> Result<Entry, Error> {
-        let least_basis = self.least_bases.get(&stored.name).copied().unwrap_or_default();
-        let entry = self.state.open_entry(stored.clone(), least_basis).await?;
+    async fn decrypt_put_entry(&mut self, stored: StateEntry) -> Result<Entry, Error> {
+        let oldest_allowed_version = self.oldest_allowed_versions.get(&stored.name).copied().unwrap_or_default();
+        let entry = self.state.open_entry(stored.clone(), oldest_allowed_version).await?;
         self.has_seen_rollback |= entry.is_refused_as(Refusal::Rollback);
         if entry.is_refused_as(Refusal::KeyPending) && self.missing_keyrings.len() < MISSING_KEYRINGS_MAX {
             self.missing_keyrings
@@ -190,18 +190,18 @@ impl<P: Platform> Watch<P> {
     /// Records that the next value of this entry's key must be newer than this one.
     fn require_newer_than(&mut self, entry: &Entry) {
         if self.kind == StateKind::Key && self.state.inner.seals.is_some() && entry.value().is_ok() {
-            if self.least_bases.len() as u64 >= 2 * ROOM_STATE_ENTRIES_MAX {
-                self.least_bases.pop_first();
+            if self.oldest_allowed_versions.len() as u64 >= 2 * ROOM_STATE_ENTRIES_MAX {
+                self.oldest_allowed_versions.pop_first();
             }
-            self.least_bases.insert(entry.name.clone(), entry.rank().of_successor());
+            self.oldest_allowed_versions.insert(entry.name.clone(), entry.rank().of_successor());
         }
     }
 
     /// Reads a snapshot, after which the watch continues.
     pub(super) async fn snapshot(&mut self) -> Result<Snapshot, Error> {
         if let Some(seals) = self.state.inner.seals.as_ref().filter(|_| self.kind == StateKind::Key) {
-            self.generation = self.state.refresh_bases().await?;
-            self.least_bases = self.state.inner.bases.of_prefix(seals.sealer(), &self.prefix).await?;
+            self.generation = self.state.refresh_rollback_protection().await?;
+            self.oldest_allowed_versions = self.state.inner.bases.of_prefix(seals.sealer(), &self.prefix).await?;
         }
         for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
             let Some((revision, stored)) = self.read_pages().await? else { continue };
@@ -209,9 +209,9 @@ impl<P: Platform> Watch<P> {
             self.has_seen_rollback = false;
             let mut entries = Vec::with_capacity(stored.len());
             for entry in stored.into_values() {
-                entries.push(self.open_put(entry).await?);
+                entries.push(self.decrypt_put_entry(entry).await?);
             }
-            self.state.save_bases().await;
+            self.state.save_rollback_protection().await;
 
             entries.iter().for_each(|entry| self.require_newer_than(entry));
             self.position = Some(revision);
@@ -235,7 +235,7 @@ impl<P: Platform> Watch<P> {
         let mut first_position = None;
         let end = loop {
             let page = self.state.core().list_state(&self.state.target(), request.clone()).await?;
-            check_selected(&page.entries, self.kind, &self.prefix)?;
+            require_kind_and_prefix(&page.entries, self.kind, &self.prefix)?;
             let first = *first_position.get_or_insert(page.position);
             let last_name = page.entries.last().map(|entry| entry.name.clone());
             entries.extend(
@@ -249,7 +249,7 @@ impl<P: Platform> Watch<P> {
 
         let mut position = first_position.unwrap_or(end);
         while position < end {
-            let answer = self.state.changes(self.kind, &self.prefix, position, Duration::ZERO).await?;
+            let answer = self.state.fetch_changes(self.kind, &self.prefix, position, Duration::ZERO).await?;
             if answer.is_reset || answer.position <= position {
                 return Ok(None);
             }
@@ -266,7 +266,7 @@ impl<P: Platform> Watch<P> {
 
 impl<P: Platform> RoomState<P> {
     /// Fetches the changes after the position `after` with one call, which waits up to `wait` if there are none.
-    pub(super) async fn changes(
+    pub(super) async fn fetch_changes(
         &self,
         kind: StateKind,
         prefix: &str,
@@ -283,7 +283,7 @@ impl<P: Platform> RoomState<P> {
         };
         let answer = self.core().watch_state(&self.target(), request).await;
         let answer = answer.map_err(Error::without_effect)?;
-        check_selected(&answer.changes, kind, prefix)?;
+        require_kind_and_prefix(&answer.changes, kind, prefix)?;
         self.note_position(answer.position);
         Ok(answer)
     }
@@ -291,7 +291,7 @@ impl<P: Platform> RoomState<P> {
 
 /// Fails if a node has returned entries of another kind or prefix. Their signatures may be valid, so only this check
 /// notices them.
-pub(super) fn check_selected(entries: &[StateEntry], kind: StateKind, prefix: &str) -> Result<(), Error> {
+pub(super) fn require_kind_and_prefix(entries: &[StateEntry], kind: StateKind, prefix: &str) -> Result<(), Error> {
     let Some(other) = entries.iter().find(|entry| entry.kind() != kind || !entry.name.starts_with(prefix)) else {
         return Ok(());
     };

@@ -12,7 +12,7 @@ use crate::{Error, ErrorCode};
 #[derive(Clone, Debug, PartialEq)]
 pub struct When(pub(super) Timetable);
 
-pub(super) fn millis(duration: Duration) -> u64 {
+pub(super) fn millis_rounded_up(duration: Duration) -> u64 {
     duration.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
 }
 
@@ -23,7 +23,7 @@ impl When {
 
     /// Fires once, after a delay.
     pub fn after(delay: Duration) -> Self {
-        Self::of(Times::AfterMs(millis(delay)))
+        Self::of(Times::AfterMs(millis_rounded_up(delay)))
     }
 
     /// Fires once, at a time in milliseconds since the Unix epoch. A time in the past fires at once.
@@ -33,7 +33,7 @@ impl When {
 
     /// Fires at each multiple of a period since the Unix epoch, so that an hourly schedule fires on the hour.
     pub fn every(period: Duration) -> Self {
-        Self::of(Times::EveryMs(millis(period)))
+        Self::of(Times::EveryMs(millis_rounded_up(period)))
     }
 
     /// Fires at the times that a five-field cron expression selects in a time zone such as `Europe/Berlin` or `UTC`.

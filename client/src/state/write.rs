@@ -13,7 +13,7 @@ use unibus_proto::v1::{
 };
 
 use super::resume::CLOCK_SKEW_MAX_MS;
-use super::when::{millis, stable_description};
+use super::when::{millis_rounded_up, stable_description};
 use super::{RoomState, StateError, When};
 use crate::e2e::ValueRank;
 use crate::e2e::digest::{Digester, hash_messages};
@@ -83,7 +83,7 @@ impl<P: Platform> Write<P> {
     }
 
     /// Sets headers that were copied from a stored schedule, without checking them again.
-    pub(super) fn stored_headers(mut self, headers: &[Header]) -> Self {
+    pub(super) fn with_stored_headers(mut self, headers: &[Header]) -> Self {
         self.terms.headers = headers.to_vec();
         self
     }
@@ -107,7 +107,7 @@ impl<P: Platform> Write<P> {
 
     /// Checks the reply position in the headers, and replaces it with a plain sequence. That is safe because a later
     /// restore that keeps the schedule also keeps the messages before it.
-    async fn prepare_headers(&mut self) -> Result<(), Error> {
+    async fn resolve_reply_header(&mut self) -> Result<(), Error> {
         let mut message = Message { headers: std::mem::take(&mut self.headers), body: Bytes::new() };
         Box::pin(self.state.inner.client.check_reply(self.state.room_id(), &message)).await?;
         message.take_reply_position();
@@ -116,7 +116,7 @@ impl<P: Platform> Write<P> {
     }
 
     /// Adds the digest of the content to the write's id, and checks that no node would ignore the id.
-    async fn prepare_id(&mut self) -> Result<(), Error> {
+    async fn attach_digest_to_id(&mut self) -> Result<(), Error> {
         let Some(id) = self.request.id.take() else { return Ok(()) };
         let client = &self.state.inner.client;
         let room = self.state.room_id();
@@ -182,22 +182,22 @@ impl<P: Platform> Write<P> {
                 format!("{name:?}: its time to live is 0; give a longer one, or none"),
             ));
         }
-        self.prepare_headers().await?;
-        self.terms.ttl_ms = self.ttl.map_or(0, millis);
+        self.resolve_reply_header().await?;
+        self.terms.ttl_ms = self.ttl.map_or(0, millis_rounded_up);
         if self.request.kind() == StateKind::Schedule {
             self.terms.signed_ms = self.schedule_start_ms().await?;
         }
         self.request.content =
             self.body.clone().map(|body| StateContent { terms: Some(self.terms.clone()), body, ..Default::default() });
         check_write(&self.request).map_err(|reject| Error::new(reject.error_code(), reject.message))?;
-        self.prepare_id().await?;
+        self.attach_digest_to_id().await?;
 
         let Self { state, request, mut terms, body, .. } = self;
         let core = state.core();
         let kind = request.kind();
         let needs_seal = |body: &Bytes| kind != StateKind::Lock || !body.is_empty();
         let (Some(seals), Some(body)) = (&state.inner.seals, body.filter(needs_seal)) else {
-            return state.send(request).await;
+            return state.send_write_request(request).await;
         };
 
         let ends = core.platform.now() + core.config.patience;
@@ -211,7 +211,7 @@ impl<P: Platform> Write<P> {
                 let content = sealed.map_err(Error::without_effect)?;
                 let rank = ValueRank::of(&content);
                 Ok::<_, Error>((
-                    state.send(WriteStateRequest { content: Some(content), ..request.clone() }).await?,
+                    state.send_write_request(WriteStateRequest { content: Some(content), ..request.clone() }).await?,
                     rank,
                 ))
             };
@@ -226,7 +226,7 @@ impl<P: Platform> Write<P> {
                 Ok((answer, _)) if answer.outcome() == WriteOutcome::BasisStale => terms.basis = answer.position,
                 Ok((answer, rank)) if answer.outcome() == WriteOutcome::Done && kind == StateKind::Key => {
                     state.inner.bases.note(&request.name, rank, terms.ttl_ms > 0);
-                    state.save_bases().await;
+                    state.save_rollback_protection().await;
                     return Ok(answer);
                 }
                 answer => return answer.map(|(answer, _)| answer),
@@ -241,7 +241,7 @@ impl<P: Platform> Write<P> {
 }
 
 impl<P: Platform> RoomState<P> {
-    async fn send(&self, request: WriteStateRequest) -> Result<WriteStateResponse, Error> {
+    async fn send_write_request(&self, request: WriteStateRequest) -> Result<WriteStateResponse, Error> {
         let answer = self.core().write_state(&self.target(), request).await?;
         self.core().nodes().note_leader(self.inner.shard, answer.leader);
         self.note_position(answer.position);
@@ -249,7 +249,7 @@ impl<P: Platform> RoomState<P> {
     }
 }
 
-pub(super) fn unexpected_outcome(answer: &WriteStateResponse) -> StateError {
+pub(super) fn unexpected_outcome_error(answer: &WriteStateResponse) -> StateError {
     let message =
         format!("the node answered a write with the unexpected outcome {}; upgrade this client", answer.outcome);
     Error::new(ErrorCode::VersionSkew, message).into()
@@ -272,7 +272,7 @@ impl<P: Platform> IntoFuture for Write<P> {
                 }
                 WriteOutcome::ConditionFailed => Err(StateError::ConditionFailed { name, revision }),
                 WriteOutcome::LockLost => Err(StateError::LockLost { name: lock.unwrap_or_default() }),
-                _ => Err(unexpected_outcome(&answer)),
+                _ => Err(unexpected_outcome_error(&answer)),
             }
         })
     }

@@ -3,9 +3,9 @@
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Consumer, ConsumerSettings, Rate};
 
-use super::consumer_name;
-use super::rooms_consumer::is_gone;
-use crate::bus::{invalid, room_id};
+use super::parse_consumer_name;
+use super::rooms_consumer::is_consumer_gone;
+use crate::bus::{invalid_error, parse_room_id};
 use crate::{ConsumerUpdate, Error, ErrorCode, Platform, Start, Unibus};
 
 /// The settings for [`Unibus::ensure_consumer`]. By default, a new consumer begins with the earliest message.
@@ -54,8 +54,8 @@ pub struct Backlog {
     pub dead: u64,
 }
 
-pub(super) fn filter(rooms: &str) -> Result<SubjectFilter, Error> {
-    rooms.parse().map_err(|why| invalid(&format!("filter {rooms:?}"), why))
+pub(super) fn parse_filter(rooms: &str) -> Result<SubjectFilter, Error> {
+    rooms.parse().map_err(|why| invalid_error(&format!("filter {rooms:?}"), why))
 }
 
 impl<P: Platform> Unibus<P> {
@@ -71,15 +71,15 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(()) }
     /// ```
     pub async fn ensure_consumer(&self, rooms: &str, name: &str, setup: ConsumerSetup) -> Result<(), Error> {
-        let filter = filter(rooms)?;
-        let name = consumer_name(name)?;
+        let filter = parse_filter(rooms)?;
+        let name = parse_consumer_name(name)?;
         let ConsumerSetup { start, key, settings, rate } = setup;
         let start = start.unwrap_or(Start::Earliest);
 
         if let Some(owner) = self.client.consumers_of() {
             let is_unchanged = key.is_empty() && rate.is_none() && settings == ConsumerSettings::default();
             let why = "found settings, which only the owner's workers may give; leave them out";
-            return if is_unchanged { Ok(()) } else { Err(invalid(&format!("consumer {name} of {owner}"), why)) };
+            return if is_unchanged { Ok(()) } else { Err(invalid_error(&format!("consumer {name} of {owner}"), why)) };
         }
 
         if let Some(room) = filter.as_subject() {
@@ -94,7 +94,7 @@ impl<P: Platform> Unibus<P> {
         }
 
         if !matches!(start, Start::Earliest | Start::Latest) {
-            return Err(invalid(
+            return Err(invalid_error(
                 &format!("consumer {name} over {filter}"),
                 "expected the start `earliest` or `latest`",
             ));
@@ -115,7 +115,7 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub async fn backlog(&self, rooms: &str, name: &str) -> Result<Backlog, Error> {
         let mut backlog = Backlog::default();
-        for consumer in self.consumers_named(rooms, name).await? {
+        for consumer in self.list_consumers_named(rooms, name).await? {
             backlog.undelivered += consumer.undelivered;
             backlog.running += u64::from(consumer.unacked.saturating_sub(consumer.waiting));
             backlog.waiting += u64::from(consumer.waiting);
@@ -125,9 +125,9 @@ impl<P: Platform> Unibus<P> {
     }
 
     /// Returns the state of a consumer in each room that has it.
-    pub(super) async fn consumers_named(&self, rooms: &str, name: &str) -> Result<Vec<Consumer>, Error> {
-        let filter = filter(rooms)?;
-        consumer_name(name)?;
+    pub(super) async fn list_consumers_named(&self, rooms: &str, name: &str) -> Result<Vec<Consumer>, Error> {
+        let filter = parse_filter(rooms)?;
+        parse_consumer_name(name)?;
         // Older nodes leave the subject out.
         let select = |listed: Vec<Consumer>, subject: String| {
             listed.into_iter().find(|consumer| consumer.name == name).map(|consumer| Consumer { subject, ..consumer })
@@ -145,8 +145,8 @@ impl<P: Platform> Unibus<P> {
         stored.retain(|room| room.policy.is_some_and(|policy| policy.persist));
         let mut found = Vec::new();
         for room in stored {
-            match self.client.consumers(room_id(&room)?).await {
-                Err(error) if is_gone(&error) => {}
+            match self.client.consumers(parse_room_id(&room)?).await {
+                Err(error) if is_consumer_gone(&error) => {}
                 listed => found.extend(select(listed?, room.subject)),
             }
         }

@@ -9,8 +9,8 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::DeadMessage;
 
 use super::source::open_message;
-use super::{consumer_name, consumers};
-use crate::bus::{invalid, subject};
+use super::{consumers, parse_consumer_name};
+use crate::bus::{invalid_error, parse_subject};
 use crate::e2e::{Opener, Refusal};
 use crate::{Client, Consumer, Error, Platform, Received, TokioPlatform, Unibus};
 
@@ -59,8 +59,8 @@ impl<P: Platform> Unibus<P> {
     pub fn dead_letters(&self, room: &str, name: &str) -> Result<DeadLetters<P>, Error> {
         Ok(DeadLetters {
             client: self.client.clone(),
-            subject: subject(room)?,
-            name: consumer_name(name)?,
+            subject: parse_subject(room)?,
+            name: parse_consumer_name(name)?,
             opener: Opener::new(self.keys()),
         })
     }
@@ -77,7 +77,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(()) }
     /// ```
     pub async fn dead_letters_of(&self, rooms: &str, name: &str) -> Result<Vec<DeadLetters<P>>, Error> {
-        let consumers = self.consumers_named(rooms, name).await?;
+        let consumers = self.list_consumers_named(rooms, name).await?;
         let affected = consumers.iter().filter(|consumer| consumer.dead > 0);
         affected.map(|consumer| self.dead_letters(&consumer.subject, name)).collect()
     }
@@ -94,7 +94,7 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub async fn retry_dead(&self, rooms: &str, name: &str, sequences: Option<&[u64]>) -> Result<usize, Error> {
         let mut count = 0;
-        for (letters, dead) in self.select_dead(rooms, name, sequences).await? {
+        for (letters, dead) in self.select_dead_letters(rooms, name, sequences).await? {
             letters.retry(&dead).await?;
             count += dead.len();
         }
@@ -112,22 +112,22 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub async fn drop_dead(&self, rooms: &str, name: &str, sequences: Option<&[u64]>) -> Result<usize, Error> {
         let mut count = 0;
-        for (letters, dead) in self.select_dead(rooms, name, sequences).await? {
+        for (letters, dead) in self.select_dead_letters(rooms, name, sequences).await? {
             letters.discard(&dead).await?;
             count += dead.len();
         }
         Ok(count)
     }
 
-    async fn select_dead(
+    async fn select_dead_letters(
         &self,
         rooms: &str,
         name: &str,
         sequences: Option<&[u64]>,
     ) -> Result<Vec<(DeadLetters<P>, Vec<u64>)>, Error> {
-        if sequences.is_some() && consumers::filter(rooms)?.as_subject().is_none() {
+        if sequences.is_some() && consumers::parse_filter(rooms)?.as_subject().is_none() {
             let step = format!("select dead letters of {rooms} by sequence");
-            return Err(invalid(&step, "each room has its own sequences; name one room"));
+            return Err(invalid_error(&step, "each room has its own sequences; name one room"));
         }
         let wanted: Option<BTreeSet<u64>> = sequences.map(|sequences| sequences.iter().copied().collect());
         let mut selected = Vec::new();

@@ -12,13 +12,13 @@ use unibus_proto::position::Sequence;
 use super::lease::{self, Lease};
 use super::source::{Delivery, FETCH_WAIT, JobSource};
 use super::{Job, JobError, JobOutcome, Notice};
-use crate::bus::invalid;
+use crate::bus::invalid_error;
 use crate::e2e::Refusal;
 use crate::transport::retries;
 use crate::{Error, ErrorCode, Platform, Received, TokioPlatform, in_same_trace};
 
 /// Maximum number of deferred messages that wait for [`Jobs::take_deferred`].
-const DEFERRED_MAX: usize = 100;
+const DEFERRED_MESSAGES_MAX: usize = 100;
 
 /// A handle from [`Worker::jobs`](super::Worker::jobs), with which a program pulls the jobs of a consumer. Clones share
 /// the keys, and may fetch at the same time.
@@ -100,7 +100,7 @@ impl<P: Platform> Jobs<P> {
             drop(jobs.settle(untaken, JobOutcome::Release).await);
         })));
 
-        result.recv().await.ok_or_else(task_ended)??;
+        result.recv().await.ok_or_else(task_ended_error)??;
         Ok(std::mem::take(&mut *fetched.lock()))
     }
 
@@ -117,14 +117,14 @@ impl<P: Platform> Jobs<P> {
     /// ```
     #[doc(hidden)]
     pub async fn fetch_detached(&self, key: &str, count_max: u32, wait: Duration) -> Result<Vec<Job>, Error> {
-        let Some(consumer) = self.source.only_consumer() else {
+        let Some(consumer) = self.source.single_room_consumer() else {
             let step = format!("fetch jobs of {} with a key", self.source.filter);
-            return Err(invalid(&step, "a repeat could reach another room; create a worker for one room"));
+            return Err(invalid_error(&step, "a repeat could reach another room; create a worker for one room"));
         };
         let platform = self.source.platform();
         let ends = platform.now().saturating_add(wait);
         let retries_end = retries::deadline_for_wait(platform, wait);
-        retries::with_deadline(retries_end, self.source.expect_keys()).await?;
+        retries::with_deadline(retries_end, self.source.prepare_to_receive_keys()).await?;
         loop {
             let left = ends.saturating_sub(platform.now());
             let fetch = consumer.fetch_with_key(key, count_max, left.min(FETCH_WAIT));
@@ -138,11 +138,11 @@ impl<P: Platform> Jobs<P> {
             let (caller, opened) = oneshot::channel();
             let open = retries::with_deadline(retries_end, self.source.clone().open(sealed));
             platform.spawn(Box::pin(in_same_trace(async move { drop(caller.send(open.await)) })));
-            let deliveries = opened.await.map_err(|_| task_ended())??;
+            let deliveries = opened.await.map_err(|_| task_ended_error())??;
             if !deliveries.is_empty() {
                 return Ok(deliveries
                     .into_iter()
-                    .filter_map(|delivery| self.lease(delivery))
+                    .filter_map(|delivery| self.lease_or_note_deferred(delivery))
                     .map(LeasedJob::detach)
                     .collect());
             }
@@ -172,7 +172,10 @@ impl<P: Platform> Jobs<P> {
                 if deliveries.is_empty() {
                     continue;
                 }
-                return Ok(deliveries.into_iter().filter_map(|delivery| self.lease(delivery)).collect());
+                return Ok(deliveries
+                    .into_iter()
+                    .filter_map(|delivery| self.lease_or_note_deferred(delivery))
+                    .collect());
             }
             if left <= FETCH_WAIT {
                 break;
@@ -183,14 +186,14 @@ impl<P: Platform> Jobs<P> {
 
     /// Converts a delivery into a leased job. A deferred message is recorded for `take_deferred` instead, and yields
     /// `None`.
-    fn lease(&self, delivery: Delivery<P>) -> Option<LeasedJob<P>> {
+    fn lease_or_note_deferred(&self, delivery: Delivery<P>) -> Option<LeasedJob<P>> {
         match delivery {
             Delivery::Job(job, lease) => Some(LeasedJob { job, lease }),
             Delivery::Deferred(message, refusal) => {
                 let Received { subject, sequence, .. } = &message;
                 tracing::warn!(%subject, %sequence, %refusal, "a job cannot be decrypted and is deferred");
                 let mut deferred = self.deferred.lock();
-                if deferred.len() == DEFERRED_MAX {
+                if deferred.len() == DEFERRED_MESSAGES_MAX {
                     deferred.pop_front();
                 }
                 deferred.push_back((message, refusal));
@@ -226,7 +229,7 @@ impl<P: Platform> Jobs<P> {
     #[doc(hidden)]
     pub async fn settle(&self, jobs: Vec<LeasedJob<P>>, outcome: JobOutcome) -> Result<(), Error> {
         let mut result = Ok(());
-        for leases in lease::by_consumer(jobs.into_iter().map(|job| job.lease).collect()) {
+        for leases in lease::group_by_consumer(jobs.into_iter().map(|job| job.lease).collect()) {
             result = result.and(lease::settle(leases, outcome).await);
         }
         result
@@ -246,18 +249,18 @@ impl<P: Platform> Jobs<P> {
     /// ```
     #[doc(hidden)]
     pub async fn settle_sequences(&self, sequences: Vec<Sequence>, outcome: JobOutcome) -> Result<(), Error> {
-        let Some(consumer) = self.source.only_consumer() else {
+        let Some(consumer) = self.source.single_room_consumer() else {
             let step = format!("settle jobs of {} by sequence", self.source.filter);
-            return Err(invalid(&step, "each room has its own sequences; create a worker for one room"));
+            return Err(invalid_error(&step, "each room has its own sequences; create a worker for one room"));
         };
         if matches!(outcome, JobOutcome::Done | JobOutcome::DeadLetter) {
-            self.source.check_readable(&sequences).await?;
+            self.source.require_decryptable(&sequences).await?;
         }
-        lease::report(&self.source, consumer, sequences, outcome).await
+        lease::report_outcome(&self.source, consumer, sequences, outcome).await
     }
 }
 
-fn task_ended() -> Error {
+fn task_ended_error() -> Error {
     Error::new(ErrorCode::Internal, "fetch jobs: the task that fetches has ended without a result")
 }
 

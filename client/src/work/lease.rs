@@ -41,7 +41,7 @@ pub(super) struct Lease<P: Platform> {
 }
 
 /// Begins to extend the leases of the messages that `consumer` has just fetched, and returns them in the same order.
-pub(super) fn begin<P: Platform>(
+pub(super) fn begin_leases<P: Platform>(
     source: &Arc<JobSource<P>>,
     consumer: &Consumer<P>,
     fetched: &[Fetched],
@@ -62,7 +62,12 @@ pub(super) fn begin<P: Platform>(
         renewing: tokio::sync::Mutex::default(),
         _alive: alive,
     });
-    platform.spawn(Box::pin(in_same_trace(renew(platform.clone(), Arc::downgrade(&batch), renewal_interval, dropped))));
+    platform.spawn(Box::pin(in_same_trace(renew_leases(
+        platform.clone(),
+        Arc::downgrade(&batch),
+        renewal_interval,
+        dropped,
+    ))));
 
     let lease = |fetched: &Fetched| Lease {
         batch: batch.clone(),
@@ -73,7 +78,7 @@ pub(super) fn begin<P: Platform>(
 }
 
 /// Extends the leases of a batch at each interval, until the batch is dropped.
-async fn renew<P: Platform>(
+async fn renew_leases<P: Platform>(
     platform: P,
     batch: Weak<LeaseBatch<P>>,
     interval: Duration,
@@ -91,7 +96,8 @@ async fn renew<P: Platform>(
 }
 
 impl<P: Platform> Lease<P> {
-    /// Returns the cluster's history in which the message was fetched. Each restore begins a new history.
+    /// Returns the number that identifies the cluster's last restore before the message was fetched; 0 if there was
+    /// none.
     pub(super) fn history(&self) -> u64 {
         self.batch.consumer.history_of(self.sequence).unwrap_or_default()
     }
@@ -105,7 +111,7 @@ impl<P: Platform> Lease<P> {
     }
 
     /// Restarts the job timeout, so that it counts from now.
-    pub(super) fn restart(&self) {
+    pub(super) fn restart_job_timeout(&self) {
         let source = &self.batch.source;
         self.batch.deadlines.lock().insert(self.sequence, source.platform().now().saturating_add(source.job_timeout));
     }
@@ -133,8 +139,8 @@ impl<P: Platform> Lease<P> {
             _ => None,
         };
         match delay {
-            Some(delay) => batch.source.retrying(|| batch.consumer.retry_in(vec![sequence], delay)).await?,
-            None => batch.source.retrying(|| batch.consumer.fail(sequence, &reason, is_dead)).await?,
+            Some(delay) => batch.source.retry_during_outage(|| batch.consumer.retry_in(vec![sequence], delay)).await?,
+            None => batch.source.retry_during_outage(|| batch.consumer.fail(sequence, &reason, is_dead)).await?,
         }
         batch.source.client.core.vitals.jobs_failed.add(1);
         let subject = batch.subject.clone();
@@ -145,7 +151,7 @@ impl<P: Platform> Lease<P> {
     pub(super) async fn give_up(self, reason: &str) -> Result<(), Error> {
         let sequence = self.sequence;
         let batch = self.end().await;
-        batch.source.retrying(|| batch.consumer.fail(sequence, reason, true)).await
+        batch.source.retry_during_outage(|| batch.consumer.fail(sequence, reason, true)).await
     }
 }
 
@@ -157,7 +163,7 @@ impl<P: Platform> Drop for Lease<P> {
 
 /// Groups leases by consumer, which is identified by its room, user and name, and orders each group by sequence. Leases
 /// from before a restore of the cluster form groups of their own.
-pub(super) fn by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<Vec<Lease<P>>> {
+pub(super) fn group_by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<Vec<Lease<P>>> {
     leases.sort_by_key(|lease| lease.sequence);
     let mut consumers = BTreeMap::<_, Vec<Lease<P>>>::new();
     for lease in leases {
@@ -170,7 +176,7 @@ pub(super) fn by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<Vec<Lea
 
 /// Ends the renewals of leases of one consumer. Returns one of their batches and all their sequences, or `None` if
 /// `leases` is empty.
-async fn end_all<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<LeaseBatch<P>>, Vec<Sequence>)> {
+async fn end_renewals<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<LeaseBatch<P>>, Vec<Sequence>)> {
     let sequences: Vec<_> = leases.iter().map(|lease| lease.sequence).collect();
     let mut last = None;
     for lease in leases {
@@ -185,18 +191,21 @@ pub(super) async fn defer_unreadable<P: Platform>(
     leases: Vec<Lease<P>>,
     delay: Duration,
 ) -> Result<Vec<Range<u64>>, Error> {
-    let Some((batch, sequences)) = end_all(leases).await else { return Ok(Vec::new()) };
-    batch.source.retrying(|| batch.consumer.defer_unreadable(sequences.clone(), delay)).await
+    let Some((batch, sequences)) = end_renewals(leases).await else { return Ok(Vec::new()) };
+    batch.source.retry_during_outage(|| batch.consumer.defer_unreadable(sequences.clone(), delay)).await
 }
 
 /// Ends leases of one consumer, and reports the same outcome for all their messages.
 pub(super) async fn settle<P: Platform>(leases: Vec<Lease<P>>, outcome: JobOutcome) -> Result<(), Error> {
-    let Some((batch, sequences)) = end_all(leases).await else { return Ok(()) };
-    batch.source.retrying(|| report(&batch.source, &batch.consumer, sequences.clone(), outcome)).await
+    let Some((batch, sequences)) = end_renewals(leases).await else { return Ok(()) };
+    batch
+        .source
+        .retry_during_outage(|| report_outcome(&batch.source, &batch.consumer, sequences.clone(), outcome))
+        .await
 }
 
 /// Reports the same outcome for messages of a consumer, and updates the client's job counters.
-pub(super) async fn report<P: Platform>(
+pub(super) async fn report_outcome<P: Platform>(
     source: &JobSource<P>,
     consumer: &Consumer<P>,
     sequences: Vec<Sequence>,

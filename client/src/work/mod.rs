@@ -35,14 +35,14 @@ pub use self::job::{FailedJob, Job, JobError, JobOutcome, WorkerEnd, WorkerEvent
 pub use self::jobs::{Jobs, LeasedJob};
 pub use self::notice::Notice;
 use self::source::JobSource;
-use crate::bus::{Unibus, invalid};
+use crate::bus::{Unibus, invalid_error};
 use crate::{Error, Platform, RoomKey, Start, TokioPlatform};
 
 /// Default job timeout. It is far longer than usual jobs take, yet a hung job is retried on the same day.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-fn consumer_name(text: &str) -> Result<ConsumerName, Error> {
-    text.parse().map_err(|why| invalid(&format!("consumer {text:?}"), why))
+fn parse_consumer_name(text: &str) -> Result<ConsumerName, Error> {
+    text.parse().map_err(|why| invalid_error(&format!("consumer {text:?}"), why))
 }
 
 impl<P: Platform> Unibus<P> {
@@ -67,7 +67,7 @@ impl<P: Platform> Unibus<P> {
         start: Option<Start>,
         moves: bool,
     ) -> Result<(Consumer, bool), Error> {
-        let name = consumer_name(name)?;
+        let name = parse_consumer_name(name)?;
         let (consumer, answer) = self.client.change_consumer(room, &name, settings, start, moves).await?;
         Ok((consumer, answer.created))
     }

@@ -42,7 +42,8 @@ pub(super) enum Turn {
 }
 
 impl JobOrder {
-    /// Returns whether `message` is known to be next. If so, the turn passes to its successor.
+    /// Returns whether `message` is known to be the next job in order. If so, the following sequence becomes the next
+    /// one.
     pub(super) fn take_turn(&mut self, message: &Received) -> bool {
         let is_next = self.next == Some((message.room_id, message.sequence));
         if is_next {

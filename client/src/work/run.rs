@@ -42,11 +42,11 @@ enum Completion<P: Platform> {
     /// A call that settles jobs has ended: the number of those jobs, and the events to report or the error.
     Settled(usize, Result<Vec<WorkerEvent>, Error>),
     /// The messages of a cancelled fetch have gone back to the consumer.
-    Recovered,
+    CancelledFetchReleased,
     /// The consumers of the first queued job's room were listed, in order to check whether that job has its turn.
-    Checked(Result<Vec<Consumer>, Error>),
+    TurnChecked(Result<Vec<Consumer>, Error>),
     /// The pause of an ordered worker is over.
-    Paused,
+    PauseEnded,
 }
 
 struct WorkerLoop<P: Platform> {
@@ -55,7 +55,7 @@ struct WorkerLoop<P: Platform> {
     /// The fetch that waits for messages. Shutdown cancels it and releases its messages, but lets all `steps` finish.
     fetch: Option<BoxFuture<'static, Result<LeasedMessages<P>, Error>>>,
     steps: FuturesUnordered<BoxFuture<'static, Completion<P>>>,
-    is_opening: bool,
+    is_decrypting: bool,
     order: JobOrder,
     /// True while a worker with `in_order` asks the consumer whether a job has its turn, or pauses because it has not.
     awaits_turn: bool,
@@ -63,12 +63,12 @@ struct WorkerLoop<P: Platform> {
     queue: VecDeque<Delivery<P>>,
     release_at: Option<Duration>,
     /// Number of running handlers.
-    running: usize,
+    running_handlers: usize,
     /// Finished jobs that wait to be acknowledged, which happens at `ack_at` at the latest.
     awaiting_ack: Vec<Lease<P>>,
     ack_at: Option<Duration>,
     /// Number of jobs that are queued, running, done, or being settled.
-    unsettled: usize,
+    unsettled_jobs: usize,
     /// Number of deliveries that are left until the worker ends.
     deliveries_left: u64,
     /// Number of additional jobs that the next fetch asks for. It adapts to the time that has passed since
@@ -82,12 +82,13 @@ struct WorkerLoop<P: Platform> {
     jobs_wanted: usize,
     /// True if the last fetch began while no job was unsettled. Only then does an empty answer mean that no job is
     /// ready, because settling a job can make the next one of its key ready.
-    was_idle: bool,
+    was_idle_at_last_fetch: bool,
     /// True if `until_empty` is set, the last fetch found nothing, and no job was settled since.
     found_nothing: bool,
     /// The last message that could not be decrypted, with the reason. It is cleared when that message becomes a job.
     deferred: Option<(Received, Refusal)>,
-    /// The subject of the last room that was parked, with the reason. It is cleared when that room yields a job.
+    /// The subject of the last room that this device refused to read, with the reason. It is cleared when that room
+    /// yields a job.
     parked: Option<(Arc<str>, Error)>,
     is_draining: bool,
     /// The first error, which is returned after draining.
@@ -106,21 +107,21 @@ where
     loop {
         // No handler starts after the signal, even if a busy loop has used up its share of the scheduler.
         if !run.is_draining && unconstrained(&mut run.settings.shutdown).now_or_never().is_some() {
-            run.drain();
+            run.begin_shutdown();
         }
         run.report_notices();
         run.release_queue_if_due();
         while let Some((job, lease)) = run.next_job() {
             let traceparent = job.message.traceparent().map(Arc::from);
-            run.start(trace::continue_in_handler(traceparent, catch_panics(|| handler(job))), lease);
+            run.start_handler(trace::continue_in_handler(traceparent, catch_panics(|| handler(job))), lease);
         }
         run.acknowledge_if_due();
         run.check_turn_if_needed();
         run.fetch_if_free();
         if run.fetch.is_none() && run.steps.is_empty() {
-            return run.end();
+            return run.into_result();
         }
-        run.wait().await;
+        run.wait_for_completion().await;
     }
 }
 
@@ -135,21 +136,21 @@ impl<P: Platform> WorkerLoop<P> {
             source,
             fetch: None,
             steps: FuturesUnordered::new(),
-            is_opening: false,
+            is_decrypting: false,
             order: JobOrder::default(),
             awaits_turn: false,
             queue: VecDeque::new(),
             release_at: None,
-            running: 0,
+            running_handlers: 0,
             awaiting_ack: Vec::new(),
             ack_at: None,
-            unsettled: 0,
+            unsettled_jobs: 0,
             deliveries_left: settings.count,
             prefetch: settings.prefetch,
             fetched_at: None,
             unreadable_in_a_row: 0,
             jobs_wanted: 0,
-            was_idle: false,
+            was_idle_at_last_fetch: false,
             found_nothing: false,
             deferred: None,
             parked: None,
@@ -167,14 +168,14 @@ impl<P: Platform> WorkerLoop<P> {
         time.is_some_and(|time| time <= self.now())
     }
 
-    fn is_empty(&self) -> bool {
-        self.found_nothing && self.was_idle
+    fn has_run_out_of_jobs(&self) -> bool {
+        self.found_nothing && self.was_idle_at_last_fetch
     }
 
-    fn end(self) -> Result<WorkerEnd, Error> {
+    fn into_result(self) -> Result<WorkerEnd, Error> {
         let end = match self.deliveries_left {
             0 => WorkerEnd::Counted,
-            _ if self.is_empty() => WorkerEnd::Empty,
+            _ if self.has_run_out_of_jobs() => WorkerEnd::Empty,
             _ => WorkerEnd::Shutdown,
         };
         self.error.map_or(Ok(end), Err)
@@ -191,45 +192,45 @@ impl<P: Platform> WorkerLoop<P> {
 
     /// Waits until a fetch, a background operation or a timer completes or the shutdown signal arrives, and handles
     /// that.
-    async fn wait(&mut self) {
+    async fn wait_for_completion(&mut self) {
         let wake_at = self.release_at.into_iter().chain(self.ack_at).min();
         let timer = wake_at.map(|time| self.source.platform().sleep(time.saturating_sub(self.now())));
         tokio::select! {
             biased;
             Some(fetched) = OptionFuture::from(self.fetch.as_mut()) => self.on_fetched(fetched),
             Some(step) = self.steps.next() => match step {
-                Completion::Opened(deliveries) => self.on_opened(deliveries),
+                Completion::Opened(deliveries) => self.on_decrypted(deliveries),
                 Completion::Handled(lease, result) => self.on_handled(lease, result),
                 Completion::Settled(count, events) => self.on_settled(count, events),
-                Completion::Recovered => {}
-                Completion::Checked(consumers) => self.on_checked(consumers),
-                Completion::Paused => self.awaits_turn = false,
+                Completion::CancelledFetchReleased => {}
+                Completion::TurnChecked(consumers) => self.on_turn_checked(consumers),
+                Completion::PauseEnded => self.awaits_turn = false,
             },
-            () = &mut self.settings.shutdown, if !self.is_draining => self.drain(),
+            () = &mut self.settings.shutdown, if !self.is_draining => self.begin_shutdown(),
             Some(()) = OptionFuture::from(timer) => {}
         }
     }
 
     /// Begins the shutdown. From here on, a call fails if the cluster does not answer within the client's timeout.
-    fn drain(&mut self) {
+    fn begin_shutdown(&mut self) {
         self.is_draining = true;
         self.source.wait_out_outages(false);
         if self.fetch.take().is_some() {
-            let released = self.source.clone().release_cancelled();
-            self.steps.push(released.map(|()| Completion::Recovered).boxed());
+            let released = self.source.clone().release_cancelled_fetch();
+            self.steps.push(released.map(|()| Completion::CancelledFetchReleased).boxed());
         }
     }
 
-    fn fail(&mut self, error: Error) {
+    fn fail_and_shut_down(&mut self, error: Error) {
         self.error.get_or_insert(error);
-        self.drain();
+        self.begin_shutdown();
     }
 
     fn fetch_if_free(&mut self) {
-        let free = self.settings.parallel.saturating_sub(self.unsettled);
-        let is_busy = free == 0 || self.fetch.is_some() || self.is_opening || !self.queue.is_empty();
-        let is_over = self.is_draining || self.deliveries_left == 0 || self.is_empty();
-        if is_busy || is_over || self.awaits_turn || (self.found_nothing && self.unsettled > 0) {
+        let free = self.settings.parallel.saturating_sub(self.unsettled_jobs);
+        let is_busy = free == 0 || self.fetch.is_some() || self.is_decrypting || !self.queue.is_empty();
+        let is_over = self.is_draining || self.deliveries_left == 0 || self.has_run_out_of_jobs();
+        if is_busy || is_over || self.awaits_turn || (self.found_nothing && self.unsettled_jobs > 0) {
             return;
         }
 
@@ -243,14 +244,14 @@ impl<P: Platform> WorkerLoop<P> {
         let batch_size = self.jobs_wanted.max(self.unreadable_in_a_row).min(BATCH_MESSAGES_MAX);
         let batch_size = self.deliveries_left.min(batch_size as u64) as u32;
         let wait = if self.settings.until_empty { Duration::ZERO } else { FETCH_WAIT };
-        self.was_idle = self.unsettled == 0;
+        self.was_idle_at_last_fetch = self.unsettled_jobs == 0;
         self.found_nothing = false;
         let source = self.source.clone();
-        self.fetch = Some(if self.settings.awaits_retries && self.was_idle {
+        self.fetch = Some(if self.settings.awaits_retries && self.was_idle_at_last_fetch {
             let unreadable = self.deferred.as_ref().map(|(message, refusal)| Error::unreadable(message, *refusal));
             let unreadable = unreadable.or_else(|| self.parked.as_ref().map(|(_, error)| error.clone()));
             source.fetch_remaining(batch_size, unreadable).boxed()
-        } else if self.settings.until_empty && self.was_idle {
+        } else if self.settings.until_empty && self.was_idle_at_last_fetch {
             source.fetch_ready(batch_size, wait).boxed()
         } else {
             source.fetch(batch_size, wait).boxed()
@@ -260,22 +261,22 @@ impl<P: Platform> WorkerLoop<P> {
     fn on_fetched(&mut self, fetched: Result<LeasedMessages<P>, Error>) {
         self.fetch = None;
         match fetched {
-            Err(error) => self.fail(error),
+            Err(error) => self.fail_and_shut_down(error),
             Ok(sealed) if sealed.is_empty() => self.found_nothing = self.settings.until_empty,
             Ok(sealed) => {
                 self.fetched_at = Some(self.now());
                 self.unreadable_in_a_row += sealed.len();
-                self.is_opening = true;
+                self.is_decrypting = true;
                 self.steps.push(self.source.clone().open(sealed).map(Completion::Opened).boxed());
             }
         }
     }
 
-    fn on_opened(&mut self, deliveries: Result<Vec<Delivery<P>>, Error>) {
-        self.is_opening = false;
+    fn on_decrypted(&mut self, deliveries: Result<Vec<Delivery<P>>, Error>) {
+        self.is_decrypting = false;
         let deliveries = match deliveries {
             Ok(deliveries) => deliveries,
-            Err(error) => return self.fail(error),
+            Err(error) => return self.fail_and_shut_down(error),
         };
         self.deliveries_left = self.deliveries_left.saturating_sub(deliveries.len() as u64);
         let now = self.now();
@@ -286,7 +287,7 @@ impl<P: Platform> WorkerLoop<P> {
                 continue;
             };
             self.unreadable_in_a_row = 0;
-            self.unsettled += 1;
+            self.unsettled_jobs += 1;
             if self.jobs_wanted == 0 {
                 surplus.push(lease);
                 continue;
@@ -295,13 +296,13 @@ impl<P: Platform> WorkerLoop<P> {
             self.release_at = Some(now + lease.renewal_interval().min(QUEUE_WAIT_MAX));
             self.queue.push_back(Delivery::Job(job, lease));
         }
-        self.release(surplus);
+        self.release_jobs(surplus);
     }
 
     /// Takes the next job from the queue if a handler is free. Deferred messages are reported in their turn, so that
     /// the program sees all deliveries in order.
     fn next_job(&mut self) -> Option<(Job, Lease<P>)> {
-        while self.running < self.settings.parallel {
+        while self.running_handlers < self.settings.parallel {
             let has_turn = match self.queue.front()? {
                 Delivery::Job(job, _) => !self.settings.in_order || self.order.take_turn(&job.message),
                 Delivery::Deferred(message, _) => {
@@ -340,24 +341,24 @@ impl<P: Platform> WorkerLoop<P> {
     /// earlier ones are settled.
     fn check_turn_if_needed(&mut self) {
         let Some(Delivery::Job(_, lease)) = self.queue.front() else { return };
-        if !self.settings.in_order || self.awaits_turn || self.unsettled > self.queued_jobs() {
+        if !self.settings.in_order || self.awaits_turn || self.unsettled_jobs > self.queued_jobs() {
             return;
         }
         let room = lease.room_id();
         let source = self.source.clone();
         self.awaits_turn = true;
         self.steps.push(Box::pin(async move {
-            let consumers = source.retrying(|| source.client.consumers(room)).await;
-            Completion::Checked(consumers)
+            let consumers = source.retry_during_outage(|| source.client.consumers(room)).await;
+            Completion::TurnChecked(consumers)
         }));
     }
 
-    fn on_checked(&mut self, consumers: Result<Vec<Consumer>, Error>) {
+    fn on_turn_checked(&mut self, consumers: Result<Vec<Consumer>, Error>) {
         self.awaits_turn = false;
         let consumers = match consumers {
             Ok(consumers) => consumers,
             Err(error) if self.source.can_continue_after(&error) => Vec::new(),
-            Err(error) => return self.fail(error),
+            Err(error) => return self.fail_and_shut_down(error),
         };
         let held = self.queued_jobs();
         let Some(Delivery::Job(_, lease)) = self.queue.front() else { return };
@@ -369,17 +370,17 @@ impl<P: Platform> WorkerLoop<P> {
 
         if turn != Turn::Now {
             let leases = self.take_queued_jobs();
-            self.release(leases);
+            self.release_jobs(leases);
             // The time of this batch says nothing about the speed of the handler.
             self.fetched_at = None;
         }
         if let Turn::AfterOthers(pause) = turn {
             self.awaits_turn = true;
-            self.steps.push(self.source.platform().sleep(pause).map(|()| Completion::Paused).boxed());
+            self.steps.push(self.source.platform().sleep(pause).map(|()| Completion::PauseEnded).boxed());
         }
     }
 
-    fn start(&mut self, work: BoxFuture<'static, Option<Result<(), JobError>>>, lease: Lease<P>) {
+    fn start_handler(&mut self, work: BoxFuture<'static, Option<Result<(), JobError>>>, lease: Lease<P>) {
         // The text of a panic may quote the message.
         let work = work.map(|result| result.unwrap_or_else(|| Err(JobError::retry("the handler panicked"))));
         let platform = self.source.platform().clone();
@@ -392,8 +393,8 @@ impl<P: Platform> WorkerLoop<P> {
             result.boxed()
         };
 
-        lease.restart();
-        self.running += 1;
+        lease.restart_job_timeout();
+        self.running_handlers += 1;
         let limit = self.settings.job_timeout;
         self.steps.push(Box::pin(async move {
             let result = timeout(&platform, limit, work).await;
@@ -402,7 +403,7 @@ impl<P: Platform> WorkerLoop<P> {
     }
 
     fn on_handled(&mut self, lease: Lease<P>, result: Result<(), JobError>) {
-        self.running -= 1;
+        self.running_handlers -= 1;
         match result {
             Ok(()) => {
                 self.awaiting_ack.push(lease);
@@ -412,8 +413,8 @@ impl<P: Platform> WorkerLoop<P> {
                 // One call releases this job and the queued ones, so that no other worker gets those first.
                 let mut leases = self.take_queued_jobs();
                 leases.push(lease);
-                self.release(leases);
-                self.drain();
+                self.release_jobs(leases);
+                self.begin_shutdown();
             }
             Err(error) => self.steps.push(Box::pin(async move {
                 let failed = lease.fail(error).await;
@@ -423,12 +424,12 @@ impl<P: Platform> WorkerLoop<P> {
     }
 
     fn acknowledge_if_due(&mut self) {
-        let expects_more = self.settings.prefetch > 0 && self.running > 0;
+        let expects_more = self.settings.prefetch > 0 && self.running_handlers > 0;
         if expects_more && !self.is_due(self.ack_at) {
             return;
         }
         self.ack_at = None;
-        for leases in lease::by_consumer(std::mem::take(&mut self.awaiting_ack)) {
+        for leases in lease::group_by_consumer(std::mem::take(&mut self.awaiting_ack)) {
             let event =
                 |lease: &Lease<P>| WorkerEvent::Acknowledged { room_id: lease.room_id(), sequence: lease.sequence };
             let events = leases.iter().map(event).collect();
@@ -439,7 +440,7 @@ impl<P: Platform> WorkerLoop<P> {
     fn release_queue_if_due(&mut self) {
         if self.is_draining || self.is_due(self.release_at) {
             let leases = self.take_queued_jobs();
-            self.release(leases);
+            self.release_jobs(leases);
         }
     }
 
@@ -455,9 +456,9 @@ impl<P: Platform> WorkerLoop<P> {
         leases
     }
 
-    fn release(&mut self, leases: Vec<Lease<P>>) {
+    fn release_jobs(&mut self, leases: Vec<Lease<P>>) {
         self.deliveries_left = self.deliveries_left.saturating_add(leases.len() as u64);
-        for leases in lease::by_consumer(leases) {
+        for leases in lease::group_by_consumer(leases) {
             self.settle(leases, JobOutcome::Release, Vec::new());
         }
     }
@@ -470,12 +471,12 @@ impl<P: Platform> WorkerLoop<P> {
     }
 
     fn on_settled(&mut self, count: usize, events: Result<Vec<WorkerEvent>, Error>) {
-        self.unsettled -= count;
+        self.unsettled_jobs -= count;
         self.found_nothing = false;
         match events {
             Ok(events) => events.into_iter().for_each(&mut self.settings.on_event),
             Err(error) if self.source.can_continue_after(&error) => {}
-            Err(error) => self.fail(error),
+            Err(error) => self.fail_and_shut_down(error),
         }
     }
 }

@@ -15,9 +15,9 @@ use unibus_proto::v1;
 
 use super::consumer::OpenFetch;
 use super::lease::{self, Lease};
-use super::rooms_consumer::is_gone;
-use super::{Job, JobOutcome, Notice, Worker, consumer_name, consumers, unreadable};
-use crate::bus::room_id;
+use super::rooms_consumer::is_consumer_gone;
+use super::{Job, JobOutcome, Notice, Worker, consumers, parse_consumer_name, unreadable};
+use crate::bus::parse_room_id;
 use crate::e2e::{Opener, Refusal};
 use crate::transport::platform::timeout;
 use crate::{Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Position, Received, RoomKey, RoomsConsumer};
@@ -30,7 +30,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// take the last of them.
 const THROTTLED_WAIT: Duration = Duration::from_secs(1);
 /// Minimum interval between two notices about the missed jobs of a room, which may lose some every second.
-const MISSED_INTERVAL: Duration = Duration::from_secs(60);
+const MISSED_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of notices that wait for the program: twice the number of messages in a full fetch.
 const NOTICES_MAX: usize = 512;
 /// Timeout for recovering the messages of a cancelled fetch at shutdown. It allows several round trips of a distant
@@ -47,11 +47,11 @@ pub(super) struct JobSource<P: Platform> {
     pub(super) job_timeout: Duration,
     /// The worker's room; `None` if a wildcard filter selects its rooms.
     room: Option<RoomKey>,
-    consumers: Consumers<P>,
+    consumers: ConsumerHandles<P>,
     open_fetch: Arc<OpenFetch<P>>,
     opener: Mutex<Opener<P>>,
     /// Set once the device is ready to receive keys.
-    expects_keys: OnceCell<()>,
+    ready_for_keys: OnceCell<()>,
     waits_out_outages: AtomicBool,
     /// The last known delivery limit of the consumer in each room.
     deliveries_max: parking_lot::Mutex<BTreeMap<RoomId, u32>>,
@@ -64,7 +64,7 @@ pub(super) struct JobSource<P: Platform> {
     missed: parking_lot::Mutex<BTreeMap<Arc<str>, (u64, Duration)>>,
 }
 
-enum Consumers<P: Platform> {
+enum ConsumerHandles<P: Platform> {
     OfRoom(Consumer<P>),
     OfFilter(Box<Mutex<RoomsConsumer<P>>>),
 }
@@ -94,14 +94,14 @@ pub(super) async fn open_message<P: Platform>(opener: &mut Opener<P>, message: R
 impl<P: Platform> JobSource<P> {
     pub(super) fn new(worker: &Worker<P>) -> Result<Arc<Self>, Error> {
         let client = worker.bus.client.clone();
-        let name = consumer_name(&worker.name)?;
-        let filter = consumers::filter(&worker.rooms)?;
+        let name = parse_consumer_name(&worker.name)?;
+        let filter = consumers::parse_filter(&worker.rooms)?;
         let room = worker.room_id.map(RoomKey::Id).or_else(|| filter.as_subject().map(RoomKey::Subject));
         let rooms = client.consumer_of_rooms(&filter, name.clone());
         let open_fetch = rooms.open_fetch.clone();
         let consumers = match room.clone() {
-            Some(room) => Consumers::OfRoom(client.consumer(room, name.clone())),
-            None => Consumers::OfFilter(Box::new(Mutex::new(rooms))),
+            Some(room) => ConsumerHandles::OfRoom(client.consumer(room, name.clone())),
+            None => ConsumerHandles::OfFilter(Box::new(Mutex::new(rooms))),
         };
         Ok(Arc::new(Self {
             client,
@@ -112,7 +112,7 @@ impl<P: Platform> JobSource<P> {
             consumers,
             open_fetch,
             opener: Mutex::new(Opener::new(worker.bus.keys())),
-            expects_keys: OnceCell::new(),
+            ready_for_keys: OnceCell::new(),
             waits_out_outages: AtomicBool::new(false),
             deliveries_max: parking_lot::Mutex::default(),
             readable: parking_lot::Mutex::default(),
@@ -127,20 +127,20 @@ impl<P: Platform> JobSource<P> {
     }
 
     /// The consumer of a worker for one room, or `None` if a filter selects the rooms.
-    pub(super) fn only_consumer(&self) -> Option<&Consumer<P>> {
+    pub(super) fn single_room_consumer(&self) -> Option<&Consumer<P>> {
         match &self.consumers {
-            Consumers::OfRoom(consumer) => Some(consumer),
-            Consumers::OfFilter(_) => None,
+            ConsumerHandles::OfRoom(consumer) => Some(consumer),
+            ConsumerHandles::OfFilter(_) => None,
         }
     }
 
     /// Returns whether the worker continues after this error of a consumer. If one room of a filter is gone, the other
     /// rooms still have work.
     pub(super) fn can_continue_after(&self, error: &Error) -> bool {
-        is_gone(error) && self.only_consumer().is_none()
+        is_consumer_gone(error) && self.single_room_consumer().is_none()
     }
 
-    pub(super) fn notify(&self, notice: Notice) {
+    pub(super) fn queue_notice(&self, notice: Notice) {
         tracing::warn!(consumer = %self.name, "{notice}");
         let mut notices = self.notices.lock();
         if notices.len() == NOTICES_MAX {
@@ -153,16 +153,16 @@ impl<P: Platform> JobSource<P> {
         self.notices.lock().drain(..).collect()
     }
 
-    /// Leaves a room out of a filter's fetches for a time. Returns false if it is parked already.
-    pub(super) fn park(&self, subject: Arc<str>, room: RoomId, time: Duration) -> bool {
-        if self.parked().contains(&room) {
+    /// Excludes a room from the fetches of a wildcard worker for `time`. Returns false if the room is excluded already.
+    pub(super) fn park_room(&self, subject: Arc<str>, room: RoomId, time: Duration) -> bool {
+        if self.parked_room_ids().contains(&room) {
             return false;
         }
         self.parked.lock().insert(subject, (room, self.platform().now() + time));
         true
     }
 
-    fn parked(&self) -> Vec<RoomId> {
+    fn parked_room_ids(&self) -> Vec<RoomId> {
         let mut parked = self.parked.lock();
         parked.retain(|_, (_, until)| self.platform().now() < *until);
         parked.values().map(|(room, _)| *room).collect()
@@ -171,9 +171,9 @@ impl<P: Platform> JobSource<P> {
     fn report_missed(&self, subject: Arc<str>, total: u64) {
         let now = self.platform().now();
         let mut reported = self.missed.lock();
-        if reported.get(&subject).is_none_or(|(known, at)| total != *known && now >= *at + MISSED_INTERVAL) {
+        if reported.get(&subject).is_none_or(|(known, at)| total != *known && now >= *at + MISSED_NOTICE_INTERVAL) {
             reported.insert(subject.clone(), (total, now));
-            self.notify(Notice::Missed { subject, total });
+            self.queue_notice(Notice::Missed { subject, total });
         }
     }
 
@@ -192,7 +192,7 @@ impl<P: Platform> JobSource<P> {
     }
 
     /// Makes a call, and repeats it during an outage if the worker waits those out.
-    pub(super) async fn retrying<T, F>(&self, call: impl Fn() -> F) -> Result<T, Error>
+    pub(super) async fn retry_during_outage<T, F>(&self, call: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
@@ -209,23 +209,25 @@ impl<P: Platform> JobSource<P> {
     /// because looking for a key can take longer than the consumer's ack wait.
     pub(super) async fn fetch(self: Arc<Self>, count_max: u32, wait: Duration) -> Result<LeasedMessages<P>, Error> {
         let begun = self.platform().now();
-        self.expect_keys().await?;
+        self.prepare_to_receive_keys().await?;
         let wait = wait.saturating_sub(self.platform().now() - begun);
         let fetch = || async {
             match &self.consumers {
-                Consumers::OfRoom(consumer) => {
+                ConsumerHandles::OfRoom(consumer) => {
                     Ok(Some((consumer.clone(), self.open_fetch.fetch(consumer, count_max, wait).await?)))
                 }
-                Consumers::OfFilter(rooms) => rooms.lock().await.fetch_except(&self.parked(), count_max, wait).await,
+                ConsumerHandles::OfFilter(rooms) => {
+                    rooms.lock().await.fetch_except(&self.parked_room_ids(), count_max, wait).await
+                }
             }
         };
-        let Some((consumer, fetched)) = self.retrying(fetch).await? else { return Ok(Vec::new()) };
+        let Some((consumer, fetched)) = self.retry_during_outage(fetch).await? else { return Ok(Vec::new()) };
         Ok(self.lease(&consumer, fetched))
     }
 
-    pub(super) async fn expect_keys(&self) -> Result<(), Error> {
+    pub(super) async fn prepare_to_receive_keys(&self) -> Result<(), Error> {
         let expect = || async { self.opener.lock().await.expect(&self.filter).await };
-        self.expects_keys.get_or_try_init(expect).await.copied()
+        self.ready_for_keys.get_or_try_init(expect).await.copied()
     }
 
     /// Starts the leases of the messages that `consumer` has just fetched, and reports any jobs that it has missed.
@@ -234,7 +236,7 @@ impl<P: Platform> JobSource<P> {
             let subject = fetched.first().map_or(self.filter.as_str(), |first| &first.message.subject);
             self.report_missed(subject.into(), consumer.missed());
         }
-        let leases = lease::begin(self, consumer, &fetched);
+        let leases = lease::begin_leases(self, consumer, &fetched);
         fetched.into_iter().zip(leases).collect()
     }
 
@@ -249,7 +251,7 @@ impl<P: Platform> JobSource<P> {
             let is_throttled = |consumer: &v1::Consumer| {
                 consumer.throttled && !self.parked.lock().contains_key(consumer.subject.as_str())
             };
-            if !sealed.is_empty() || !self.retrying(|| self.any_consumer(&is_throttled)).await? {
+            if !sealed.is_empty() || !self.retry_during_outage(|| self.any_consumer_matches(&is_throttled)).await? {
                 return Ok(sealed);
             }
             wait = THROTTLED_WAIT;
@@ -266,7 +268,9 @@ impl<P: Platform> JobSource<P> {
         let mut wait = Duration::ZERO;
         loop {
             let sealed = self.clone().fetch_ready(count_max, wait).await?;
-            if !sealed.is_empty() || !self.retrying(|| self.any_consumer(&|consumer| consumer.waiting > 0)).await? {
+            if !sealed.is_empty()
+                || !self.retry_during_outage(|| self.any_consumer_matches(&|consumer| consumer.waiting > 0)).await?
+            {
                 return Ok(sealed);
             }
             if let Some(error) = unreadable {
@@ -277,7 +281,7 @@ impl<P: Platform> JobSource<P> {
     }
 
     /// Returns whether the consumer's state satisfies the predicate `wanted` in any room of the worker.
-    async fn any_consumer(&self, wanted: &(dyn Fn(&v1::Consumer) -> bool + Sync)) -> Result<bool, Error> {
+    async fn any_consumer_matches(&self, wanted: &(dyn Fn(&v1::Consumer) -> bool + Sync)) -> Result<bool, Error> {
         let is_wanted = |consumer: &v1::Consumer| consumer.name == self.name.as_str() && wanted(consumer);
         if let Some(room) = &self.room {
             return Ok(self.client.consumers(room.clone()).await?.iter().any(is_wanted));
@@ -296,7 +300,7 @@ impl<P: Platform> JobSource<P> {
             }
         }
         for room in self.client.list_rooms(Some(&self.filter)).await? {
-            match self.client.consumers(room_id(&room)?).await {
+            match self.client.consumers(parse_room_id(&room)?).await {
                 Ok(consumers) if consumers.iter().any(is_wanted) => return Ok(true),
                 Err(error) if error.is_transient() => return Err(error),
                 // The room is gone, or is of a kind that has no consumers for this user.
@@ -308,7 +312,7 @@ impl<P: Platform> JobSource<P> {
 
     /// Releases the messages that a cancelled [`fetch`](Self::fetch) has taken. If that fails, they are delivered again after
     /// the consumer's ack wait.
-    pub(super) async fn release_cancelled(self: Arc<Self>) {
+    pub(super) async fn release_cancelled_fetch(self: Arc<Self>) {
         let Some(Ok(fetched)) = timeout(self.platform(), RECOVERY_TIMEOUT, self.open_fetch.recover()).await else {
             return;
         };
@@ -350,7 +354,7 @@ impl<P: Platform> JobSource<P> {
                 }
             }
         }
-        let error = match unreadable::settle(&self, unreadable, room_refusal).await {
+        let error = match unreadable::settle_unreadable(&self, unreadable, room_refusal).await {
             Ok(deferred) => {
                 deliveries.retain(|delivery| match delivery {
                     Delivery::Job(..) => true,
@@ -404,7 +408,7 @@ impl<P: Platform> JobSource<P> {
 
     /// Fails if this device cannot decrypt one of these messages, because nobody can then have worked on it through
     /// this worker.
-    pub(super) async fn check_readable(&self, sequences: &[Sequence]) -> Result<(), Error> {
+    pub(super) async fn require_decryptable(&self, sequences: &[Sequence]) -> Result<(), Error> {
         let unknown: Vec<_> = sequences.iter().filter(|sequence| !self.readable.lock().contains(sequence)).collect();
         let Some(subject) = self.filter.as_subject().filter(|_| !unknown.is_empty()) else { return Ok(()) };
         if !self.client.room(&subject).await?.policy.is_some_and(|policy| policy.encrypt) {
@@ -438,7 +442,7 @@ impl<P: Platform> JobSource<P> {
         }
 
         // The limit may have been raised, so no job is given up on an old value.
-        let consumers = self.retrying(|| self.client.consumers(room)).await?;
+        let consumers = self.retry_during_outage(|| self.client.consumers(room)).await?;
         let state = consumers.into_iter().find(|consumer| consumer.name == self.name.as_str()).unwrap_or_default();
         let deliveries_max = state.settings.unwrap_or_default().deliveries_max;
         self.deliveries_max.lock().insert(room, deliveries_max);

@@ -23,7 +23,7 @@ const DEFER_DELAY: Duration = Duration::from_secs(30);
 
 /// Gives the unreadable messages of one fetch back to their consumer, by the rules above. Returns the sequences of
 /// those that wait for their keys.
-pub(super) async fn settle<P: Platform>(
+pub(super) async fn settle_unreadable<P: Platform>(
     source: &JobSource<P>,
     unreadable: Vec<(Received, Refusal, Lease<P>)>,
     room_refusal: Option<Error>,
@@ -37,8 +37,8 @@ pub(super) async fn settle<P: Platform>(
         let deferred = lacking.map(|(message, ..)| message.sequence).collect();
         let leases = unreadable.into_iter().map(|(.., lease)| lease).collect();
         lease::settle(leases, JobOutcome::Defer(DEFER_DELAY)).await?;
-        if source.park(subject.clone(), room, DEFER_DELAY) {
-            source.notify(Notice::Parked { subject, error });
+        if source.park_room(subject.clone(), room, DEFER_DELAY) {
+            source.queue_notice(Notice::Parked { subject, error });
         }
         return Ok(deferred);
     }
@@ -50,7 +50,7 @@ pub(super) async fn settle<P: Platform>(
         if refusal.outlook() == Outlook::Never {
             dead_letters.push(async move {
                 lease.give_up(&format!("{}: {refusal}", refusal.as_str())).await?;
-                source.notify(Notice::Unverified { message, refusal });
+                source.queue_notice(Notice::Unverified { message, refusal });
                 Ok::<_, Error>(())
             });
         } else {
@@ -61,7 +61,7 @@ pub(super) async fn settle<P: Platform>(
     try_join_all(dead_letters).await?;
     for sequences in lease::defer_unreadable(without_key, DEFER_DELAY).await? {
         deferred.retain(|sequence| !sequences.contains(&sequence.0));
-        source.notify(Notice::SetAside { subject: subject.clone(), sequences });
+        source.queue_notice(Notice::SetAside { subject: subject.clone(), sequences });
     }
     Ok(deferred)
 }

@@ -15,7 +15,7 @@ const FILE_MESSAGE_BYTES: u64 = 160;
 const ENCRYPTION_OVERHEAD_BYTES: u64 = 2 << 10;
 
 /// Returns whether a room keeps all parts of a file of `size` bytes, together with the message that names it.
-pub(super) fn fits(policy: RoomPolicy, name: &str, size: u64) -> bool {
+pub(super) fn fits_retention(policy: RoomPolicy, name: &str, size: u64) -> bool {
     if unibus_machine::mutants::is("upload-refused-late") {
         return true;
     }
@@ -59,7 +59,7 @@ fn stored_size(policy: RoomPolicy, name: &str, size: u64) -> (u64, u64) {
 }
 
 /// Describes the retention limits of a room for an error message, as in `1048576 bytes`.
-pub(super) fn describe_limits(policy: RoomPolicy) -> String {
+pub(super) fn describe_retention_limits(policy: RoomPolicy) -> String {
     let limits = policy.retention.unwrap_or_default();
     let limits = [(limits.max_bytes, "bytes"), (limits.max_messages, "messages or parts of 256 KiB")];
     let set = limits.iter().filter(|(limit, _)| *limit > 0).map(|(limit, unit)| format!("{limit} {unit}"));

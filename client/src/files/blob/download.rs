@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use unibus_proto::v1::{Delivery, PartRun, delivery};
 
-use super::{FILE_PART_BYTES, corrupt_blob};
+use super::{FILE_PART_BYTES, corrupt_blob_error};
 use crate::rpc::rooms::RoomKey;
 use crate::transport::flight::FlightLimit;
 use crate::transport::platform::Platform;
@@ -25,15 +25,15 @@ const LAG_RETRY_PAUSE: Duration = Duration::from_millis(20);
 pub(super) struct Download<P: Platform> {
     client: Client<P>,
     room: RoomKey,
-    /// Runs of parts that were not requested yet.
+    /// The ranges of consecutive file parts that were not requested yet.
     runs: VecDeque<PartRun>,
-    calls: VecDeque<Call>,
+    calls: VecDeque<PartsFetch>,
     limit: FlightLimit,
 }
 
 /// One running fetch of consecutive parts. It has a task of its own, so it goes on while the reader is busy. Dropping
 /// it ends the task.
-struct Call {
+struct PartsFetch {
     run: PartRun,
     /// Total number of parts in flight when the call began, including its own.
     parts_in_flight: usize,
@@ -49,7 +49,7 @@ impl<P: Platform> Download<P> {
     /// Returns the next parts, or an empty list after the last one. After an error, the next call requests the same
     /// parts again. Cancel safe.
     pub async fn next(&mut self) -> Result<Vec<Bytes>, Error> {
-        self.request_more();
+        self.request_more_parts();
         let Some(call) = self.calls.front_mut() else { return Ok(Vec::new()) };
         match (&mut call.answer)
             .await
@@ -58,7 +58,7 @@ impl<P: Platform> Download<P> {
             Ok((parts, latency)) => {
                 self.limit.note_answer(call.parts_in_flight * FILE_PART_BYTES, latency);
                 self.calls.pop_front();
-                self.request_more();
+                self.request_more_parts();
                 Ok(parts)
             }
             Err(error) => {
@@ -70,7 +70,7 @@ impl<P: Platform> Download<P> {
         }
     }
 
-    fn request_more(&mut self) {
+    fn request_more_parts(&mut self) {
         let allowed = self.limit.bytes() / FILE_PART_BYTES;
         let allowed = if self.limit.is_long_path() { allowed } else { allowed.min(SHORT_PATH_PARTS_MAX) };
         let mut parts_in_flight: usize = self.calls.iter().map(|call| call.run.count as usize).sum();
@@ -83,13 +83,13 @@ impl<P: Platform> Download<P> {
                 self.runs.push_front(PartRun { first_sequence, count: rest.count - count });
             }
             parts_in_flight += count as usize;
-            self.begin_call(PartRun { count, ..rest }, parts_in_flight);
+            self.spawn_parts_fetch(PartRun { count, ..rest }, parts_in_flight);
         }
     }
 
-    fn begin_call(&mut self, run: PartRun, parts_in_flight: usize) {
+    fn spawn_parts_fetch(&mut self, run: PartRun, parts_in_flight: usize) {
         let (mut done, answer) = oneshot::channel();
-        let fetching = trace::in_same_trace(fetch(self.client.clone(), self.room.clone(), run));
+        let fetching = trace::in_same_trace(fetch_part_run(self.client.clone(), self.room.clone(), run));
         self.client.core.platform.spawn(Box::pin(async move {
             tokio::select! {
                 biased;
@@ -97,12 +97,12 @@ impl<P: Platform> Download<P> {
                 fetched = fetching => drop(done.send(fetched)),
             }
         }));
-        self.calls.push_back(Call { run, parts_in_flight, answer });
+        self.calls.push_back(PartsFetch { run, parts_in_flight, answer });
     }
 }
 
 /// Fetches all parts of a run, and returns them with the time that this took.
-async fn fetch<P: Platform>(
+async fn fetch_part_run<P: Platform>(
     client: Client<P>,
     room: RoomKey,
     mut run: PartRun,
@@ -120,7 +120,7 @@ async fn fetch<P: Platform>(
         }
         let received = take_parts(&mut run, range.deliveries);
         if received.is_empty() {
-            return Err(corrupt_blob("a part is missing"));
+            return Err(corrupt_blob_error("a part is missing"));
         }
         parts.extend(received);
     }

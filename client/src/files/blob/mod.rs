@@ -46,7 +46,7 @@ impl PartCipher {
         Self { cipher, prefix, next: 0, ciphertext_hash: digest::Context::new(&digest::SHA256) }
     }
 
-    fn nonce(&mut self, is_last: bool) -> Result<XNonce, Error> {
+    fn next_nonce(&mut self, is_last: bool) -> Result<XNonce, Error> {
         let mut nonce = [0; 24];
         nonce[..19].copy_from_slice(&self.prefix);
         nonce[19..23].copy_from_slice(&self.next.to_be_bytes());
@@ -57,21 +57,21 @@ impl PartCipher {
     }
 
     fn seal(&mut self, part: &[u8], is_last: bool) -> Result<Bytes, Error> {
-        let nonce = self.nonce(is_last)?;
+        let nonce = self.next_nonce(is_last)?;
         let sealed: Bytes = self.cipher.encrypt(&nonce, part).expect("a part is short").into();
         self.ciphertext_hash.update(&sealed);
         Ok(sealed)
     }
 
     fn open(&mut self, sealed: &[u8], is_last: bool) -> Result<Bytes, Error> {
-        let (number, nonce) = (self.next, self.nonce(is_last)?);
+        let (number, nonce) = (self.next, self.next_nonce(is_last)?);
         self.ciphertext_hash.update(sealed);
         let opened = self.cipher.decrypt(&nonce, sealed);
-        opened.map(Bytes::from).map_err(|_| corrupt_blob(&format!("part {number} was altered or replaced")))
+        opened.map(Bytes::from).map_err(|_| corrupt_blob_error(&format!("part {number} was altered or replaced")))
     }
 }
 
-fn corrupt_blob(what: &str) -> Error {
+fn corrupt_blob_error(what: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("blob: {what}; discard the data that was already read"))
 }
 
@@ -109,7 +109,7 @@ impl<P: Platform> Client<P> {
         let receipts = VecDeque::new();
         let policy = publisher.room().policy.unwrap_or_default();
         let quota_bytes = quotas.limit(&publisher.room().subject, Some(policy));
-        let is_ample = capacity::fits(policy, name, spool::BYTES_MAX)
+        let is_ample = capacity::fits_retention(policy, name, spool::BYTES_MAX)
             && capacity::check_quota(publisher.room(), quota_bytes, name, spool::BYTES_MAX).is_ok();
         let spool = (!is_ample).then(Spool::default);
         Ok(BlobWriter {
@@ -128,10 +128,10 @@ impl<P: Platform> Client<P> {
     #[doc(hidden)]
     pub fn read_blob(&self, room: impl Into<RoomKey>, blob: Blob) -> Result<BlobReader<P>, Error> {
         let fields = (<[u8; 32]>::try_from(&blob.key[..]), <[u8; 19]>::try_from(&blob.nonce_prefix[..]));
-        let (Ok(key), Ok(prefix)) = fields else { return Err(corrupt_blob("its key is malformed")) };
+        let (Ok(key), Ok(prefix)) = fields else { return Err(corrupt_blob_error("its key is malformed")) };
         let parts: u64 = blob.parts.iter().map(|run| u64::from(run.count)).sum();
         if blob.parts.iter().any(|run| run.count == 0) || parts != blob.size.div_ceil(FILE_PART_BYTES as u64).max(1) {
-            return Err(corrupt_blob("its size does not match its number of parts"));
+            return Err(corrupt_blob_error("its size does not match its number of parts"));
         }
         let download = Download::new(self.clone(), room.into(), blob.parts);
         Ok(BlobReader {
@@ -148,15 +148,15 @@ impl BlobWriter {
     /// Announces the blob's size, and fails if it does not fit. See
     /// [`FileWriter::expect_size`](crate::FileWriter::expect_size).
     pub(crate) fn expect_size(&mut self, size: u64) -> Result<(), Error> {
-        self.check_fits(size)?;
+        self.require_size_fits_room(size)?;
         if self.blob.size == 0 {
             self.spool = None;
         }
         Ok(())
     }
 
-    fn check_fits(&self, size: u64) -> Result<(), Error> {
-        if capacity::fits(self.policy, &self.blob.name, size) {
+    fn require_size_fits_room(&self, size: u64) -> Result<(), Error> {
+        if capacity::fits_retention(self.policy, &self.blob.name, size) {
             return capacity::check_quota(self.publisher.room(), self.quota_bytes, &self.blob.name, size);
         }
         let is_unsent = self.receipts.is_empty();
@@ -166,7 +166,7 @@ impl BlobWriter {
             "store the file {:?}: found at least {size} bytes, but the room's retention cannot keep all its parts and its \
              message within {}; {effect}; raise the limit with `unibusctl room update`",
             self.blob.name,
-            capacity::describe_limits(self.policy)
+            capacity::describe_retention_limits(self.policy)
         );
         let error = Error::new(ErrorCode::QuotaExceeded, message);
         Err(if is_unsent { error } else { error.after_partial_effect() })
@@ -175,16 +175,16 @@ impl BlobWriter {
     /// Appends bytes to the blob. Waits while too many parts are unacknowledged.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.blob.size += bytes.len() as u64;
-        self.check_fits(self.blob.size)?;
+        self.require_size_fits_room(self.blob.size)?;
         self.unsent.extend_from_slice(bytes);
         while self.unsent.len() > FILE_PART_BYTES {
             let part = self.unsent.split_to(FILE_PART_BYTES);
-            self.store(&part, false).await?;
+            self.encrypt_and_store_part(&part, false).await?;
         }
         Ok(())
     }
 
-    async fn store(&mut self, part: &[u8], is_last: bool) -> Result<(), Error> {
+    async fn encrypt_and_store_part(&mut self, part: &[u8], is_last: bool) -> Result<(), Error> {
         let sealed = self.cipher.seal(part, is_last)?;
         if let Some(spool) = self.spool.as_mut().filter(|_| !is_last) {
             match spool.push(&sealed) {
@@ -196,13 +196,13 @@ impl BlobWriter {
         if let Some(mut spool) = self.spool.take() {
             let unread = |why| Error::new(ErrorCode::Internal, format!("blob: read its temporary file: {why}"));
             while let Some(earlier) = spool.pop().map_err(unread)? {
-                self.send(earlier).await?;
+                self.send_encrypted_part(earlier).await?;
             }
         }
-        self.send(sealed).await
+        self.send_encrypted_part(sealed).await
     }
 
-    async fn send(&mut self, sealed: Bytes) -> Result<(), Error> {
+    async fn send_encrypted_part(&mut self, sealed: Bytes) -> Result<(), Error> {
         self.receipts.push_back(self.publisher.enqueue_part(sealed).await?);
         while self.receipts.len() > UNACKED_PARTS_MAX {
             self.await_oldest_part().await?;
@@ -224,9 +224,9 @@ impl BlobWriter {
     /// Returns once the whole blob is stored. Readers find it only through a [message](Message::of_blob) that names
     /// it. Unlike a [`FileWriter`](crate::FileWriter), this writer does not notice that a restore has lost parts.
     pub async fn finish(mut self) -> Result<Blob, Error> {
-        self.check_fits(self.blob.size)?;
+        self.require_size_fits_room(self.blob.size)?;
         let last = self.unsent.split();
-        self.store(&last, true).await?;
+        self.encrypt_and_store_part(&last, true).await?;
         while !self.receipts.is_empty() {
             self.await_oldest_part().await?;
         }
@@ -274,13 +274,13 @@ impl<P: Platform> BlobReader<P> {
             return if ciphertext_hash.as_ref() == &self.hash[..] {
                 Ok(None)
             } else {
-                Err(corrupt_blob("its content does not match its hash, so a member has replaced it"))
+                Err(corrupt_blob_error("its content does not match its hash, so a member has replaced it"))
             };
         }
         if self.fetched.is_empty() {
             self.fetched = self.download.next().await?.into();
         }
-        let sealed = self.fetched.pop_front().ok_or_else(|| corrupt_blob("a part is missing"))?;
+        let sealed = self.fetched.pop_front().ok_or_else(|| corrupt_blob_error("a part is missing"))?;
         self.parts_left -= 1;
         self.cipher.open(&sealed, self.parts_left == 0).map(Some)
     }
@@ -301,8 +301,8 @@ mod tests {
         assert_eq!(reader.ciphertext_hash.finish().as_ref(), writer.ciphertext_hash.finish().as_ref());
         assert!(parts_of().open(&parts[1], true).is_err(), "another place");
         assert!(parts_of().open(&parts[0], true).is_err(), "cut off after the first");
-        let mut corrupt_blob = parts[0].to_vec();
-        corrupt_blob[1] ^= 1;
-        assert!(parts_of().open(&corrupt_blob, false).is_err());
+        let mut altered = parts[0].to_vec();
+        altered[1] ^= 1;
+        assert!(parts_of().open(&altered, false).is_err());
     }
 }

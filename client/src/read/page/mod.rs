@@ -10,7 +10,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{self, page_request};
 
-use super::subscription::{item_of, malformed};
+use super::subscription::{delivery_to_item, malformed_error};
 use crate::transport::nodes::Target;
 use crate::{Client, Error, ErrorCode, Item, MessageRef, Platform, Position, Received, RoomKey, Start};
 
@@ -111,7 +111,7 @@ pub(crate) struct StoredPage {
 
 impl StoredPage {
     fn empty(room: v1::Room, at: Sequence) -> Result<Self, Error> {
-        let first = Position::new(RoomId::from_bytes(&room.room_id).map_err(malformed)?, room.history, at);
+        let first = Position::new(RoomId::from_bytes(&room.room_id).map_err(malformed_error)?, room.history, at);
         Ok(Self { room, first, next: at, items: VecDeque::new(), at_end: false, messages: 0, bytes: 0 })
     }
 
@@ -147,7 +147,7 @@ impl StoredPage {
         let subject: Arc<str> = page.room.subject.as_str().into();
         let mut user = Arc::default();
         for delivery in response.deliveries {
-            if let Some(item) = item_of(delivery, room_id, subject.clone(), false, &mut user)? {
+            if let Some(item) = delivery_to_item(delivery, room_id, subject.clone(), false, &mut user)? {
                 page.push(item);
             }
         }
@@ -168,7 +168,7 @@ impl StoredPage {
     }
 
     /// Adds `further`, the next page in the direction of the query, to this page.
-    fn join(&mut self, mut further: Self, query: PageQuery) {
+    fn merge_next_page(&mut self, mut further: Self, query: PageQuery) {
         if query.start.is_backward() {
             self.first.sequence = further.first.sequence;
             std::mem::swap(&mut self.items, &mut further.items);
@@ -179,11 +179,11 @@ impl StoredPage {
         self.messages = self.messages.saturating_add(further.messages);
         self.bytes += further.bytes;
         self.at_end = further.at_end;
-        self.trim(query);
+        self.trim_to_limits(query);
     }
 
     /// Drops the items beyond the query's limits, so that a full page ends at the message that fills it.
-    fn trim(&mut self, query: PageQuery) {
+    fn trim_to_limits(&mut self, query: PageQuery) {
         let is_backward = query.start.is_backward();
         while self.is_full(query) {
             let Some(last) = (if is_backward { self.items.front() } else { self.items.back() }) else { return };
@@ -238,7 +238,7 @@ impl<P: Platform> Client<P> {
                 false => PageStart::FromPosition(page.first.at(page.next)),
             };
             match self.scan(room, PageQuery { start, count: query.count - page.messages, ..query }).await {
-                Ok(further) if further.first.history == page.first.history => page.join(further, query),
+                Ok(further) if further.first.history == page.first.history => page.merge_next_page(further, query),
                 Err(error) if error.code != ErrorCode::OutOfRange => return Err(error),
                 // Retention or a restore has come between the calls. The caller's next page reports any gap.
                 _ if page.messages > 0 && !query.count_only => break,

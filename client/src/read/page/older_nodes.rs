@@ -5,7 +5,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::v1::Room;
 
 use super::{PageQuery, PageStart, StoredPage};
-use crate::read::subscription::malformed;
+use crate::read::subscription::malformed_error;
 use crate::{Client, Error, ErrorCode, Item, Platform, RoomKey, Start};
 
 /// Minimum and maximum number of entries that a backward page reads at a time. All of them are downloaded, even those
@@ -43,18 +43,18 @@ impl<P: Platform> Client<P> {
             _ => Start::Earliest,
         };
         let may_skip = is_backward || matches!(query.start, PageStart::FromKept(_));
-        match self.read_window(&room, query, start, boundary).await {
+        match self.read_page_from_subscription(&room, query, start, boundary).await {
             Err(Error { code: ErrorCode::OutOfRange, range: Some((floor, _)), .. })
                 if may_skip && matches!(start, Start::Sequence(first) if first.0 < floor) =>
             {
-                self.read_window(&room, query, Start::Earliest, boundary).await
+                self.read_page_from_subscription(&room, query, Start::Earliest, boundary).await
             }
             page => page,
         }
     }
 
     /// Reads from `start` until a forward page is full, or a backward page has reached its `boundary`.
-    async fn read_window(
+    async fn read_page_from_subscription(
         &self,
         room: &Room,
         query: PageQuery,
@@ -70,7 +70,7 @@ impl<P: Platform> Client<P> {
             demand = boundary.0.saturating_sub(page.first.sequence.0).saturating_add(1);
         }
 
-        let filter = room.subject.parse().map_err(malformed)?;
+        let filter = room.subject.parse().map_err(malformed_error)?;
         let mut items = self.subscribe_to_page(&filter, start, demand as usize).await?;
         while is_backward || !page.is_full(query) {
             let Some(mut item) = items.next().await.transpose()? else {
@@ -95,7 +95,7 @@ impl<P: Platform> Client<P> {
             }
             page.first.sequence = page.first.sequence.min(sequence);
             page.push(item);
-            page.trim(query);
+            page.trim_to_limits(query);
         }
 
         if !is_backward {

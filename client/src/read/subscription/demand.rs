@@ -11,14 +11,14 @@ use unibus_proto::position::Sequence;
 const ENTRIES_GROWTH_FACTOR: u32 = 4;
 
 /// Tracks how many messages a reader still wants, in order to limit the entries that each stream requests.
-pub(super) struct Demand {
+pub(super) struct MessageDemand {
     messages: u32,
     entries_min: u32,
     /// The positions at which the last stream ended.
     last_end_positions: BTreeMap<RoomId, Sequence>,
 }
 
-impl Demand {
+impl MessageDemand {
     pub fn new(messages: usize) -> Self {
         Self { messages: messages.try_into().unwrap_or(u32::MAX), entries_min: 1, last_end_positions: BTreeMap::new() }
     }
@@ -34,7 +34,7 @@ impl Demand {
 
     /// Records that a stream has ended before the room's head. Returns true if the stream has made progress, which
     /// means that it ended at its limit and not because the node lags.
-    pub fn note_end(&mut self, positions: BTreeMap<RoomId, Sequence>) -> bool {
+    pub fn note_stream_end(&mut self, positions: BTreeMap<RoomId, Sequence>) -> bool {
         if positions == self.last_end_positions {
             return false;
         }

@@ -31,7 +31,7 @@ pub(super) struct EntryRun {
 
 /// Decodes the messages of a batch, and skips all other entries.
 pub(crate) fn messages(batch: DeliveryBatch) -> Result<Vec<Received>, Error> {
-    let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
+    let room = RoomId::from_bytes(&batch.room_id).map_err(malformed_error)?;
     let (subject, mut user, mut messages) = (batch.subject.clone(), Arc::default(), Vec::new());
     for chunk in batch.into_chunks() {
         let (subject, byte_range) = (subject.clone(), 0..chunk.len());
@@ -56,7 +56,7 @@ impl EntryRun {
     ///
     /// `user` is the publisher of the previous message. It is often the same, so its allocation is reused.
     pub fn take(&mut self, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
-        let entry = entry_at(&self.chunk, self.byte_range.start).map_err(malformed)?;
+        let entry = entry_at(&self.chunk, self.byte_range.start).map_err(malformed_error)?;
         let end = entry.end;
         let item = match self.decode_message_fast(entry.clone(), user) {
             Some(message) => Some(Item::Message(message)),
@@ -71,9 +71,9 @@ impl EntryRun {
     /// body. Returns `None` for anything else.
     fn decode_message_fast(&self, entry: Range<usize>, user: &mut Arc<str>) -> Option<Received> {
         let mut fields = FieldReader::new(&self.chunk, entry);
-        let sequence = Sequence(fields.number(1)?);
-        let time_ms = fields.number(2)?;
-        let mut message = fields.nested(3)?;
+        let sequence = Sequence(fields.read_varint_field(1)?);
+        let time_ms = fields.read_varint_field(2)?;
+        let mut message = fields.read_nested_message(3)?;
         set_user(user, &self.chunk[message.bytes(1)?])?;
         Some(Received {
             room_id: self.room,
@@ -84,21 +84,21 @@ impl EntryRun {
             user: user.clone(),
             device: DeviceId(self.chunk[message.bytes(2)?].try_into().ok()?),
             producer: ProducerId(self.chunk[message.bytes(3)?].try_into().ok()?),
-            number: message.number(4)?,
+            number: message.read_varint_field(4)?,
             headers: message.headers()?,
-            body: message.last_bytes(6).map(|body| self.chunk.slice(body))?,
+            body: message.read_last_bytes_field(6).map(|body| self.chunk.slice(body))?,
         })
     }
 
     fn decode_with_prost(&self, entry: Bytes, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
-        let delivery = Delivery::decode(entry).map_err(malformed)?;
-        item_of(delivery, self.room, self.subject.clone(), self.ephemeral, user)
+        let delivery = Delivery::decode(entry).map_err(malformed_error)?;
+        delivery_to_item(delivery, self.room, self.subject.clone(), self.ephemeral, user)
     }
 }
 
 /// Converts a decoded entry into an item; `None` for a part of a file. `user` is the publisher of the previous message,
 /// whose allocation is reused.
-pub(crate) fn item_of(
+pub(crate) fn delivery_to_item(
     delivery: Delivery,
     room_id: RoomId,
     subject: Arc<str>,
@@ -117,8 +117,8 @@ pub(crate) fn item_of(
                 ephemeral,
                 time_ms,
                 user: user.clone(),
-                device: DeviceId::from_bytes(&message.device_id).map_err(malformed)?,
-                producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed)?,
+                device: DeviceId::from_bytes(&message.device_id).map_err(malformed_error)?,
+                producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed_error)?,
                 number: message.number,
                 headers: message.headers,
                 body: message.body,
@@ -129,7 +129,7 @@ pub(crate) fn item_of(
             let event = entry.event.as_ref().and_then(|event| RosterEvent::decode(event.payload.clone()).ok());
             Ok(Some(Item::Roster(RosterChange { room_id, subject, sequence, time_ms, entry, event })))
         }
-        None => Err(malformed(format!(
+        None => Err(malformed_error(format!(
             "the room's entry with sequence number {sequence} is of an unknown kind, probably from a \
              newer version of unibus; upgrade this client"
         ))),
@@ -137,7 +137,7 @@ pub(crate) fn item_of(
 }
 
 /// The error for data that this client does not understand.
-pub(crate) fn malformed(error: impl std::fmt::Display) -> Error {
+pub(crate) fn malformed_error(error: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::VersionSkew, format!("subscription: {error}"))
 }
 
@@ -172,18 +172,18 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Returns whether this field comes next; if so, skips its key.
-    fn is_next(&mut self, field: u8, kind: u8) -> bool {
+    fn skip_key_if_next(&mut self, field: u8, kind: u8) -> bool {
         let is_next = self.at < self.end && self.chunk.get(self.at) == Some(&(field << 3 | kind));
         self.at += usize::from(is_next);
         is_next
     }
 
-    fn number(&mut self, field: u8) -> Option<u64> {
-        if self.is_next(field, VARINT) { self.varint() } else { None }
+    fn read_varint_field(&mut self, field: u8) -> Option<u64> {
+        if self.skip_key_if_next(field, VARINT) { self.varint() } else { None }
     }
 
     fn bytes(&mut self, field: u8) -> Option<Range<usize>> {
-        if !self.is_next(field, LENGTH_DELIMITED) {
+        if !self.skip_key_if_next(field, LENGTH_DELIMITED) {
             return None;
         }
         let length = usize::try_from(self.varint()?).ok()?;
@@ -193,13 +193,13 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Reads a bytes field that must be the last one of the message. The range is empty if the field is missing.
-    fn last_bytes(&mut self, field: u8) -> Option<Range<usize>> {
+    fn read_last_bytes_field(&mut self, field: u8) -> Option<Range<usize>> {
         let byte_range = if self.at == self.end { Some(self.at..self.at) } else { self.bytes(field) };
         byte_range.filter(|_| self.at == self.end)
     }
 
     /// Reads a nested message that must be the last field of the enclosing message.
-    fn nested(&mut self, field: u8) -> Option<FieldReader<'a>> {
+    fn read_nested_message(&mut self, field: u8) -> Option<FieldReader<'a>> {
         let byte_range = self.bytes(field)?;
         (self.at == self.end).then(|| FieldReader::new(self.chunk, byte_range))
     }

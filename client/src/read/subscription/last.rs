@@ -27,7 +27,7 @@ impl<P: Platform> Client<P> {
                 continue;
             }
             if room.policy.is_some_and(|policy| policy.persist) {
-                track.start_tentatively(id, self.start_of_last(id, &room, count).await?);
+                track.start_tentatively(id, self.find_start_of_last_messages(id, &room, count).await?);
             } else if filter.as_subject().is_none() {
                 // Without a position, its roster would be replayed once another room starts at its earliest entry.
                 track.start_tentatively(id, Sequence(room.head.saturating_add(1)));
@@ -37,7 +37,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Returns the sequence at which a room's last `count` messages begin.
-    async fn start_of_last(&self, id: RoomId, room: &Room, count: u64) -> Result<Sequence, Error> {
+    async fn find_start_of_last_messages(&self, id: RoomId, room: &Room, count: u64) -> Result<Sequence, Error> {
         let end = room.head.saturating_add(1);
         if count == 0 {
             return Ok(Sequence(end));

@@ -40,7 +40,7 @@ use unibus_proto::v1::subscribe_response::Item as WireItem;
 use unibus_proto::v1::{SubscribeResponse, start_from};
 use unibus_proto::{progress, v1};
 
-pub(crate) use entry::{item_of, malformed, messages};
+pub(crate) use entry::{delivery_to_item, malformed_error, messages};
 
 use crate::transport::core::{CallFuture, Core, Rpc};
 use crate::transport::failover::Failover;
@@ -48,12 +48,12 @@ use crate::transport::link::{CallWatchdog, run_until_deadline};
 use crate::transport::nodes::{Node, StreamPermit, Target};
 use crate::transport::platform::Platform;
 use crate::{Client, ClientEvent, Error, ErrorCode, Item, Position};
-use demand::Demand;
+use demand::MessageDemand;
 use track::{ItemQueue, PositionTracker};
 
 /// Number of connections in a row that deliver a gap before the subscription fails. It exceeds the number of nodes (at
 /// most five), so the gap is then not the fault of one node.
-const GAPS_MAX: u32 = 6;
+const GAPS_IN_A_ROW_MAX: u32 = 6;
 
 /// Where a subscription, a read or a consumer begins in a room.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -102,7 +102,7 @@ struct Connection {
     node: Node,
     watch: CallWatchdog,
     reports_progress: bool,
-    _seat: StreamPermit,
+    _stream_permit: StreamPermit,
     generation: u64,
 }
 
@@ -118,7 +118,7 @@ pub struct Subscription<P: Platform> {
     /// The last sequence of each room that must be delivered before the subscription ends. Empty without `until_end`.
     end_sequences: BTreeMap<RoomId, u64>,
     /// Limits the download if the reader wants only a few messages.
-    demand: Option<Demand>,
+    demand: Option<MessageDemand>,
     queue: ItemQueue,
     connection: Option<Connection>,
     /// True once a subscription with `until_end` has received everything up to its end.
@@ -167,8 +167,13 @@ impl<P: Platform> Client<P> {
         count: usize,
     ) -> Result<Subscription<P>, Error> {
         let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-        self.open_subscription(room, PositionTracker::new(start, &options.resume), options, Some(Demand::new(count)))
-            .await
+        self.open_subscription(
+            room,
+            PositionTracker::new(start, &options.resume),
+            options,
+            Some(MessageDemand::new(count)),
+        )
+        .await
     }
 
     /// Subscribes to the new messages of a room that `selector` selects for one requester or replier.
@@ -188,7 +193,7 @@ impl<P: Platform> Client<P> {
         filter: &SubjectFilter,
         track: PositionTracker,
         options: SubscribeOptions,
-        demand: Option<Demand>,
+        demand: Option<MessageDemand>,
     ) -> Result<Subscription<P>, Error> {
         let rooms = if options.until_end { self.readable_rooms(filter).await? } else { BTreeMap::new() };
         let end_sequences = rooms.into_iter().map(|(id, room)| (id, room.head)).collect();
@@ -211,10 +216,10 @@ impl<P: Platform> Client<P> {
             gaps_in_a_row: 0,
         };
         let patience = Some(self.core.config.patience);
-        subscription.connect(patience).await?;
+        subscription.ensure_connected(patience).await?;
         // Only the node's first response tells the position of "latest": without it, a break would move the start.
         while starts_at_latest && !subscription.track.is_caught_up() {
-            subscription.advance(patience).await?;
+            subscription.receive_next_response(patience).await?;
         }
         Ok(subscription)
     }
@@ -246,7 +251,7 @@ impl<P: Platform> Subscription<P> {
             let patience = self.options.patience;
             // A node that never catches up must not make a subscription with an end run for ever.
             let patience = patience.or_else(|| self.options.until_end.then_some(self.core.config.patience));
-            if let Err(error) = self.advance(patience).await {
+            if let Err(error) = self.receive_next_response(patience).await {
                 self.failed = true;
                 return Some(Err(error));
             }
@@ -273,8 +278,9 @@ impl<P: Platform> Subscription<P> {
         self.track.positions(&self.queue)
     }
 
-    /// The cluster's history in which the [positions](Self::positions) were read; `None` until a node has responded. Save
-    /// it with them, and pass it to [`Client::find_cut`](crate::Client::find_cut) before you resume.
+    /// Returns the cluster's *history* in which the [positions](Self::positions) were read: a number that changes with
+    /// each restore, or `None` until a node has responded. Save it with the positions, and pass it to
+    /// [`Client::find_cut`](crate::Client::find_cut) before you resume.
     pub fn history(&self) -> Option<u64> {
         self.track.history
     }
@@ -294,14 +300,15 @@ impl<P: Platform> Subscription<P> {
         self.connection.as_ref().map(|connection| connection.watch.clone())
     }
 
-    /// Returns whether the selector excludes an item. Older nodes deliver such items, which are not worth decrypting.
+    /// Returns whether an item is a request or reply that is meant for another program. Older nodes deliver such items,
+    /// which are not worth decrypting.
     pub(crate) fn excludes(&self, item: &Item) -> bool {
         let (Some(selector), Item::Message(message)) = (self.track.selector, item) else { return false };
         message.ephemeral && !selector.selects(&message.headers)
     }
 
-    async fn advance(&mut self, patience: Option<Duration>) -> Result<(), Error> {
-        self.connect(patience).await?;
+    async fn receive_next_response(&mut self, patience: Option<Duration>) -> Result<(), Error> {
+        self.ensure_connected(patience).await?;
         let Some(connection) = &mut self.connection else { return Ok(()) };
         let Connection { stream, watch, reports_progress, node, .. } = connection;
         let config = &self.core.config;
@@ -338,7 +345,7 @@ impl<P: Platform> Subscription<P> {
                 let checked = self.track.check_room(&self.filter, &batch);
                 checked.and_then(|()| self.track.accept_ephemeral(batch, &mut self.queue))
             }
-            Some(WireItem::CaughtUp(caught_up)) => self.track.catch_up(caught_up, &mut self.queue),
+            Some(WireItem::CaughtUp(caught_up)) => self.track.note_caught_up(caught_up, &mut self.queue),
             Some(WireItem::Heartbeat(v1::Heartbeat { restore: Some(restore) })) => self.note_restore(restore),
             Some(WireItem::Heartbeat(_)) | None => Ok(()),
         };
@@ -348,7 +355,7 @@ impl<P: Platform> Subscription<P> {
                 self.note_progress();
                 Ok(())
             }
-            Err(error) if self.note_gap(&error) => {
+            Err(error) if self.should_retry_after_gap(&error) => {
                 self.drop_connection(error);
                 Ok(())
             }
@@ -366,11 +373,11 @@ impl<P: Platform> Subscription<P> {
 
     /// Returns whether `error` reports lost or omitted entries that another node should be asked for. If so, it counts
     /// the gap and avoids the current node.
-    fn note_gap(&mut self, error: &Error) -> bool {
-        let is_doubted = error.code == ErrorCode::Corrupt && self.gaps_in_a_row + 1 < GAPS_MAX;
+    fn should_retry_after_gap(&mut self, error: &Error) -> bool {
+        let is_doubted = error.code == ErrorCode::Corrupt && self.gaps_in_a_row + 1 < GAPS_IN_A_ROW_MAX;
         if is_doubted {
             self.gaps_in_a_row += 1;
-            self.avoid_node();
+            self.avoid_current_node();
         }
         is_doubted
     }
@@ -393,7 +400,7 @@ impl<P: Platform> Subscription<P> {
         }
         if !self.track.has_reached(&self.end_sequences) {
             if let Some(demand) = &mut self.demand
-                && demand.note_end(self.track.positions(&self.queue))
+                && demand.note_stream_end(self.track.positions(&self.queue))
             {
                 self.connection = None;
                 return Ok(());
@@ -425,15 +432,16 @@ impl<P: Platform> Subscription<P> {
         if self.drop_deleted_starts(&error).await? {
             return Ok(());
         }
-        if !error.is_transient() && !self.note_gap(&error) {
+        if !error.is_transient() && !self.should_retry_after_gap(&error) {
             return Err(error);
         }
         self.drop_connection(error);
         Ok(())
     }
 
-    /// After `OUT_OF_RANGE`, makes each room whose tentative start was deleted begin at its earliest entry. Returns
-    /// whether any start has changed, so that connecting again can succeed.
+    /// Handles `OUT_OF_RANGE` in a subscription to the last messages: a room whose chosen start was deleted by
+    /// retention begins at its earliest entry instead. Returns whether any start has changed, so that connecting again
+    /// can succeed.
     async fn drop_deleted_starts(&mut self, error: &Error) -> Result<bool, Error> {
         if error.code != ErrorCode::OutOfRange || !self.track.has_tentative_starts() {
             return Ok(false);
@@ -448,7 +456,7 @@ impl<P: Platform> Subscription<P> {
     }
 
     /// Marks the current node as failed, so that the client prefers other nodes for a while.
-    fn avoid_node(&self) {
+    fn avoid_current_node(&self) {
         if let Some(node) = self.node() {
             self.core.nodes().note_failure(node, self.core.platform.now());
         }
@@ -456,11 +464,11 @@ impl<P: Platform> Subscription<P> {
 
     fn drop_connection(&mut self, error: Error) {
         if let Some(connection) = self.connection.take() {
-            self.fail_at(&connection.node, error);
+            self.handle_node_failure(&connection.node, error);
         }
     }
 
-    fn fail_at(&mut self, node: &Node, error: Error) {
+    fn handle_node_failure(&mut self, node: &Node, error: Error) {
         self.failover.note_node_failed(&self.core, &node.address, &error);
         self.failing_since.get_or_insert_with(|| self.core.platform.now());
         let after = self.failover.pause(&self.core.platform, &error);
@@ -469,7 +477,7 @@ impl<P: Platform> Subscription<P> {
     }
 
     /// Opens a connection if there is none.
-    async fn connect(&mut self, patience: Option<Duration>) -> Result<(), Error> {
+    async fn ensure_connected(&mut self, patience: Option<Duration>) -> Result<(), Error> {
         while self.connection.is_none() {
             if let Some(pause) = self.pause {
                 self.check_timeout(patience)?;
@@ -478,7 +486,7 @@ impl<P: Platform> Subscription<P> {
             }
             let target = self.options.pin.clone().map_or_else(|| self.core.target(Target::Any), Target::Only);
             let node = self.core.node(&target).await?;
-            match self.open(&node).await {
+            match self.open_connection(&node).await {
                 Ok(connection) => self.use_connection(connection),
                 Err((generation, error)) => {
                     if self.failover.should_sign_in_again(&self.core, generation, &error).await
@@ -489,7 +497,7 @@ impl<P: Platform> Subscription<P> {
                     if !error.is_transient() {
                         return Err(error);
                     }
-                    self.fail_at(&node, error);
+                    self.handle_node_failure(&node, error);
                 }
             }
         }
@@ -504,14 +512,14 @@ impl<P: Platform> Subscription<P> {
         }
     }
 
-    async fn open(&self, node: &Node) -> Result<Connection, (u64, Error)> {
+    async fn open_connection(&self, node: &Node) -> Result<Connection, (u64, Error)> {
         let authorization = self.core.authorization(node).await.map_err(|error| (0, error))?;
         let generation = authorization.generation;
         let seat = self.core.nodes().reserve_stream(&self.core.platform, node);
         let watch = seat.link.watch();
         let rpc = Rpc::new(&watch, authorization);
         let mut request = self.track.request(&self.filter, self.options.until_end);
-        request.entries_max = self.demand.as_ref().map_or(0, Demand::entries_max);
+        request.entries_max = self.demand.as_ref().map_or(0, MessageDemand::entries_max);
         let request = rpc.request(request);
         let mut client = MessageServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
         let opening: CallFuture<_> = Box::pin(async move { client.subscribe(request).await });
@@ -519,7 +527,7 @@ impl<P: Platform> Subscription<P> {
             Some(Ok(answer)) => {
                 let reports_progress = answer.metadata().contains_key(progress::HEADER);
                 let stream = answer.into_inner();
-                Ok(Connection { stream, node: node.clone(), watch, reports_progress, _seat: seat, generation })
+                Ok(Connection { stream, node: node.clone(), watch, reports_progress, _stream_permit: seat, generation })
             }
             Some(Err(status)) => Err((generation, status.into())),
             None => {
@@ -531,7 +539,7 @@ impl<P: Platform> Subscription<P> {
 
     fn use_connection(&mut self, connection: Connection) {
         self.failover.note_node_used(&self.core, &connection.node.address);
-        self.track.change_node();
+        self.track.note_node_change();
         self.connection = Some(connection);
     }
 }

@@ -8,7 +8,7 @@ use unibus_proto::id::{ProducerId, RoomId};
 use crate::message::received::Received;
 
 /// Number of messages that are remembered. It covers the largest lag of one node behind another.
-const REMEMBERED_MAX: usize = 1_024;
+const RECENT_MESSAGES_MAX: usize = 1_024;
 
 /// Identifies a message by its room, producer, number and time. The node that accepts the message sets the time, and
 /// none of these changes afterwards.
@@ -24,17 +24,17 @@ pub(super) struct RecentMessages {
 
 impl RecentMessages {
     /// Records a change of node: the messages seen so far count as duplicates if they arrive again.
-    pub fn change_node(&mut self) {
+    pub fn note_node_change(&mut self) {
         self.from_earlier_nodes = self.recent.iter().copied().collect();
     }
 
     /// Records a message and returns whether an earlier node has delivered it.
-    pub fn is_repeated(&mut self, message: &Received) -> bool {
+    pub fn check_duplicate(&mut self, message: &Received) -> bool {
         let key = (message.room_id, message.producer, message.number, message.time_ms);
         if self.from_earlier_nodes.contains(&key) {
             return true;
         }
-        if self.recent.len() == REMEMBERED_MAX {
+        if self.recent.len() == RECENT_MESSAGES_MAX {
             self.recent.pop_front();
         }
         self.recent.push_back(key);
@@ -65,20 +65,20 @@ mod tests {
     #[test]
     fn only_what_another_node_has_delivered_is_repeated() {
         let mut seen = RecentMessages::default();
-        assert!(!seen.is_repeated(&message(1)));
-        assert!(!seen.is_repeated(&message(1)), "one node delivers nothing twice: it was sent twice");
-        seen.change_node();
-        assert!(seen.is_repeated(&message(1)));
-        assert!(!seen.is_repeated(&message(2)));
-        seen.change_node();
-        assert!(seen.is_repeated(&message(2)) && seen.is_repeated(&message(1)));
+        assert!(!seen.check_duplicate(&message(1)));
+        assert!(!seen.check_duplicate(&message(1)), "one node delivers nothing twice: it was sent twice");
+        seen.note_node_change();
+        assert!(seen.check_duplicate(&message(1)));
+        assert!(!seen.check_duplicate(&message(2)));
+        seen.note_node_change();
+        assert!(seen.check_duplicate(&message(2)) && seen.check_duplicate(&message(1)));
     }
 
     #[test]
     fn what_is_remembered_is_bounded() {
         let mut seen = RecentMessages::default();
-        assert!((0..3 * REMEMBERED_MAX as u64).all(|number| !seen.is_repeated(&message(number))));
-        seen.change_node();
-        assert_eq!((seen.recent.len(), seen.from_earlier_nodes.len()), (REMEMBERED_MAX, REMEMBERED_MAX));
+        assert!((0..3 * RECENT_MESSAGES_MAX as u64).all(|number| !seen.check_duplicate(&message(number))));
+        seen.note_node_change();
+        assert_eq!((seen.recent.len(), seen.from_earlier_nodes.len()), (RECENT_MESSAGES_MAX, RECENT_MESSAGES_MAX));
     }
 }

@@ -14,7 +14,7 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{CaughtUp, DeliveryBatch, Position, Restore, RoomPosition, SubscribeRequest};
 
 use super::Start;
-use super::entry::{EntryRun, malformed};
+use super::entry::{EntryRun, malformed_error};
 use super::seen::RecentMessages;
 use crate::message::received::Item;
 use crate::{Error, ErrorCode};
@@ -38,11 +38,12 @@ pub(super) struct PositionTracker {
     next: BTreeMap<RoomId, u64>,
     /// Rooms that have delivered nothing yet, and that start at their earliest entry instead if retention deletes their
     /// start.
-    tentative: BTreeSet<RoomId>,
-    /// The cluster's history in which the positions were read; `None` until a node has responded.
+    rooms_with_tentative_start: BTreeSet<RoomId>,
+    /// Identifies the last restore of the cluster before the positions were read. It is 0 if there was none, and `None`
+    /// until a node has responded.
     pub history: Option<u64>,
-    /// The lowest sequence that was read, for each room and each history that began with a restore. A later restore may
-    /// lose that whole history.
+    /// The lowest sequence that was read in each room after each restore of the cluster. A later restore may lose
+    /// everything that was stored since that restore.
     restored_from: BTreeMap<(RoomId, u64), u64>,
     /// The subjects of the rooms that delivered something.
     subjects: BTreeMap<RoomId, Arc<str>>,
@@ -59,7 +60,7 @@ impl PositionTracker {
         Self {
             start,
             next,
-            tentative: BTreeSet::new(),
+            rooms_with_tentative_start: BTreeSet::new(),
             history: None,
             restored_from: BTreeMap::new(),
             subjects: BTreeMap::new(),
@@ -70,8 +71,8 @@ impl PositionTracker {
         }
     }
 
-    /// Sets a room's position to just after an entry that was read in `history`. The first node to respond reports
-    /// whether a restore has lost that entry.
+    /// Sets a room's position to just after an entry. `history` identifies the cluster's last restore before the entry
+    /// was read, and the first node to respond reports whether a later restore has lost the entry.
     pub fn continue_after(&mut self, room: RoomId, subject: &str, history: u64, sequence: Sequence) {
         self.next.insert(room, sequence.0.saturating_add(1));
         self.subjects.insert(room, subject.into());
@@ -91,18 +92,19 @@ impl PositionTracker {
     pub fn start_tentatively(&mut self, room: RoomId, sequence: Sequence) {
         self.next.insert(room, sequence.0);
         if !mutants::is("last-ignores-retention") {
-            self.tentative.insert(room);
+            self.rooms_with_tentative_start.insert(room);
         }
     }
 
     pub fn has_tentative_starts(&self) -> bool {
-        !self.tentative.is_empty()
+        !self.rooms_with_tentative_start.is_empty()
     }
 
     /// If the room's tentative start is below `floor`, makes the room start at its earliest entry, which stays valid
     /// however fast retention advances. Returns whether it did so.
     pub fn drop_start_below(&mut self, room: RoomId, floor: u64) -> bool {
-        let is_dropped = self.next.get(&room).is_some_and(|&next| next < floor) && self.tentative.remove(&room);
+        let is_dropped =
+            self.next.get(&room).is_some_and(|&next| next < floor) && self.rooms_with_tentative_start.remove(&room);
         if is_dropped {
             self.next.remove(&room);
             self.start = Start::Earliest;
@@ -138,20 +140,20 @@ impl PositionTracker {
         }
     }
 
-    /// Records that a node has responded. A node that knows of a restore reports it first, so otherwise the history is
-    /// 0.
+    /// Records that a node has responded. A node reports a restore before anything else, so if none was reported, the
+    /// cluster counts as never restored.
     pub fn note_response(&mut self) {
         self.history.get_or_insert(0);
     }
 
-    /// Moves the positions back to where a restore has cut their rooms, and queues an error for each cut. Returns
-    /// whether the subscription had been reading in another history.
+    /// Moves each room's position back to the first sequence that a restore has lost, and queues an error for each such
+    /// room. Returns whether the subscription had begun reading before that restore.
     pub fn accept_restore(&mut self, restore: Restore, queue: &mut ItemQueue) -> Result<bool, Error> {
         if self.history.replace(restore.history).is_none_or(|known| known == restore.history) {
             return Ok(false);
         }
         for RoomPosition { room_id, next_sequence: cut } in restore.cuts {
-            let room = RoomId::from_bytes(&room_id).map_err(malformed)?;
+            let room = RoomId::from_bytes(&room_id).map_err(malformed_error)?;
             let Some(next) = self.next.get_mut(&room).filter(|next| cut < **next) else { continue };
             let last = std::mem::replace(next, cut) - 1;
             let name = self.subjects.get(&room).map_or_else(|| room.to_string(), ToString::to_string);
@@ -162,7 +164,7 @@ impl PositionTracker {
             queue.push_back(QueuedItem::Cut(Error::of_cut(cut, message)));
         }
         for room_id in restore.missing_room_ids {
-            let room = RoomId::from_bytes(&room_id).map_err(malformed)?;
+            let room = RoomId::from_bytes(&room_id).map_err(malformed_error)?;
             self.restored_from.retain(|(of, _), _| *of != room);
             let Some((_, subject)) = self.next.remove(&room).zip(self.subjects.get(&room)) else { continue };
             let message = format!(
@@ -177,7 +179,7 @@ impl PositionTracker {
     /// Checks that the filter selects the subject of a batch's room, and that this subject has not changed. Otherwise a
     /// node could pass off entries of another room.
     pub fn check_room(&mut self, filter: &SubjectFilter, batch: &DeliveryBatch) -> Result<(), Error> {
-        let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
+        let room = RoomId::from_bytes(&batch.room_id).map_err(malformed_error)?;
         let is_right = match self.subjects.get(&room) {
             Some(known) => *known == batch.subject,
             None => batch.subject.parse().is_ok_and(|subject| filter.matches(&subject)),
@@ -197,8 +199,8 @@ impl PositionTracker {
 
     /// Queues the entries of a batch. Entries that were read before are dropped, and a gap is an error.
     pub fn accept(&mut self, batch: DeliveryBatch, queue: &mut ItemQueue) -> Result<(), Error> {
-        let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
-        self.tentative.remove(&room);
+        let room = RoomId::from_bytes(&batch.room_id).map_err(malformed_error)?;
+        self.rooms_with_tentative_start.remove(&room);
         let subject = batch.subject.clone();
         batch.into_chunks().into_iter().try_for_each(|chunk| self.accept_chunk(room, &subject, chunk, queue))
     }
@@ -239,7 +241,7 @@ impl PositionTracker {
 
     /// Queues messages of an ephemeral room, which have no sequence to check.
     pub fn accept_ephemeral(&mut self, batch: DeliveryBatch, queue: &mut ItemQueue) -> Result<(), Error> {
-        let room = RoomId::from_bytes(&batch.room_id).map_err(malformed)?;
+        let room = RoomId::from_bytes(&batch.room_id).map_err(malformed_error)?;
         let subject = batch.subject.clone();
         for chunk in batch.into_chunks().into_iter().filter(|chunk| !chunk.is_empty()) {
             let (subject, byte_range) = (subject.clone(), 0..chunk.len());
@@ -249,8 +251,8 @@ impl PositionTracker {
     }
 
     /// Records that the subscription continues at another node, which may repeat ephemeral messages.
-    pub fn change_node(&mut self) {
-        self.seen.change_node();
+    pub fn note_node_change(&mut self) {
+        self.seen.note_node_change();
         for next in self.next.values_mut() {
             *next += u64::from(mutants::is("resume-one-late"));
             *next -= u64::from(mutants::is("resume-one-early") && *next > 0);
@@ -259,14 +261,14 @@ impl PositionTracker {
 
     /// Records that all stored messages were delivered. It keeps the node's positions for the rooms that have delivered
     /// nothing, because a later connection needs them. The positions of the other rooms are already known more exactly.
-    pub fn catch_up(&mut self, caught_up: CaughtUp, queue: &mut ItemQueue) -> Result<(), Error> {
+    pub fn note_caught_up(&mut self, caught_up: CaughtUp, queue: &mut ItemQueue) -> Result<(), Error> {
         for position in caught_up.positions {
-            let room = RoomId::from_bytes(&position.room_id).map_err(malformed)?;
+            let room = RoomId::from_bytes(&position.room_id).map_err(malformed_error)?;
             self.next.entry(room).or_insert(position.next_sequence);
         }
         if !self.caught_up {
             self.caught_up = true;
-            self.tentative.clear();
+            self.rooms_with_tentative_start.clear();
             queue.push_back(QueuedItem::CaughtUp);
         }
         Ok(())
@@ -308,7 +310,7 @@ impl PositionTracker {
                 }
             };
             let is_repeated =
-                matches!(&item, Ok(Item::Message(message)) if message.ephemeral && self.seen.is_repeated(message));
+                matches!(&item, Ok(Item::Message(message)) if message.ephemeral && self.seen.check_duplicate(message));
             if !is_repeated {
                 return Some(item);
             }
@@ -331,9 +333,9 @@ impl PositionTracker {
 
 /// Returns the sequence of the entry at the byte offset `at` of a chunk, and the offset at which the entry ends.
 fn peek_entry(chunk: &[u8], at: usize) -> Result<(u64, usize), Error> {
-    let entry = entry_at(chunk, at).map_err(malformed)?;
+    let entry = entry_at(chunk, at).map_err(malformed_error)?;
     let end = entry.end;
-    Ok((sequence_of(&chunk[entry]).map_err(malformed)?, end))
+    Ok((sequence_of(&chunk[entry]).map_err(malformed_error)?, end))
 }
 
 /// Skips the entries from the byte offset `at` on whose sequences count up from `next`. Returns the offset after them,

@@ -52,11 +52,17 @@ impl<P: Platform> Consumer<P> {
             let left =
                 |ends: Duration| ends.saturating_sub(self.core.platform.now()).as_micros().div_ceil(1_000).max(1);
             let wait_ms = wait_ends.map_or(0, left) as u64;
-            let bytes_max = bytes_max(rpc.watch.link());
+            let bytes_max = answer_bytes_max(rpc.watch.link());
             let request = rpc.request(v1::FetchRequest { bytes_max, wait_ms, ..request.clone() });
             let mut client =
                 ConsumerServiceClient::new(rpc.channel.clone()).max_decoding_message_size(DECODE_BYTES_MAX);
-            let renewals = renew(self.core.platform.clone(), rpc, renewal.clone(), interval, was_slow.clone());
+            let renewals = renew_leases_while_downloading(
+                self.core.platform.clone(),
+                rpc,
+                renewal.clone(),
+                interval,
+                was_slow.clone(),
+            );
             let platform = self.core.platform.clone();
             // During an outage every node sends a waiting fetch away. The wait then ends without messages.
             let or_empty = move |status: Status| {
@@ -83,7 +89,7 @@ impl<P: Platform> Consumer<P> {
 }
 
 /// Returns the maximum answer size in bytes to request over this connection; 0 leaves the choice to the node.
-fn bytes_max(link: &Link) -> u32 {
+fn answer_bytes_max(link: &Link) -> u32 {
     match link.download_rate() {
         Some(rate) => INITIAL_ANSWER_BYTES.max((rate * DOWNLOAD_TIME.as_secs_f64()) as u32),
         None if link.round_trip() >= LONG_ROUND_TRIP => INITIAL_ANSWER_BYTES,
@@ -92,7 +98,7 @@ fn bytes_max(link: &Link) -> u32 {
 }
 
 /// Sends `renewal` at each interval while the answer of `fetch` is downloading.
-async fn renew<P: Platform>(
+async fn renew_leases_while_downloading<P: Platform>(
     platform: P,
     fetch: Rpc,
     renewal: v1::AckRequest,

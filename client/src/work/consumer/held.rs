@@ -4,8 +4,8 @@
 
 use std::ops::RangeInclusive;
 
-/// The ranges of sequences that a consumer handle has fetched, for the current history of the cluster and the previous
-/// one. Each restore begins a new history.
+/// The ranges of sequences that a consumer handle has fetched since the cluster's last restore, and before it. The
+/// period between two restores is called a history.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FetchedRanges {
     current: Option<(u64, RangeInclusive<u64>)>,
@@ -13,12 +13,12 @@ pub(super) struct FetchedRanges {
 }
 
 impl FetchedRanges {
-    /// Creates a record in which every sequence counts as fetched in `history`.
+    /// Creates a record in which every sequence counts as fetched after the restore that `history` identifies.
     pub fn only_in(history: Option<u64>) -> Self {
         Self { current: history.map(|history| (history, 0..=u64::MAX)), earlier: None }
     }
 
-    /// Records that a range of sequences was fetched in `history`.
+    /// Records that a range of sequences was fetched after the restore that `history` identifies.
     pub fn note(&mut self, history: u64, fetched: RangeInclusive<u64>) {
         match &mut self.current {
             Some((known, range)) if *known == history => {
@@ -28,7 +28,8 @@ impl FetchedRanges {
         }
     }
 
-    /// Returns the history in which a sequence was last fetched; `None` if this handle does not remember fetching it.
+    /// Returns the number that identifies the cluster's last restore before a sequence was last fetched; `None` if this
+    /// handle does not remember fetching it.
     pub fn history_of(&self, sequence: u64) -> Option<u64> {
         let mut known = self.current.iter().chain(&self.earlier);
         known.find(|(_, range)| range.contains(&sequence)).map(|(history, _)| *history)

@@ -167,7 +167,7 @@ impl<P: Platform> Client<P> {
             self.check_level(&format!("consumer {name}"), ORDERING_KEYS_LEVEL, "keep messages in order by a key")
                 .await?;
         } else if self.consumers(room.clone()).await?.into_iter().any(|known| known.name == name.as_str()) {
-            self.check_partial_level(name).await?;
+            self.require_partial_change_support(name).await?;
         }
         let request = v1::PutConsumerRequest {
             room: Some(room.wire()),
@@ -195,7 +195,7 @@ impl<P: Platform> Client<P> {
     ) -> Result<(v1::Consumer, u64), Error> {
         let start = Some(to.wire());
         let change = v1::PutConsumerRequest { start, moves: true, clears: true, ..v1::PutConsumerRequest::default() };
-        let (consumer, answer) = self.change_existing(room.into(), name, change).await?;
+        let (consumer, answer) = self.change_existing_consumer(room.into(), name, change).await?;
         Ok((consumer, answer.moved_from.unwrap_or_default()))
     }
 
@@ -208,16 +208,16 @@ impl<P: Platform> Client<P> {
         paused: bool,
     ) -> Result<v1::Consumer, Error> {
         let change = v1::PutConsumerRequest { paused: Some(paused), ..v1::PutConsumerRequest::default() };
-        Ok(self.change_existing(room.into(), name, change).await?.0)
+        Ok(self.change_existing_consumer(room.into(), name, change).await?.0)
     }
 
-    async fn change_existing(
+    async fn change_existing_consumer(
         &self,
         room: RoomKey,
         name: &ConsumerName,
         change: v1::PutConsumerRequest,
     ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
-        self.check_partial_level(name).await?;
+        self.require_partial_change_support(name).await?;
         let room = Some(room.wire());
         let name = self.consumer_name(name);
         let request = v1::PutConsumerRequest { room, name, keeps_unset: true, must_exist: true, ..change };
@@ -271,11 +271,15 @@ impl<P: Platform> Client<P> {
     ) -> Result<v1::Consumer, Error> {
         let room = room.into();
         let unchanged = v1::PutConsumerRequest::default;
-        let (mut state, _) = self.change_existing(room.clone(), name, unchanged()).await?;
+        let (mut state, _) = self.change_existing_consumer(room.clone(), name, unchanged()).await?;
         if state.next_sequence < before.0 {
             let start = Some(Start::Sequence(before).wire());
-            self.change_existing(room.clone(), name, v1::PutConsumerRequest { start, moves: true, ..unchanged() })
-                .await?;
+            self.change_existing_consumer(
+                room.clone(),
+                name,
+                v1::PutConsumerRequest { start, moves: true, ..unchanged() },
+            )
+            .await?;
         }
         let first = state.dead_sequences.first().map_or(state.acked_to, |dead| state.acked_to.min(*dead));
         for first_sequence in (first..before.0).step_by(u32::MAX as usize) {
@@ -290,7 +294,7 @@ impl<P: Platform> Client<P> {
             };
             self.core.ack(&self.core.target(Target::Any), request).await?;
         }
-        (state, _) = self.change_existing(room, name, unchanged()).await?;
+        (state, _) = self.change_existing_consumer(room, name, unchanged()).await?;
         Ok(state)
     }
 
@@ -318,7 +322,7 @@ impl<P: Platform> Client<P> {
         let sharing = Some(v1::Sharing { users: users.iter().map(Handle::to_string).collect() });
         self.check_level(&format!("consumer {name}"), WORK_QUEUES_LEVEL, "share a consumer").await?;
         let change = v1::PutConsumerRequest { sharing, ..v1::PutConsumerRequest::default() };
-        Ok(self.change_existing(room.into(), name, change).await?.0)
+        Ok(self.change_existing_consumer(room.into(), name, change).await?.0)
     }
 
     /// Limits the deliveries of an existing consumer, for all its workers together. A count of 0 removes the limit.
@@ -332,7 +336,7 @@ impl<P: Platform> Client<P> {
     ) -> Result<v1::Consumer, Error> {
         self.check_consumer_rate(name, rate).await?;
         let change = v1::PutConsumerRequest { rate: Some(rate), ..v1::PutConsumerRequest::default() };
-        Ok(self.change_existing(room.into(), name, change).await?.0)
+        Ok(self.change_existing_consumer(room.into(), name, change).await?.0)
     }
 
     /// Fails if the cluster would refuse this rate, so that a caller can find out before it creates the consumer.
@@ -345,7 +349,7 @@ impl<P: Platform> Client<P> {
 
     /// Checks that all nodes support partial changes: an older one would ignore the new fields and replace all
     /// settings.
-    async fn check_partial_level(&self, name: &ConsumerName) -> Result<(), Error> {
+    async fn require_partial_change_support(&self, name: &ConsumerName) -> Result<(), Error> {
         self.check_level(
             &format!("consumer {name}"),
             CONSUMER_CHANGES_LEVEL,
@@ -434,7 +438,7 @@ impl<P: Platform> Consumer<P> {
     }
 
     async fn fetch_with_id(&self, fetch_id: u64, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        self.fetch_as(v1::FetchRequest { fetch_id, count_max, ..v1::FetchRequest::default() }, wait).await
+        self.fetch_with_request(v1::FetchRequest { fetch_id, count_max, ..v1::FetchRequest::default() }, wait).await
     }
 
     /// Fetches on behalf of another program. If that program does not get the messages, a fetch with the same `key`
@@ -446,11 +450,14 @@ impl<P: Platform> Consumer<P> {
         wait: Duration,
     ) -> Result<Vec<Fetched>, Error> {
         let fetch_id = u64::from_le_bytes(*sha256(key.as_bytes()).first_chunk().expect("32 bytes")).max(1);
-        self.fetch_as(v1::FetchRequest { fetch_id, count_max, confirmed: true, ..v1::FetchRequest::default() }, wait)
-            .await
+        self.fetch_with_request(
+            v1::FetchRequest { fetch_id, count_max, confirmed: true, ..v1::FetchRequest::default() },
+            wait,
+        )
+        .await
     }
 
-    async fn fetch_as(&self, mut request: v1::FetchRequest, wait: Duration) -> Result<Vec<Fetched>, Error> {
+    async fn fetch_with_request(&self, mut request: v1::FetchRequest, wait: Duration) -> Result<Vec<Fetched>, Error> {
         request.room = Some(self.room.wire());
         request.name = self.name.to_string();
         let platform = &self.core.platform;
@@ -494,12 +501,14 @@ impl<P: Platform> Consumer<P> {
         self.missed.load(Ordering::Relaxed)
     }
 
-    /// Returns the cluster's history in which this handle fetched a sequence; `None` if that is unknown.
+    /// Returns the number that identifies the cluster's last restore before this handle fetched a sequence; `None` if
+    /// that is unknown.
     pub(crate) fn history_of(&self, sequence: Sequence) -> Option<u64> {
         self.fetched_ranges.lock().history_of(sequence.0)
     }
 
-    /// Returns a handle that settles all messages as having been fetched in `history`.
+    /// Returns a handle whose acknowledgements name the restore `history`, so that the nodes ignore them after a later
+    /// restore.
     pub(crate) fn in_history(self, history: Option<u64>) -> Self {
         Self { fetched_ranges: Arc::new(FetchedRanges::only_in(history).into()), ..self }
     }
@@ -571,7 +580,7 @@ impl<P: Platform> Consumer<P> {
         let due =
             Settlement { first_sequence: range.start.0, count, outcome: Outcome::Due.into(), ..Settlement::default() };
         let request = v1::AckRequest { settlements: vec![due], ..v1::AckRequest::default() };
-        if count == 0 { Ok(()) } else { self.report(request).await.map(drop) }
+        if count == 0 { Ok(()) } else { self.send_ack_request(request).await.map(drop) }
     }
 
     async fn settle(
@@ -603,8 +612,9 @@ impl<P: Platform> Consumer<P> {
             for part in sequences.chunks(unibus_proto::limits::DEAD_MAX as usize) {
                 let settlements = to_settlements(part.iter().copied(), outcome, delay_ms);
                 for some in settlements.chunks(unibus_proto::limits::BATCH_MESSAGES_MAX) {
-                    let answer =
-                        self.report(v1::AckRequest { settlements: some.to_vec(), history, ..request.clone() }).await?;
+                    let answer = self
+                        .send_ack_request(v1::AckRequest { settlements: some.to_vec(), history, ..request.clone() })
+                        .await?;
                     set_aside.extend(answer.set_aside.iter().map(|time| time.start..time.end));
                 }
             }
@@ -612,7 +622,7 @@ impl<P: Platform> Consumer<P> {
         Ok(set_aside)
     }
 
-    async fn report(&self, request: v1::AckRequest) -> Result<v1::AckResponse, Error> {
+    async fn send_ack_request(&self, request: v1::AckRequest) -> Result<v1::AckResponse, Error> {
         let request = v1::AckRequest { room: Some(self.room.wire()), name: self.name.to_string(), ..request };
         self.core.ack(&self.core.target(Target::Any), request).await
     }

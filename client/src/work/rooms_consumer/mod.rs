@@ -10,7 +10,7 @@ use std::time::Duration;
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::SubjectFilter;
 
-use self::polling::Polling;
+use self::polling::PollingConsumer;
 use super::consumer::OpenFetch;
 use crate::transport::platform::Platform;
 use crate::transport::retries;
@@ -18,8 +18,9 @@ use crate::{Client, Consumer, Error, ErrorCode, Fetched, TokioPlatform};
 
 /// Pause after a node has reported work in the same rooms twice although they had none, which means that the node lags.
 const LAG_RETRY_PAUSE: Duration = Duration::from_millis(10);
-/// Number of such false reports in a row after which a fetch gives up, once its wait is over.
-const FALSE_REPORTS_MAX: u32 = 20;
+/// Maximum number of times in a row that a node may report work in rooms that have none. A fetch whose wait is over
+/// then gives up.
+const FALSE_WORK_REPORTS_MAX: u32 = 20;
 
 /// A handle for fetching from the same-named consumers of all rooms that a filter selects.
 #[doc(hidden)]
@@ -36,7 +37,7 @@ enum WorkDiscovery<P: Platform> {
     Unknown,
     /// The nodes report which rooms have work. The queue holds the reported rooms that were not fetched from yet.
     ByNodes(VecDeque<RoomId>),
-    Polling(Box<Polling<P>>),
+    Polling(Box<PollingConsumer<P>>),
 }
 
 type FetchedBatch<P> = Option<(Consumer<P>, Vec<Fetched>)>;
@@ -90,9 +91,11 @@ impl<P: Platform> RoomsConsumer<P> {
                 WorkDiscovery::Unknown => {
                     *discovery = match client.adopt_filter(filter, name).await? {
                         true => WorkDiscovery::ByNodes(VecDeque::new()),
-                        false => {
-                            WorkDiscovery::Polling(Box::new(Polling::new(client.clone(), filter.clone(), name.clone())))
-                        }
+                        false => WorkDiscovery::Polling(Box::new(PollingConsumer::new(
+                            client.clone(),
+                            filter.clone(),
+                            name.clone(),
+                        ))),
                     };
                     continue;
                 }
@@ -103,7 +106,7 @@ impl<P: Platform> RoomsConsumer<P> {
 
             let left = ends.saturating_sub(platform.now());
             if misses > 0 {
-                if left.is_zero() && misses >= FALSE_REPORTS_MAX {
+                if left.is_zero() && misses >= FALSE_WORK_REPORTS_MAX {
                     return Ok(None);
                 }
                 platform.sleep(LAG_RETRY_PAUSE).await;
@@ -132,7 +135,7 @@ async fn fetch_from_next_room<P: Platform>(
         match open_fetch.fetch(&consumer, count_max, Duration::ZERO).await {
             Ok(found) if found.is_empty() => {}
             Ok(found) => return Ok(Some((consumer, found))),
-            Err(error) if is_gone(&error) => {}
+            Err(error) if is_consumer_gone(&error) => {}
             // The shards of the other rooms may be available.
             Err(error) if error.is_transient() => failed = Some(error),
             Err(error) => return Err(error),
@@ -142,7 +145,7 @@ async fn fetch_from_next_room<P: Platform>(
 }
 
 /// Returns whether `error` means that a room or its consumer no longer exists, or that the caller has lost access.
-pub(crate) fn is_gone(error: &Error) -> bool {
+pub(crate) fn is_consumer_gone(error: &Error) -> bool {
     use ErrorCode::{ConsumerNotFound, Forbidden, RoomClosed, RoomNotFound};
     matches!(error.code, RoomNotFound | RoomClosed | Forbidden | ConsumerNotFound)
 }

@@ -11,7 +11,7 @@ use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 
-use super::is_gone;
+use super::is_consumer_gone;
 use crate::transport::platform::Platform;
 use crate::{Client, Consumer, Error, ErrorCode, Fetched, Start};
 
@@ -24,11 +24,11 @@ const CONCURRENT_WAITS_MAX: usize = 256;
 
 /// Polls the same-named consumers of the rooms that a filter selects. A room that is created later gets its consumer
 /// during a fetch.
-pub(super) struct Polling<P: Platform> {
+pub(super) struct PollingConsumer<P: Platform> {
     client: Client<P>,
     filter: SubjectFilter,
     name: ConsumerName,
-    rooms: Vec<ServedRoom<P>>,
+    rooms: Vec<PolledRoom<P>>,
     /// Index of the room that is polled first next time, so that all rooms get their turn.
     next_room: usize,
     rooms_listed_at: Option<Duration>,
@@ -38,14 +38,14 @@ pub(super) struct Polling<P: Platform> {
     rooms_without_consumer: BTreeSet<RoomId>,
 }
 
-struct ServedRoom<P: Platform> {
+struct PolledRoom<P: Platform> {
     id: RoomId,
     consumer: Consumer<P>,
     /// The time at which the room was last found to have no message to deliver.
     empty_at: Option<Duration>,
 }
 
-impl<P: Platform> Polling<P> {
+impl<P: Platform> PollingConsumer<P> {
     pub fn new(client: Client<P>, filter: SubjectFilter, name: ConsumerName) -> Self {
         Self {
             client,
@@ -72,7 +72,7 @@ impl<P: Platform> Polling<P> {
             if found.is_some() || left.is_zero() {
                 return Ok(found);
             }
-            if let Some(found) = self.wait(left.min(ROOM_LIST_INTERVAL)).await {
+            if let Some(found) = self.wait_in_all_rooms(left.min(ROOM_LIST_INTERVAL)).await {
                 return Ok(Some(found));
             }
         }
@@ -99,7 +99,7 @@ impl<P: Platform> Polling<P> {
                 continue;
             }
             let consumers = match self.client.consumers(id).await {
-                Err(error) if is_gone(&error) => continue,
+                Err(error) if is_consumer_gone(&error) => continue,
                 consumers => consumers?,
             };
             match consumers.into_iter().find(|consumer| consumer.name == self.name.as_str()) {
@@ -126,7 +126,7 @@ impl<P: Platform> Polling<P> {
             let (settings, key) = (oldest.settings.unwrap_or_default(), &oldest.key_header);
             let put = self.client.change_ordered_consumer(id, &self.name, key, settings, Some(start), false);
             match put.await {
-                Err(error) if is_gone(&error) => {}
+                Err(error) if is_consumer_gone(&error) => {}
                 put => {
                     put?;
                     self.add_room(id);
@@ -139,7 +139,7 @@ impl<P: Platform> Polling<P> {
 
     fn add_room(&mut self, id: RoomId) {
         let consumer = self.client.consumer(id, self.name.clone());
-        self.rooms.push(ServedRoom { id, consumer, empty_at: None });
+        self.rooms.push(PolledRoom { id, consumer, empty_at: None });
     }
 
     /// Fetches without waiting from the first room that has messages. Rooms that were recently empty are skipped,
@@ -166,7 +166,7 @@ impl<P: Platform> Polling<P> {
                     self.next_room += 1;
                     return Ok(Some((room.consumer.clone(), found)));
                 }
-                Err(error) if is_gone(&error) => {
+                Err(error) if is_consumer_gone(&error) => {
                     let room = self.rooms.remove(self.next_room);
                     if error.code == ErrorCode::ConsumerNotFound {
                         self.rooms_without_consumer.insert(room.id);
@@ -184,7 +184,7 @@ impl<P: Platform> Polling<P> {
 
     /// Waits in many rooms at once, and returns the first message that any of them delivers. Messages that other rooms
     /// deliver meanwhile are released for other workers, even if this future is dropped.
-    async fn wait(&self, wait: Duration) -> Option<(Consumer<P>, Vec<Fetched>)> {
+    async fn wait_in_all_rooms(&self, wait: Duration) -> Option<(Consumer<P>, Vec<Fetched>)> {
         if self.rooms.is_empty() {
             self.client.core.platform.sleep(wait).await;
         }
