@@ -82,7 +82,7 @@ impl Happened {
     }
 }
 
-/// The error of a command, with its exit code, retry rule and remedy.
+/// The error of a command, with its exit code, whether a retry is safe, and advice on what to do next.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Failure {
     /// The exit code.
@@ -188,7 +188,7 @@ impl Failure {
         self.remedy.as_deref().filter(|remedy| *remedy != Self::USAGE_REMEDY)
     }
 
-    /// Sets the remedy.
+    /// Sets the remedy, the advice on what to do next that is printed below the error message.
     pub fn remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = Some(remedy.into());
         self

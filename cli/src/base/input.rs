@@ -38,12 +38,12 @@ impl SizeLimit {
     /// The size limit for the body of a scheduled message.
     pub const SCHEDULED: Self = Self { noun: "message", ..Self::VALUE };
 
-    /// Fails if the data is too large.
+    /// Fails if `data` exceeds this size limit. The error says what to do instead.
     pub fn check(self, data: &[u8]) -> Result<()> {
         if data.len() <= self.bytes {
             return Ok(());
         }
-        Err(Failure::of_code(ErrorCode::Invalid, limit_message(self.noun, self.bytes)).remedy(self.remedy))
+        Err(Failure::of_code(ErrorCode::Invalid, describe_exceeded_limit(self.noun, self.bytes)).remedy(self.remedy))
     }
 }
 
@@ -53,7 +53,7 @@ pub fn read_at_most(source: impl Read, bytes_max: usize) -> io::Result<Vec<u8>> 
     let mut bytes = Vec::new();
     // One byte more than fits reveals that the input is too large.
     if source.take(bytes_max as u64 + 1).read_to_end(&mut bytes)? > bytes_max {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, limit_message("input", bytes_max)));
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, describe_exceeded_limit("input", bytes_max)));
     }
     Ok(bytes)
 }
@@ -82,7 +82,7 @@ pub fn has_stray_newline(value: &[u8]) -> bool {
     line.len() < value.len() && !line.contains(&b'\n') && std::str::from_utf8(line).is_ok()
 }
 
-fn limit_message(noun: &str, bytes_max: usize) -> String {
+fn describe_exceeded_limit(noun: &str, bytes_max: usize) -> String {
     match bytes_max % (1 << 20) {
         0 => format!("the {noun} exceeds the {} MiB limit", bytes_max >> 20),
         _ => format!("the {noun} exceeds the {} KiB limit", bytes_max >> 10),

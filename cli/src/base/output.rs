@@ -15,8 +15,8 @@ const WRAP_WIDTHS: [u16; 2] = [24, 12];
 /// Number of spaces that surround the text of a table cell, on both sides together.
 const CELL_PADDING: u16 = 2;
 
-/// A table column, as its name and its rank. On a narrow terminal, the column with the highest rank is dropped first.
-/// Columns with rank 0 are never dropped.
+/// A table column, as its heading and a number that decides when it is dropped. On a narrow terminal, the column with
+/// the highest number is dropped first, and columns with 0 are never dropped.
 pub type Column<'a> = (&'a str, u8);
 
 /// The columns of a table that shows a single object, with one field and its value in each row.
@@ -83,7 +83,7 @@ impl Output {
     /// fields of each row, separated by tabs.
     pub fn table(&self, head: &[Column<'_>], rows: &[Vec<String>]) -> Result<()> {
         if !self.out_tty {
-            return if rows.is_empty() { Ok(()) } else { self.line(&tab_separated(rows)) };
+            return if rows.is_empty() { Ok(()) } else { self.line(&format_tab_separated(rows)) };
         }
         let RenderedTable { text, left_out } = render(head, rows, terminal_width());
         self.line(&text)?;
@@ -157,12 +157,12 @@ pub struct RenderedTable {
     pub left_out: Option<String>,
 }
 
-/// Lays out a table with a header row, within `width` if possible. Cells are first wrapped between words, and then
-/// columns are dropped by rank. Words are never broken, so the result can still be too wide.
+/// Lays out a table with a header row, within `width` characters if possible. Cells are first wrapped between words,
+/// and then the least important columns are dropped. Words are never broken, so the result can still be too wide.
 pub fn render(head: &[Column<'_>], rows: &[Vec<String>], width: Option<u16>) -> RenderedTable {
     let mut shown: Vec<usize> = (0..head.len()).collect();
-    let mut table = table(head, rows, &shown, u16::MAX);
-    let is_too_wide = |table: &Table| width.is_some_and(|width| line_width(table) > width);
+    let mut table = build_table(head, rows, &shown, u16::MAX);
+    let is_too_wide = |table: &Table| width.is_some_and(|width| longest_line_width(table) > width);
     if is_too_wide(&table) {
         table = self::table(head, rows, &shown, WRAP_WIDTHS[0]);
     }
@@ -200,9 +200,9 @@ pub fn wrap_words(text: &str, width: Option<u16>) -> String {
     folded
 }
 
-/// Builds a table from the columns whose indexes are in `shown`. Each column wraps at `prose` characters, or at the
-/// length of its longest word if that is more.
-fn table(head: &[Column<'_>], rows: &[Vec<String>], shown: &[usize], wrap_width: u16) -> Table {
+/// Builds a table from the columns whose indexes are in `shown`. Each column wraps at `wrap_width` characters, or at
+/// the length of its longest word if that is more.
+fn build_table(head: &[Column<'_>], rows: &[Vec<String>], shown: &[usize], wrap_width: u16) -> Table {
     let mut table = Table::new();
     table
         .load_style(presets::NOTHING)
@@ -227,12 +227,12 @@ fn table(head: &[Column<'_>], rows: &[Vec<String>], shown: &[usize], wrap_width:
 }
 
 /// Returns the length of the table's longest line, in characters.
-fn line_width(table: &Table) -> u16 {
+fn longest_line_width(table: &Table) -> u16 {
     let text = table.trim_fmt();
     u16::try_from(text.lines().map(|line| line.chars().count()).max().unwrap_or(0)).unwrap_or(u16::MAX)
 }
 
-fn tab_separated(rows: &[Vec<String>]) -> String {
+fn format_tab_separated(rows: &[Vec<String>]) -> String {
     rows.iter().map(|row| row.join("\t")).collect::<Vec<_>>().join("\n")
 }
 
@@ -365,7 +365,7 @@ mod tests {
     #[test]
     fn pipes_get_one_record_per_line() {
         let rows = vec![vec!["a".to_owned(), "long text that is not cut ".repeat(20)], vec!["b".into(), "c".into()]];
-        let text = tab_separated(&rows);
+        let text = format_tab_separated(&rows);
         assert_eq!(text.lines().count(), 2);
         assert!(text.ends_with("b\tc"));
         let table = render(&[("name", 0), ("value", 0)], &[vec!["x".into(), "1".into()]], None).text;

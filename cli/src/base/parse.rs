@@ -55,8 +55,8 @@ pub fn duration(found: &str) -> Result<Duration, String> {
     let mut total = Duration::ZERO;
     let mut rest = &*text;
     while !rest.is_empty() {
-        let (number, tail) = split_after(rest, |c| c.is_ascii_digit());
-        let (unit, tail) = split_after(tail, |c| c.is_ascii_alphabetic());
+        let (number, tail) = split_leading_chars(rest, |c| c.is_ascii_digit());
+        let (unit, tail) = split_leading_chars(tail, |c| c.is_ascii_alphabetic());
         let number: u64 = number.parse().map_err(|_| invalid())?;
         let unit_ms: u64 = match unit {
             "ms" => 1,
@@ -220,7 +220,7 @@ pub fn retain_messages(text: &str) -> Result<u64, String> {
 
 /// Parses a size such as `1024`, `64KiB`, `1MiB` or `2GiB` into bytes.
 pub fn size(text: &str) -> Result<usize, String> {
-    let (number, unit) = split_after(text, |c| c.is_ascii_digit());
+    let (number, unit) = split_leading_chars(text, |c| c.is_ascii_digit());
     let shift = match unit {
         "" | "B" => 0,
         "KiB" => 10,
@@ -288,7 +288,7 @@ pub fn profile_name(text: &str) -> Result<String, String> {
     Profiles::check_name(text).map(|()| text.into())
 }
 
-fn split_after(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
+fn split_leading_chars(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
 }
 

@@ -9,26 +9,28 @@ use unibus_proto::files::{InvitationToken, holds_secret};
 const REDACTION_MARK: &str = "[removed]";
 
 /// Matches a PEM private key, even if its end marker is missing.
-static PEM_PRIVATE_KEY: LazyLock<Regex> =
-    LazyLock::new(|| pattern(r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\z)"));
+static PEM_PRIVATE_KEY: LazyLock<Regex> = LazyLock::new(|| {
+    compile_regex(r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\z)")
+});
 /// Matches a value whose name suggests a secret, as in `password=x`, `"user_key": "x"` or `Authorization: Bearer x`.
 static NAMED_SECRET: LazyLock<Regex> = LazyLock::new(|| {
-    pattern(concat!(
+    compile_regex(concat!(
         r#"(?i)((?:[\w.-]*(?:passphrase|password|passwd|secret|token|private|api[-_]?key|(?:user|device|curve25519)_key)"#,
         r#"[\w.-]*|authorization|cookie)["']?\s*[=:]\s*)(?:(?:bearer|basic|unibus)\s+)?("[^"]*"|'[^']*'|[^\s,;&"']+)"#
     ))
 });
 /// Matches a token that follows an authorization scheme such as `Bearer`.
-static AUTH_TOKEN: LazyLock<Regex> = LazyLock::new(|| pattern(r"\b(Bearer|Basic|Unibus)\s+[A-Za-z0-9+/=_.-]{8,}"));
+static AUTH_TOKEN: LazyLock<Regex> =
+    LazyLock::new(|| compile_regex(r"\b(Bearer|Basic|Unibus)\s+[A-Za-z0-9+/=_.-]{8,}"));
 /// Matches the user name and password in a URL.
-static URL_CREDENTIALS: LazyLock<Regex> = LazyLock::new(|| pattern(r"://[^/\s@]+@"));
+static URL_CREDENTIALS: LazyLock<Regex> = LazyLock::new(|| compile_regex(r"://[^/\s@]+@"));
 /// Matches a long run of characters that may be an encoded key. A 32-byte key has 43 base64 characters, or 64
 /// hexadecimal digits.
-static ENCODED_KEY: LazyLock<Regex> = LazyLock::new(|| pattern(r"[A-Za-z0-9+/_-]{40,}={0,2}"));
+static ENCODED_KEY: LazyLock<Regex> = LazyLock::new(|| compile_regex(r"[A-Za-z0-9+/_-]{40,}={0,2}"));
 /// Matches a key that is written in groups of four characters, the form in which people copy keys.
-static GROUPED_KEY: LazyLock<Regex> = LazyLock::new(|| pattern(r"\b(?:[A-Za-z0-9]{4}[ -]){7,}[A-Za-z0-9]{4}\b"));
+static GROUPED_KEY: LazyLock<Regex> = LazyLock::new(|| compile_regex(r"\b(?:[A-Za-z0-9]{4}[ -]){7,}[A-Za-z0-9]{4}\b"));
 
-fn pattern(text: &str) -> Regex {
+fn compile_regex(text: &str) -> Regex {
     Regex::new(text).expect("a valid pattern")
 }
 

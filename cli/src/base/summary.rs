@@ -9,9 +9,10 @@ pub struct Summary {
     pub lines: Vec<String>,
     /// The remarks that follow the data.
     pub remarks: Vec<Remark>,
-    /// The exit code.
+    /// The exit code with which the process ends after printing this result.
     pub exit: u8,
-    /// After `apply`, the id of the planned changes. `apply --plan` takes the id of a dry run.
+    /// After `apply`, the hash that identifies the planned changes. Passing a dry run's hash to `apply --plan` ensures
+    /// that exactly those changes are made.
     pub plan: Option<String>,
 }
 

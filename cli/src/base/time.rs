@@ -12,7 +12,7 @@ use unibus_proto::input::text::word;
 use crate::base::parse;
 
 /// The file that sets the time zone unless `TZ` does.
-const LOCALTIME: &str = "/etc/localtime";
+const SYSTEM_TIME_ZONE_PATH: &str = "/etc/localtime";
 
 /// Returns this machine's current time, in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
@@ -21,15 +21,15 @@ pub fn now_ms() -> u64 {
 
 /// Formats milliseconds since the Unix epoch as in `2026-11-20T10:00:00.123Z`.
 pub fn rfc3339(ms: u64) -> String {
-    format!("{:.3}", timestamp(ms))
+    format!("{:.3}", timestamp_from_ms(ms))
 }
 
 /// Formats milliseconds since the Unix epoch in the local time zone, with a `strftime` pattern. If that zone is
 /// unknown, the time is in UTC and says so.
 pub fn in_local_zone(ms: u64, pattern: &str) -> String {
     match local_zone() {
-        Ok(zone) => zone.to_datetime(timestamp(ms)).strftime(pattern).to_string(),
-        Err(_) => format!("{} UTC", timestamp(ms).strftime(pattern)),
+        Ok(zone) => zone.to_datetime(timestamp_from_ms(ms)).strftime(pattern).to_string(),
+        Err(_) => format!("{} UTC", timestamp_from_ms(ms).strftime(pattern)),
     }
 }
 
@@ -38,10 +38,12 @@ fn local_zone() -> Result<TimeZone, String> {
     if let Some(zone) = TimeZone::try_system().ok().filter(|zone| !zone.is_unknown()) {
         return Ok(zone);
     }
-    let (source, name) = match (std::env::var_os("TZ"), std::fs::read_link(LOCALTIME)) {
+    let (source, name) = match (std::env::var_os("TZ"), std::fs::read_link(SYSTEM_TIME_ZONE_PATH)) {
         (Some(name), _) => ("TZ", PathBuf::from(name)),
-        (None, Ok(target)) => (LOCALTIME, target),
-        (None, Err(_)) if Path::new(LOCALTIME).exists() => (LOCALTIME, LOCALTIME.into()),
+        (None, Ok(target)) => (SYSTEM_TIME_ZONE_PATH, target),
+        (None, Err(_)) if Path::new(SYSTEM_TIME_ZONE_PATH).exists() => {
+            (SYSTEM_TIME_ZONE_PATH, SYSTEM_TIME_ZONE_PATH.into())
+        }
         (None, Err(_)) => return Ok(TimeZone::UTC),
     };
     // These zones need no file.
@@ -60,7 +62,7 @@ fn local_zone() -> Result<TimeZone, String> {
 }
 
 /// Converts milliseconds since the Unix epoch to a [`Timestamp`], saturating at its maximum.
-pub fn timestamp(ms: u64) -> Timestamp {
+pub fn timestamp_from_ms(ms: u64) -> Timestamp {
     i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or(Timestamp::MAX)
 }
 
@@ -178,7 +180,7 @@ impl Moment {
             Self::At(timestamp) => return Ok((ms(timestamp), None)),
             Self::Local(local) => local,
             Self::DaysAgo(days, time) => {
-                let mut date: Date = zone.to_datetime(timestamp(now_ms)).date();
+                let mut date: Date = zone.to_datetime(timestamp_from_ms(now_ms)).date();
                 for _ in 0..days {
                     date = date.yesterday().map_err(|error| error.to_string())?;
                 }

@@ -33,7 +33,7 @@ pub fn origins<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Vec<String>, 
 }
 
 /// CORS middleware. It answers preflight requests, and lets pages from the configured origins read all other responses.
-pub async fn cors(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
+pub async fn handle_cors(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
     let Some(origin) = request.headers().get(header::ORIGIN).cloned() else { return next.run(request).await };
     let is_named = gate.config().origins.iter().any(|named| origin == *named);
     let is_preflight =
@@ -41,7 +41,7 @@ pub async fn cors(State(gate): State<Arc<Gate>>, request: Request, next: Next) -
 
     let mut response = match (is_preflight, is_named) {
         (false, _) => next.run(request).await,
-        (true, true) => preflight(&request),
+        (true, true) => answer_preflight(&request),
         (true, false) => {
             let problem = Problem::new(StatusCode::FORBIDDEN, ErrorCode::Forbidden, "the page's origin is not allowed");
             problem.remedy("add it to `origins` in the gate's configuration file").into_response()
@@ -57,7 +57,7 @@ pub async fn cors(State(gate): State<Arc<Gate>>, request: Request, next: Next) -
     response
 }
 
-fn preflight(request: &Request) -> Response {
+fn answer_preflight(request: &Request) -> Response {
     let allowed = [
         (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, POST, PUT, DELETE"),
         (header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_LIFETIME),

@@ -94,10 +94,10 @@ impl Tls {
     }
 
     fn read_files(&mut self, contents: &mut FileCache) -> Result<()> {
-        let key =
-            pem(&self.key, contents).map_err(|error| Failure::local(format!("{}: {error}", self.key.display())))?;
+        let key = read_pem_file(&self.key, contents)
+            .map_err(|error| Failure::local(format!("{}: {error}", self.key.display())))?;
         self.key_pem = key.as_str().into();
-        self.chain = certificates(&self.certificate, contents)?;
+        self.chain = read_certificates(&self.certificate, contents)?;
         Ok(())
     }
 }
@@ -256,16 +256,16 @@ impl Config {
 }
 
 /// Reads the certificates in a PEM file. Fails if there are none.
-pub fn certificates(path: &Path, contents: &mut FileCache) -> Result<Vec<CertificateDer<'static>>> {
+pub fn read_certificates(path: &Path, contents: &mut FileCache) -> Result<Vec<CertificateDer<'static>>> {
     let failed = |error: &dyn Display| Failure::local(format!("{}: {error}, expected PEM", path.display()));
-    let pem = pem(path, contents).map_err(|error| failed(&error))?;
+    let pem = read_pem_file(path, contents).map_err(|error| failed(&error))?;
     let found = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<std::result::Result<Vec<_>, _>>();
     let found = found.map_err(|error| failed(&error))?;
     if found.is_empty() { Err(failed(&"found no certificate")) } else { Ok(found) }
 }
 
 /// Reads a PEM file, and normalises the text encoding and formatting that an editor may have changed.
-fn pem(path: &Path, contents: &mut FileCache) -> io::Result<Zeroizing<String>> {
+fn read_pem_file(path: &Path, contents: &mut FileCache) -> io::Result<Zeroizing<String>> {
     Ok(text::pem(&text::decode(contents.read(path)?)?))
 }
 

@@ -18,8 +18,8 @@ const TRANSIENT_ERRORS: [Errno; 7] =
 /// round of reads is used.
 #[derive(Default)]
 pub struct FileCache {
-    earlier: BTreeMap<PathBuf, Zeroizing<Vec<u8>>>,
-    current: BTreeMap<PathBuf, Zeroizing<Vec<u8>>>,
+    previous_round: BTreeMap<PathBuf, Zeroizing<Vec<u8>>>,
+    current_round: BTreeMap<PathBuf, Zeroizing<Vec<u8>>>,
     /// The transient errors of this round for which cached content was used instead, by path.
     transient_errors: BTreeMap<PathBuf, io::Error>,
 }
@@ -27,17 +27,17 @@ pub struct FileCache {
 impl FileCache {
     /// Starts a new round of reads, and forgets the files that the previous round did not read.
     pub fn begin_round(&mut self) {
-        self.earlier = mem::take(&mut self.current);
+        self.previous_round = mem::take(&mut self.current_round);
         self.transient_errors.clear();
     }
 
     /// Reads a file. After a transient error, it returns the content from the previous round if there is any.
     pub fn read(&mut self, path: &Path) -> io::Result<&[u8]> {
-        self.record(path, fs::read(path))
+        self.cache_or_fall_back(path, fs::read(path))
     }
 
-    fn record(&mut self, path: &Path, found: io::Result<Vec<u8>>) -> io::Result<&[u8]> {
-        let content = match (found, self.earlier.get(path)) {
+    fn cache_or_fall_back(&mut self, path: &Path, found: io::Result<Vec<u8>>) -> io::Result<&[u8]> {
+        let content = match (found, self.previous_round.get(path)) {
             (Ok(content), _) => Zeroizing::new(content),
             (Err(error), Some(earlier)) if is_transient(&error) => {
                 self.transient_errors.insert(path.to_owned(), error);
@@ -45,8 +45,8 @@ impl FileCache {
             }
             (Err(error), _) => return Err(error),
         };
-        self.current.insert(path.to_owned(), content);
-        Ok(self.current[path].as_slice())
+        self.current_round.insert(path.to_owned(), content);
+        Ok(self.current_round[path].as_slice())
     }
 
     /// Returns a failure for each file whose cached content was used in this round because of a transient error.
@@ -70,7 +70,7 @@ mod tests {
     fn round(contents: &mut FileCache, found: Result<&str, Errno>) -> (Option<String>, usize) {
         contents.begin_round();
         let found = found.map(|text| text.as_bytes().to_vec()).map_err(io::Error::from);
-        let content = contents.record(Path::new("file"), found).ok();
+        let content = contents.cache_or_fall_back(Path::new("file"), found).ok();
         let content = content.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
         (content, contents.failures().len())
     }

@@ -16,8 +16,8 @@ use super::Gate;
 use super::config::Action;
 use super::problem::Problem;
 use super::publish;
-use super::request::{QueryOptions, subject};
-use super::routes::{HandlerResult, json_object};
+use super::request::{QueryOptions, parse_subject};
+use super::routes::{HandlerResult, json_response_with_schema};
 use crate::base::parse::MessagePlace;
 use crate::http::attachment;
 use crate::operations::files;
@@ -28,17 +28,17 @@ use crate::session::{During, publisher_on};
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles the upload of a file. Readers see the file only once it is complete.
-pub async fn put(
+pub async fn upload_file(
     State(gate): State<Arc<Gate>>,
     Path((room, name)): Path<(String, String)>,
     request: Request,
 ) -> HandlerResult {
-    let room = subject(&room)?;
+    let room = parse_subject(&room)?;
     let token = gate.authorize(request.headers(), Action::Publish, &room)?;
     QueryOptions::of(request.uri())?.finish("none")?;
-    let key = publish::idempotency_key(request.headers())?
-        .map(|key| IdempotencyKey::from(publish::key_of_token(&token.name, key)));
-    let headers = publish::headers(request.headers(), &token.name)?;
+    let key = publish::parse_idempotency_key(request.headers())?
+        .map(|key| IdempotencyKey::from(publish::scope_key_to_token(&token.name, key)));
+    let headers = publish::build_message_headers(request.headers(), &token.name)?;
     files::check_name(&name).map_err(Problem::invalid)?;
     let found = gate.rooms.get_fresh(&room).await?;
     let step = format!("put {name} into {room}");
@@ -70,16 +70,16 @@ pub async fn put(
         "size": is_this_file.then_some(size),
         "duplicate": stored.first.duplicate,
     });
-    Ok(json_object("file", stored.with_content(value)))
+    Ok(json_response_with_schema("file", stored.with_content(value)))
 }
 
 /// Handles the download of a file.
-pub async fn get(
+pub async fn download_file(
     State(gate): State<Arc<Gate>>,
     Path((room, place)): Path<(String, String)>,
     request: Request,
 ) -> HandlerResult {
-    let subject = subject(&room)?;
+    let subject = parse_subject(&room)?;
     gate.authorize(request.headers(), Action::Subscribe, &subject)?;
     let sequence =
         place.parse().map_err(|_| Problem::invalid(format!("found {place:?}, expected a sequence or a position")))?;

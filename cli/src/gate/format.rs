@@ -60,13 +60,14 @@ impl Format {
     /// body contains the file's key.
     pub fn render(self, message: &Received) -> Vec<Post> {
         let chat = |limit: usize, escape: fn(&str) -> String, wrap: fn(String) -> Value| -> Vec<Post> {
-            let parts = split(&chat_text(message), limit, escape, |text| text.encode_utf16().count());
+            let parts =
+                split_into_escaped_parts(&chat_text(message), limit, escape, |text| text.encode_utf16().count());
             parts.into_iter().map(|text| Post::json(&wrap(text))).collect()
         };
         // The limits are those that each service documents for one message.
         match self {
             Self::Message => vec![Post::json(&describe(message, None))],
-            Self::Body => vec![body(message)],
+            Self::Body => vec![post_with_raw_body(message)],
             Self::Chat => chat(4_000, escape_for_any_chat, |text| json!({ "text": text })),
             Self::Slack => {
                 chat(4_000, escape_entities, |text| json!({ "text": text, "mrkdwn": false, "parse": "none" }))
@@ -77,14 +78,14 @@ impl Format {
             }
             Self::Ntfy => {
                 let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
-                let parts = split(&chat_text(message), 4_095, str::to_owned, str::len);
+                let parts = split_into_escaped_parts(&chat_text(message), 4_095, str::to_owned, str::len);
                 parts.into_iter().map(|text| Post { content_type: content_type.clone(), body: text.into() }).collect()
             }
         }
     }
 }
 
-fn body(message: &Received) -> Post {
+fn post_with_raw_body(message: &Received) -> Post {
     if let Some(file) = message.blob() {
         return Post::json(&json!({ "file": { "name": file.name, "size": file.size } }));
     }
@@ -154,7 +155,12 @@ impl Alert {
 }
 
 /// Splits a text into escaped parts whose `length` is at most `limit`, at line ends where possible.
-fn split(text: &str, limit: usize, escape: fn(&str) -> String, length: fn(&str) -> usize) -> Vec<String> {
+fn split_into_escaped_parts(
+    text: &str,
+    limit: usize,
+    escape: fn(&str) -> String,
+    length: fn(&str) -> usize,
+) -> Vec<String> {
     let mut parts = Vec::new();
     let mut rest = text;
     while !rest.trim().is_empty() {

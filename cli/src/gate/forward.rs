@@ -34,13 +34,13 @@ use super::contents::FileCache;
 use super::format::{Format, Post};
 use super::hook::Hook;
 use super::receiver::{Receiver, Refusal};
-use super::secret::{Secret, standard_content};
+use super::secret::{Secret, standard_webhooks_signed_bytes};
 use crate::base::exit::{Failure, Result};
 use crate::base::time::{format_duration, now_ms};
 use crate::session::During;
 
 /// Number of messages that a forward fetches in advance, in addition to the one that it posts next.
-const PREFETCH: usize = 31;
+const PREFETCH_MESSAGE_COUNT: usize = 31;
 /// The acknowledgement timeout of a forward's new consumer. After a crash of the gate, the forward stalls for this
 /// long.
 const ACK_WAIT_MS: u64 = 10_000;
@@ -182,7 +182,7 @@ impl Forward {
         self.secret = self.secret_file.as_ref().map(|file| Secret::load(&dir.join(file), contents)).transpose()?;
         if let Some(file) = &self.ca {
             self.authorities =
-                config::certificates(&dir.join(file), contents).map_err(|failure| failure.during("ca"))?;
+                config::read_certificates(&dir.join(file), contents).map_err(|failure| failure.during("ca"))?;
         }
         self.has_files = true;
         Ok(())
@@ -211,14 +211,15 @@ impl Forward {
         let seconds = (now_ms() / 1_000).to_string();
         let mut headers = self.headers.clone();
         if let Some(hook) = &self.origin {
-            headers.extend(forge::headers(hook, message, id));
+            headers.extend(forge::build_delivery_headers(hook, message, id));
         }
         headers.entry(header::CONTENT_TYPE).or_insert_with(|| post.content_type.clone());
         headers.insert("webhook-id", text(id));
         headers.insert("webhook-timestamp", text(&seconds));
         headers.insert("idempotency-key", text(id));
         if let Some(secret) = &self.secret {
-            let signature = secret.standard_webhooks_key().sign(&standard_content(id, &seconds, &post.body));
+            let signature =
+                secret.standard_webhooks_key().sign(&standard_webhooks_signed_bytes(id, &seconds, &post.body));
             headers.insert("webhook-signature", text(&format!("v1,{}", BASE64.encode(signature))));
         }
         headers
@@ -242,7 +243,7 @@ impl Forwarders {
             if !self.0.iter().any(|(running, _)| running.forward == *forward && !*running.is_stopping.borrow()) {
                 let is_same = |earlier: &Forward| earlier.name == forward.name && earlier.room == forward.room;
                 let earlier = self.0.iter().find(|(earlier, _)| is_same(&earlier.forward));
-                let file = position::file_of(gate, forward);
+                let file = position::position_file_path(gate, forward);
                 let saved = || Arc::new(Mutex::new(file.as_deref().and_then(Position::load)));
                 let forwarder = Arc::new(Forwarder {
                     position: earlier.map_or_else(saved, |(earlier, _)| earlier.position.clone()),
@@ -268,7 +269,7 @@ impl Forwarders {
     }
 }
 
-/// A running forward.
+/// The state of a running forward (an outgoing webhook), which posts a room's messages to a URL.
 struct Forwarder {
     forward: Forward,
     gate: Arc<Gate>,
@@ -286,11 +287,11 @@ struct Forwarder {
 struct Progress {
     id: String,
     /// Number of posts of the current message that the receiver has accepted.
-    accepted: usize,
+    accepted_posts: usize,
     /// Number of posts in a row that have failed.
-    failures: u32,
+    consecutive_failures: u32,
     /// Number of messages that the receiver has rejected since it last accepted a post.
-    rejections: u32,
+    consecutive_rejections: u32,
     /// Number of further messages that the receiver may reject before the forward pauses again.
     rejections_before_pause: u32,
     /// The time and sequence number of the newest rejected message. Any message that is not newer is a retried dead
@@ -301,13 +302,14 @@ struct Progress {
     /// True if the receiver has answered 410 Gone, which stops the forward.
     is_gone: bool,
     /// The highest sequence number that has been logged as impossible to decrypt.
-    undecryptable: Sequence,
+    last_logged_undecryptable: Sequence,
     /// The position that was last saved to disk.
-    saved: Option<Position>,
+    saved_position: Option<Position>,
     /// True if the last attempt to save the position failed, so that the error is not logged again.
     cannot_save: bool,
-    /// The worker notice that was logged last. It is remembered because each new worker would repeat it.
-    notice: String,
+    /// The text of the last notice from the forward's worker that was logged. It is kept so that the same notice is not
+    /// logged again when the worker restarts.
+    last_logged_notice: String,
 }
 
 /// The result of one post: accepted by the receiver, or refused with a reason.
@@ -325,7 +327,7 @@ impl Progress {
     ) -> PostResult {
         match &answer {
             Ok(()) => {
-                self.rejections = 0;
+                self.consecutive_rejections = 0;
                 self.rejections_before_pause = 0;
             }
             Err(_) if Some(place) <= self.newest_rejected => return answer,
@@ -337,11 +339,11 @@ impl Progress {
                     self.rejections_before_pause = REJECTIONS_WITHOUT_PAUSE;
                 } else if self.rejections_before_pause > 0 {
                     self.rejections_before_pause -= 1;
-                } else if self.rejections >= REJECTIONS_MAX {
+                } else if self.consecutive_rejections >= REJECTIONS_MAX {
                     let why = format!("the chat rejects every message, this one with {why}");
                     return Err(Refusal::Unavailable { why, pause: Duration::ZERO });
                 }
-                self.rejections += 1;
+                self.consecutive_rejections += 1;
                 self.newest_rejected = Some(place);
             }
             Err(_) => return answer,
@@ -360,7 +362,7 @@ impl Forwarder {
         self.gate.log(format!("forward {:?}: {text}", self.forward.name));
     }
 
-    fn note_paused(&self, is_paused: bool) {
+    fn set_paused_metric(&self, is_paused: bool) {
         self.gate.metrics.note_paused(&self.forward.name, is_paused);
     }
 
@@ -386,7 +388,7 @@ impl Forwarder {
     }
 
     async fn save_position(&self) {
-        let saved = self.progress.lock().saved;
+        let saved = self.progress.lock().saved_position;
         let changed = self.position.lock().filter(|position| Some(*position) != saved);
         let Some((position, file)) = changed.zip(self.file.clone()) else { return };
         let save = move || position.save(&file).map_err(|error| format!("{}: {error}", file.display()));
@@ -394,7 +396,7 @@ impl Forwarder {
 
         let mut progress = self.progress.lock();
         match &result {
-            Ok(()) => progress.saved = Some(position),
+            Ok(()) => progress.saved_position = Some(position),
             Err(_) if progress.cannot_save => {}
             Err(why) => self.log(format!("cannot save its position in {why}; it goes on, with its consumer alone")),
         }
@@ -406,13 +408,13 @@ impl Forwarder {
         let mut first_room = None;
         while !*self.is_stopping.borrow() {
             let begun = Instant::now();
-            let delivered = self.deliver(&mut first_room).await;
+            let delivered = self.forward_room_messages(&mut first_room).await;
             if self.progress.lock().is_gone {
                 self.wait_for_stop().await;
             }
             let Err(failure) = delivered else { continue };
 
-            self.note_paused(true);
+            self.set_paused_metric(true);
             if !is_logged || begun.elapsed() >= RECOVERY_TIME {
                 self.log(format!("waiting: {} [{}]", failure.message, failure.code));
             }
@@ -423,29 +425,29 @@ impl Forwarder {
 
     /// Posts the messages of the room that currently has the forward's subject, until the forward stops or the room is
     /// removed.
-    async fn deliver(self: &Arc<Self>, first_room: &mut Option<RoomId>) -> Result<()> {
+    async fn forward_room_messages(self: &Arc<Self>, first_room: &mut Option<RoomId>) -> Result<()> {
         let subject = &self.forward.room;
         let name = self.forward.consumer().map_err(Failure::local)?;
         // Nothing needs draining yet, so an unreachable cluster must not delay the end of the gate.
         let room = tokio::select! {
-            room = self.prepare(&name, first_room) => room?,
+            room = self.ensure_consumer(&name, first_room) => room?,
             () = self.wait_for_stop() => return Ok(()),
         };
         self.save_position().await;
         // The consumer keeps the messages, and a reload begins another forwarder once the files are repaired.
         if !self.forward.has_files {
-            self.note_paused(true);
+            self.set_paused_metric(true);
             self.wait_for_stop().await;
             return Ok(());
         }
         let receiver = Arc::new(self.forward.receiver()?);
-        self.note_paused(self.progress.lock().failures > 0);
+        self.set_paused_metric(self.progress.lock().consecutive_failures > 0);
 
         while !*self.is_stopping.borrow() && !self.progress.lock().is_gone {
             let stopper = self.clone();
             let observer = self.clone();
             let worker = self.gate.bus.worker(subject.as_str(), name.as_str()).in_room(room).in_order();
-            let worker = worker.prefetch(PREFETCH).job_timeout(Duration::MAX).fail_on_outage();
+            let worker = worker.prefetch(PREFETCH_MESSAGE_COUNT).job_timeout(Duration::MAX).fail_on_outage();
             let worker = worker.shutdown_on(async move { stopper.wait_for_stop().await });
             let worker = worker.on_event(move |event| observer.log_worker_event(&event));
             worker.run(|job| self.clone().post(receiver.clone(), job)).await.during(format!("read {subject}"))?;
@@ -455,7 +457,7 @@ impl Forwarder {
 
     /// Creates the forward's consumer unless it exists, and returns the id of its room. `first_room` remembers the id
     /// from the first call, so that a recreated room is recognised.
-    async fn prepare(&self, name: &ConsumerName, first_room: &mut Option<RoomId>) -> Result<RoomId> {
+    async fn ensure_consumer(&self, name: &ConsumerName, first_room: &mut Option<RoomId>) -> Result<RoomId> {
         let subject = &self.forward.room;
         let step = format!("create consumer {name} of {subject}");
         let bus = &self.gate.bus;
@@ -481,7 +483,7 @@ impl Forwarder {
         let settings = ConsumerSettings { ack_wait_ms, ..ConsumerSettings::default() };
 
         if known.is_none() {
-            self.recreate(name, settings).await.map_err(|failure| failure.during(&step))?;
+            self.recreate_consumer(name, settings).await.map_err(|failure| failure.during(&step))?;
         }
 
         // With the filter, the cluster gives the consumer to each later room of this subject, also while no gate runs.
@@ -514,7 +516,7 @@ impl Forwarder {
     }
 
     /// Recreates a consumer that was removed or lost in a restore, at the position that the forward had reached.
-    async fn recreate(&self, name: &ConsumerName, settings: ConsumerSettings) -> Result<()> {
+    async fn recreate_consumer(&self, name: &ConsumerName, settings: ConsumerSettings) -> Result<()> {
         let Some(position) = *self.position.lock() else { return Ok(()) };
         let bus = &self.gate.bus;
         let room = match bus.client().room(&self.forward.room).await {
@@ -533,7 +535,7 @@ impl Forwarder {
     }
 
     /// Records that all messages before `sequence` have been posted.
-    fn note_position(&self, sequence: Sequence, time_ms: u64) {
+    fn record_position(&self, sequence: Sequence, time_ms: u64) {
         if let Some(position) = &mut *self.position.lock() {
             *position = Position { sequence, time_ms, ..*position };
         }
@@ -543,13 +545,13 @@ impl Forwarder {
         let mut progress = self.progress.lock();
         match event {
             // Each such message is deferred again and again.
-            WorkerEvent::Deferred { message, refusal, .. } if message.sequence > progress.undecryptable => {
-                progress.undecryptable = message.sequence;
+            WorkerEvent::Deferred { message, refusal, .. } if message.sequence > progress.last_logged_undecryptable => {
+                progress.last_logged_undecryptable = message.sequence;
                 let place = format!("{}/{}", message.subject, message.sequence);
                 self.log(format!("{place} cannot be decrypted ({refusal}); it is posted when the gate can read it"));
             }
-            WorkerEvent::Notice(notice) if notice.to_string() != progress.notice => {
-                progress.notice = notice.to_string();
+            WorkerEvent::Notice(notice) if notice.to_string() != progress.last_logged_notice => {
+                progress.last_logged_notice = notice.to_string();
                 self.log(notice);
             }
             _ => {}
@@ -566,10 +568,10 @@ impl Forwarder {
         let id = format!("{}_{sequence}_{}", message.room_id, message.time_ms);
         let posts = format.render(&message);
         let begun = Instant::now();
-        let mut part = self.resume(&id);
-        self.note_position(sequence, message.time_ms);
+        let mut part = self.begin_or_resume_message(&id);
+        self.record_position(sequence, message.time_ms);
         if let Some(hook) = &self.forward.origin
-            && let Err(why) = forge::check(hook, &message, self.gate.bus.identity().handle.as_str())
+            && let Err(why) = forge::require_verified_delivery(hook, &message, self.gate.bus.identity().handle.as_str())
         {
             self.log(format!("{room}/{sequence} is a dead letter, because {why}"));
             return Err(JobError::dead_letter(why));
@@ -583,13 +585,13 @@ impl Forwarder {
             match answer {
                 Ok(()) => {
                     part += 1;
-                    self.note_answer("accepted", part);
+                    self.record_receiver_answer("accepted", part);
                     if part < posts.len() && *self.is_stopping.borrow() {
                         return Err(JobError::shutdown());
                     }
                 }
                 Err(Refusal::Rejected { status, why }) => {
-                    self.note_answer("rejected", part);
+                    self.record_receiver_answer("rejected", part);
                     self.log(format!(
                         "the receiver rejects {room}/{sequence} with {why}, so it is a dead letter; to post it \
                          again, run: unibusctl consumer dead retry {room} gate-{name}"
@@ -598,7 +600,7 @@ impl Forwarder {
                     return Err(JobError::dead_letter(format!("the receiver answered {status}")));
                 }
                 Err(Refusal::Gone { why }) => {
-                    self.note_failure();
+                    self.record_failed_post();
                     self.progress.lock().is_gone = true;
                     self.log(format!(
                         "the receiver answers {why}, so the forward has stopped at {room}/{sequence}; change its \
@@ -607,7 +609,7 @@ impl Forwarder {
                     return Err(JobError::shutdown());
                 }
                 Err(Refusal::Unavailable { why, pause }) => {
-                    let pause = pause.max(backoff(self.note_failure()));
+                    let pause = pause.max(backoff_delay(self.record_failed_post()));
                     self.log(format!(
                         "{room}/{sequence} was not delivered: {why}; next attempt in {}",
                         format_duration(pause)
@@ -620,16 +622,16 @@ impl Forwarder {
             }
         }
         // A consumer that is reset delivers the same message again.
-        self.progress.lock().accepted = 0;
-        self.note_position(Sequence(sequence.0 + 1), message.time_ms + 1);
+        self.progress.lock().accepted_posts = 0;
+        self.record_position(Sequence(sequence.0 + 1), message.time_ms + 1);
         Ok(())
     }
 
     /// Makes the message `id` the current one, and returns how many of its posts the receiver has already accepted.
-    fn resume(&self, id: &str) -> usize {
+    fn begin_or_resume_message(&self, id: &str) -> usize {
         let mut progress = self.progress.lock();
         if progress.id != id {
-            if progress.failures > 0 {
+            if progress.consecutive_failures > 0 {
                 let room = &self.forward.room;
                 self.log(format!(
                     "the message that kept failing is gone: it was skipped, deleted, or posted by another gate; \
@@ -637,34 +639,34 @@ impl Forwarder {
                 ));
             }
             id.clone_into(&mut progress.id);
-            progress.accepted = 0;
+            progress.accepted_posts = 0;
             progress.rejected_since = None;
         }
-        progress.accepted
+        progress.accepted_posts
     }
 
     /// Records that the receiver has accepted or rejected a post, which ends any pause. `accepted` is the number of the
     /// current message's posts that were accepted.
-    fn note_answer(&self, outcome: &'static str, accepted: usize) {
+    fn record_receiver_answer(&self, outcome: &'static str, accepted: usize) {
         self.gate.metrics.count_post(&self.forward.name, outcome);
         let mut progress = self.progress.lock();
-        progress.accepted = accepted;
-        if std::mem::take(&mut progress.failures) > 0 {
-            self.note_paused(false);
+        progress.accepted_posts = accepted;
+        if std::mem::take(&mut progress.consecutive_failures) > 0 {
+            self.set_paused_metric(false);
         }
     }
 
     /// Records a failed post, and returns the number of failures in a row.
-    fn note_failure(&self) -> u32 {
+    fn record_failed_post(&self) -> u32 {
         self.gate.metrics.count_post(&self.forward.name, "failed");
-        self.note_paused(true);
+        self.set_paused_metric(true);
         let mut progress = self.progress.lock();
-        progress.failures += 1;
-        progress.failures
+        progress.consecutive_failures += 1;
+        progress.consecutive_failures
     }
 }
 
-fn backoff(failures: u32) -> Duration {
+fn backoff_delay(failures: u32) -> Duration {
     BACKOFF_FIRST.saturating_mul(2_u32.saturating_pow(failures - 1)).min(BACKOFF_MAX)
 }
 
@@ -710,6 +712,9 @@ mod tests {
 
     #[test]
     fn the_pause_doubles_up_to_its_limit() {
-        assert_eq!([1, 2, 3, 12, 9_999].map(|failures| backoff(failures).as_millis()), [20, 40, 80, 30_000, 30_000]);
+        assert_eq!(
+            [1, 2, 3, 12, 9_999].map(|failures| backoff_delay(failures).as_millis()),
+            [20, 40, 80, 30_000, 30_000]
+        );
     }
 }

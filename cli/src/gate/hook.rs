@@ -23,10 +23,12 @@ use unibus_proto::v1::{Header, RoomRetention};
 use super::Gate;
 use super::config;
 use super::problem::Problem;
-use super::publish::{VIA_HEADER, key_of_token};
-use super::request::{BODY_BYTES_PER_SECOND_MIN, BufferedBody, credential, misconfigured, unquoted};
-use super::routes::{HandlerResult, json_object};
-use super::secret::{Secret, standard_content};
+use super::publish::{VIA_HEADER, scope_key_to_token};
+use super::request::{
+    BODY_BYTES_PER_SECOND_MIN, BufferedBody, parse_authorization_secret, strip_quotes, unusable_file_problem,
+};
+use super::routes::{HandlerResult, json_response_with_schema};
+use super::secret::{Secret, standard_webhooks_signed_bytes};
 use crate::base::exit::Failure;
 use crate::base::time::{format_duration, now_ms, rfc3339};
 use crate::operations::open_rooms::once::IdempotencyKey;
@@ -148,9 +150,9 @@ impl DeliveryVerifier<'_> {
             Kind::Github => proof.strip_prefix("sha256=").is_some_and(hexadecimal),
             Kind::Forgejo => hexadecimal(proof),
             Kind::Gitlab if !headers.contains_key("webhook-signature") => self.secret.matches_text(proof),
-            Kind::Gitlab | Kind::Standard => self.is_standard(headers, proof, body, now_ms),
-            Kind::Drone => self.is_http_signature(headers, proof, body, now_ms),
-            Kind::Token => credential(proof).is_some_and(|token| self.secret.matches_text(&token)),
+            Kind::Gitlab | Kind::Standard => self.has_valid_standard_signature(headers, proof, body, now_ms),
+            Kind::Drone => self.has_valid_http_signature(headers, proof, body, now_ms),
+            Kind::Token => parse_authorization_secret(proof).is_some_and(|token| self.secret.matches_text(&token)),
         }
     }
 
@@ -161,14 +163,14 @@ impl DeliveryVerifier<'_> {
         let is_form = content_type.is_some_and(|kind| kind.starts_with("application/x-www-form-urlencoded"));
         let is_forge = matches!(self.kind, Kind::Github | Kind::Forgejo);
         let is_genuine = self.is_genuine(headers, body, now_ms);
-        match body.strip_prefix(b"payload=").filter(|_| is_form && is_forge).map(form_value) {
+        match body.strip_prefix(b"payload=").filter(|_| is_form && is_forge).map(decode_first_form_value) {
             Some(json) => (is_genuine || self.is_genuine(headers, &json, now_ms))
                 .then(|| Payload { body: json.into(), content_type: Some(JSON.into()) }),
             None => is_genuine.then(|| Payload { body: body.clone(), content_type: content_type.map(truncate_header) }),
         }
     }
 
-    fn is_standard(&self, headers: &HeaderMap, proof: &str, body: &[u8], now_ms: u64) -> bool {
+    fn has_valid_standard_signature(&self, headers: &HeaderMap, proof: &str, body: &[u8], now_ms: u64) -> bool {
         let (Some(id), Some(seconds)) =
             (first_header(headers, &["webhook-id"]), first_header(headers, &["webhook-timestamp"]))
         else {
@@ -177,7 +179,8 @@ impl DeliveryVerifier<'_> {
         let is_fresh = seconds
             .parse()
             .is_ok_and(|seconds: u64| seconds.saturating_mul(1_000).abs_diff(now_ms) < CLOCK_SKEW_MS_MAX);
-        let (secret, content) = (self.secret.standard_webhooks_key(), standard_content(id, seconds, body));
+        let (secret, content) =
+            (self.secret.standard_webhooks_key(), standard_webhooks_signed_bytes(id, seconds, body));
         let is_signed = |signature: &str| {
             let signature = signature.strip_prefix("v1,").and_then(|text| BASE64.decode(text).ok());
             signature.is_some_and(|signature| secret.has_signed(&content, &signature))
@@ -187,7 +190,7 @@ impl DeliveryVerifier<'_> {
 
     /// Verifies an HTTP signature of the form `keyId="hmac-key",algorithm="hmac-sha256",headers="date
     /// digest",signature="..."`.
-    fn is_http_signature(&self, headers: &HeaderMap, proof: &str, body: &[u8], now_ms: u64) -> bool {
+    fn has_valid_http_signature(&self, headers: &HeaderMap, proof: &str, body: &[u8], now_ms: u64) -> bool {
         let field = |name: &str| {
             let fields = proof.strip_prefix("Signature ").unwrap_or(proof).split(',');
             let mut named = fields.filter_map(|field| field.trim().split_once('='));
@@ -208,10 +211,11 @@ impl DeliveryVerifier<'_> {
             && is_fresh
     }
 
-    /// The id that the sender has given a delivery.
+    /// Returns the id that the webhook's sender has given this delivery in its headers, if any.
     fn id(&self, headers: &HeaderMap) -> Option<String> {
-        let named =
-            |names: &[&str]| first_header(headers, names).map(unquoted).filter(|id| !id.is_empty()).map(str::to_owned);
+        let named = |names: &[&str]| {
+            first_header(headers, names).map(strip_quotes).filter(|id| !id.is_empty()).map(str::to_owned)
+        };
         match self.kind {
             Kind::Github => named(&["x-github-delivery"]),
             Kind::Forgejo => named(&["x-forgejo-delivery", "x-gitea-delivery"]),
@@ -237,7 +241,7 @@ impl DeliveryVerifier<'_> {
 }
 
 /// Decodes the first value of a form.
-fn form_value(form: &[u8]) -> Vec<u8> {
+fn decode_first_form_value(form: &[u8]) -> Vec<u8> {
     let value = form.iter().take_while(|&&byte| byte != b'&');
     let value: Vec<u8> = value.map(|&byte| if byte == b'+' { b' ' } else { byte }).collect();
     percent_decode(&value).collect()
@@ -258,9 +262,9 @@ pub async fn handle_delivery(
     Path(name): Path<String>,
     request: Request,
 ) -> HandlerResult {
-    let delivery = match receive(&gate, &name, request).await {
+    let delivery = match read_verified_delivery(&gate, &name, request).await {
         Ok(delivery) => delivery,
-        Err(problem) => return Err(refuse(&gate, &name, problem)),
+        Err(problem) => return Err(report_refused_delivery(&gate, &name, problem)),
     };
     let subject = delivery.room.clone();
     let transfer = Duration::from_secs(delivery.payload.body.len() as u64 / BODY_BYTES_PER_SECOND_MIN);
@@ -268,7 +272,9 @@ pub async fn handle_delivery(
 
     // GitHub hangs up after 10 s and never repeats a delivery, so storing must not end with the connection.
     let storing = tokio::spawn(in_same_trace(async move {
-        let stored = store(&gate, delivery).await.map_err(|failure| refuse(&gate, &name, failure.into()))?;
+        let stored = store_delivery(&gate, delivery)
+            .await
+            .map_err(|failure| report_refused_delivery(&gate, &name, failure.into()))?;
         gate.metrics.count_delivery(&name, if stored.first.duplicate { "duplicate" } else { "stored" });
         Ok::<_, Problem>(stored)
     }));
@@ -283,11 +289,11 @@ pub async fn handle_delivery(
         "time": rfc3339(stored.first.time_ms),
         "duplicate": stored.first.duplicate,
     });
-    Ok(json_object("stored", stored.with_content(value)))
+    Ok(json_response_with_schema("stored", stored.with_content(value)))
 }
 
 /// Logs and counts a delivery that was not stored, and returns the error to send to its sender.
-fn refuse(gate: &Gate, name: &str, problem: Problem) -> Problem {
+fn report_refused_delivery(gate: &Gate, name: &str, problem: Problem) -> Problem {
     // Senders of webhooks take 410 as the end of the hook, but its room may be created again.
     let problem =
         if problem.status() == StatusCode::GONE { problem.with_status(StatusCode::NOT_FOUND) } else { problem };
@@ -305,7 +311,7 @@ fn refuse(gate: &Gate, name: &str, problem: Problem) -> Problem {
 }
 
 /// Reads and verifies a delivery.
-async fn receive(gate: &Gate, name: &str, request: Request) -> Result<Delivery, Problem> {
+async fn read_verified_delivery(gate: &Gate, name: &str, request: Request) -> Result<Delivery, Problem> {
     let (parts, body) = request.into_parts();
     let headers = &parts.headers;
     let config = gate.usable_config()?;
@@ -315,7 +321,7 @@ async fn receive(gate: &Gate, name: &str, request: Request) -> Result<Delivery, 
     // The answer is the same for unknown names, so that guessing reveals nothing.
     let unsigned = || refused("no hook has that name, or the request has no signature of the hook's kind");
     let hook = config.hook.iter().find(|hook| hook.name == name).ok_or_else(unsigned)?;
-    let secret = hook.secret.as_ref().ok_or_else(|| misconfigured("the hook's secret file"))?;
+    let secret = hook.secret.as_ref().ok_or_else(|| unusable_file_problem("the hook's secret file"))?;
     let sender = DeliveryVerifier { kind: hook.kind, secret };
     sender.signature_header(headers).ok_or_else(unsigned)?;
 
@@ -325,10 +331,10 @@ async fn receive(gate: &Gate, name: &str, request: Request) -> Result<Delivery, 
     let via = hook.via();
     let key_under = |secret| {
         let key = DeliveryVerifier { kind: hook.kind, secret }.key(hook.deduplicate, headers, &payload.body);
-        key.map(|key| key_of_token(&via, &key))
+        key.map(|key| scope_key_to_token(&via, &key))
     };
     // Other gates share the hook's secret, and the device's secret outlasts a change of it.
-    let own = device_secret(gate);
+    let own = derive_device_secret(gate);
     let alias = key_under(&own).filter(|_| hook.deduplicate != Deduplicate::Id);
     let alias = alias.map(|alias| hex::encode(own.sign(alias.as_bytes()))).unwrap_or_default();
     let key = key_under(secret).map(|name| IdempotencyKey { name, alias });
@@ -346,13 +352,13 @@ async fn receive(gate: &Gate, name: &str, request: Request) -> Result<Delivery, 
 }
 
 /// Derives a secret from the gate's device key, so that only gates with the same identity know it.
-fn device_secret(gate: &Gate) -> Secret {
+fn derive_device_secret(gate: &Gate) -> Secret {
     let key = hmac::Key::new(hmac::HMAC_SHA256, gate.bus.identity().device_key.as_bytes());
     hex::encode(hmac::sign(&key, b"unibus/hook-deliveries/v1")).as_str().into()
 }
 
 /// Stores a delivery, as a file if it is too large for a message.
-async fn store(gate: &Gate, delivery: Delivery) -> Result<Published, Failure> {
+async fn store_delivery(gate: &Gate, delivery: Delivery) -> Result<Published, Failure> {
     let Payload { body, content_type } = &delivery.payload;
     let is_file = body.len() > BODY_BYTES_MAX;
     let room =
@@ -372,15 +378,16 @@ async fn store(gate: &Gate, delivery: Delivery) -> Result<Published, Failure> {
     let during = |failure: Failure| failure.during(&step);
     let publisher = publisher_on(&room.bus, &room.subject, |publisher| publisher).await?;
     let retention = publisher.room().policy.and_then(|policy| policy.retention);
-    check_fits(body.len() as u64, retention.unwrap_or_default()).map_err(during)?;
+    check_file_fits_retention(body.len() as u64, retention.unwrap_or_default()).map_err(during)?;
     let mut writer = room.begin_file(&publisher, name, key, &delivery.headers).await.map_err(during)?;
     writer.expect_size(body.len() as u64).during(&step)?;
     writer.write(body).await.during(&step)?;
     room.finish_file(&publisher, writer, key).await.map_err(during)
 }
 
-/// Refuses a file whose first parts the room's retention would delete while the last ones are stored.
-fn check_fits(bytes: u64, retention: RoomRetention) -> Result<(), Failure> {
+/// Fails if a file of `bytes` bytes is too large for the room's retention limits, which would delete its first parts
+/// while the last ones are stored.
+fn check_file_fits_retention(bytes: u64, retention: RoomRetention) -> Result<(), Failure> {
     let entries = bytes.div_ceil(FILE_PART_BYTES as u64) + 1;
     let RoomRetention { max_messages, max_bytes, .. } = retention;
     // Encryption and the parts' records add less than a sixteenth.
@@ -402,7 +409,8 @@ mod tests {
     #[test]
     fn a_file_is_refused_if_retention_would_cut_it() {
         let fits = |max_messages, max_bytes| {
-            check_fits(3 << 20, RoomRetention { max_messages, max_bytes, ..RoomRetention::default() }).is_ok()
+            check_file_fits_retention(3 << 20, RoomRetention { max_messages, max_bytes, ..RoomRetention::default() })
+                .is_ok()
         };
         assert_eq!([fits(0, 0), fits(13, 4 << 20), fits(12, 0), fits(0, 3 << 20)], [true, true, false, false]);
     }

@@ -18,7 +18,7 @@ use super::Gate;
 use super::problem::Problem;
 use super::routes::HandlerResult;
 
-const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Time for which the result of a readiness probe is cached, so that anonymous requests to `/readyz` cannot load the
 /// cluster.
 const PROBE_LIFETIME: Duration = Duration::from_secs(1);
@@ -102,13 +102,13 @@ pub async fn count_response(State(gate): State<Arc<Gate>>, request: Request, nex
 }
 
 /// Handles `/metrics`. The metrics name hooks and forwards, so a token is required unless the gate listens on loopback.
-pub async fn metrics(State(gate): State<Arc<Gate>>, headers: HeaderMap) -> HandlerResult {
+pub async fn serve_metrics(State(gate): State<Arc<Gate>>, headers: HeaderMap) -> HandlerResult {
     if !gate.is_local {
         gate.token(&headers)?;
     }
     let mut text = String::new();
     encode(&mut text, &gate.metrics.registry).expect("a string takes any text");
-    Ok(([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response())
+    Ok(([(header::CONTENT_TYPE, OPENMETRICS_CONTENT_TYPE)], text).into_response())
 }
 
 /// The time and the result of the last probe of the cluster.
@@ -116,7 +116,7 @@ pub async fn metrics(State(gate): State<Arc<Gate>>, headers: HeaderMap) -> Handl
 pub struct ReadinessCache(tokio::sync::Mutex<Option<(Instant, bool)>>);
 
 /// Handles `/readyz`. The gate is ready if its configuration is usable and every shard of the cluster has a quorum.
-pub async fn ready(State(gate): State<Arc<Gate>>) -> HandlerResult {
+pub async fn serve_readiness(State(gate): State<Arc<Gate>>) -> HandlerResult {
     gate.usable_config()?;
     let mut last = gate.probe.0.lock().await;
     if last.is_none_or(|(at, _)| at.elapsed() >= PROBE_LIFETIME) {

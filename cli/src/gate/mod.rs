@@ -104,7 +104,7 @@ impl Gate {
 pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     let mut contents = FileCache::default();
     let config = Config::load(&path, &mut contents)?;
-    let tls = config.tls.as_ref().map(server::acceptor).transpose()?;
+    let tls = config.tls.as_ref().map(server::build_tls_acceptor).transpose()?;
     // A request is answered within the gate's `patience`, not the `--timeout` of other commands.
     let (client, _waits) = OutageReporter::open(&Global { timeout: config.patience, ..global.clone() }, out)?;
     let failed = |error| {
@@ -140,7 +140,7 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
         forwarders.update(&gate, &config.forward);
         let first = LoadedConfig { config, failures: Vec::new() };
         tokio::select! {
-            () = reload::follow(&gate, path, first, contents, &mut forwarders) => {}
+            () = reload::keep_reloading_config(&gate, path, first, contents, &mut forwarders) => {}
             () = gate.stop.requested() => {}
         }
         // A post that its receiver has accepted is sent again after a restart, unless its forwarder acknowledges it.

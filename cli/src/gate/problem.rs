@@ -49,7 +49,7 @@ impl Problem {
         self
     }
 
-    /// Sets the remedy.
+    /// Sets the remedy, the advice on what the caller should do next.
     pub fn remedy(mut self, remedy: impl Into<String>) -> Self {
         *self.failure = self.failure.remedy(remedy);
         self
@@ -82,7 +82,7 @@ impl Problem {
 }
 
 /// The HTTP status for an error code of the cluster.
-fn status(code: ErrorCode) -> StatusCode {
+fn http_status_for(code: ErrorCode) -> StatusCode {
     match code {
         ErrorCode::Invalid | ErrorCode::NotEncrypted => StatusCode::BAD_REQUEST,
         ErrorCode::Forbidden => StatusCode::FORBIDDEN,
@@ -120,7 +120,7 @@ impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
         let code = failure.code.parse().unwrap_or(ErrorCode::Internal);
         let is_safe = failure.retry == "safe";
-        let status = match status(code) {
+        let status = match http_status_for(code) {
             // An earlier attempt had no answer, so this refusal does not mean that nothing happened.
             _ if failure.retry == "same_id" && code != ErrorCode::Internal => StatusCode::GATEWAY_TIMEOUT,
             // Not 429, which HTTP clients repeat.

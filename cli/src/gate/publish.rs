@@ -16,8 +16,8 @@ use unibus_proto::v1::Header;
 use super::Gate;
 use super::config::Action;
 use super::problem::Problem;
-use super::request::{QueryOptions, subject, unquoted};
-use super::routes::{HandlerResult, json_object};
+use super::request::{QueryOptions, parse_subject, strip_quotes};
+use super::routes::{HandlerResult, json_response_with_schema};
 use crate::base::exit::{Failure, Happened};
 use crate::base::parse;
 use crate::base::time::rfc3339;
@@ -33,7 +33,7 @@ const KEY_BYTES_MAX: usize = 255;
 /// Prefix of the HTTP headers that become message headers. The prefix is removed from their names.
 const MESSAGE_PREFIX: &str = "message-";
 /// Prefix of unibus's own message headers. Programs act on these, so HTTP callers may not set most of them.
-const RESERVED_PREFIX: &str = "unibus-";
+const RESERVED_HEADER_PREFIX: &str = "unibus-";
 /// The `unibus-` headers that any caller may set: those for threads, replies, reactions and addressees.
 const CONVERSATION_HEADERS: [&str; 4] = [THREAD, REPLY_TO, REACTION_TO, TO];
 /// The message header that names the gate token or hook through which a message was posted.
@@ -42,25 +42,25 @@ pub const VIA_HEADER: &str = "unibus-gate";
 /// Handles `POST /rooms/SUBJECT`. It publishes the body as one message, or each line as a message with `?lines`.
 pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
     let (parts, body) = request.into_parts();
-    let room = subject(&room)?;
+    let room = parse_subject(&room)?;
     let token = gate.authorize(&parts.headers, Action::Publish, &room)?;
     let mut options = QueryOptions::of(&parts.uri)?;
     let is_lines = options.flag("lines")?;
     let ttl = options.take("ttl", parse::positive_duration)?;
     options.finish("lines, ttl")?;
-    let key = idempotency_key(&parts.headers)?;
-    let headers = headers(&parts.headers, &token.name)?;
+    let key = parse_idempotency_key(&parts.headers)?;
+    let headers = build_message_headers(&parts.headers, &token.name)?;
     let bytes_max = if is_lines { LINES_BYTES_MAX } else { BODY_BYTES_MAX };
     let held = gate.memory.read(&parts.headers, body, bytes_max).await?;
-    let bodies = if is_lines { lines(&held.bytes)? } else { vec![held.bytes.clone()] };
+    let bodies = if is_lines { split_into_lines(&held.bytes)? } else { vec![held.bytes.clone()] };
     let count = bodies.len();
     let messages = bodies.into_iter().map(|body| Message { headers: headers.clone(), body }).collect();
     let sent = match key {
         None => gate.rooms.get_to_publish(&room).await?.publish(messages, ttl).await,
-        Some(key) => gate.rooms.publish_once(&room, &key_of_token(&token.name, key).into(), messages, ttl).await,
+        Some(key) => gate.rooms.publish_once(&room, &scope_key_to_token(&token.name, key).into(), messages, ttl).await,
     };
     let published @ Published { first, last, .. } =
-        sent.map_err(|failure| problem_of(failure, count, key.is_some()))?;
+        sent.map_err(|failure| publish_failure_to_problem(failure, count, key.is_some()))?;
     let sequence = |ack: &Ack| (ack.sequence.0 > 0).then_some(ack.sequence.0);
     let mut value = json!({
         "subject": room.as_str(),
@@ -75,12 +75,12 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
     if let Some(nodes) = first.sent_to {
         value["sent_to"] = nodes.into();
     }
-    Ok(json_object("stored", published.with_content(value)))
+    Ok(json_response_with_schema("stored", published.with_content(value)))
 }
 
 /// Converts a failure to publish `count` messages to an error response. The SDK reports a partly stored batch as an
 /// unknown outcome, which this corrects for a full disk.
-fn problem_of(failure: Failure, count: usize, has_key: bool) -> Problem {
+fn publish_failure_to_problem(failure: Failure, count: usize, has_key: bool) -> Problem {
     let is_partly_stored = count > 1 && failure.happened != Happened::No && !Reason::AnswerLost.is_in(&failure.message);
     if !is_partly_stored || failure.code != ErrorCode::DiskFull.as_str() {
         return failure.into();
@@ -98,9 +98,9 @@ fn problem_of(failure: Failure, count: usize, has_key: bool) -> Problem {
 }
 
 /// Returns the request's `Idempotency-Key`, if it has one. Fails if the key is invalid.
-pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
+pub fn parse_idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     let Some(key) = headers.get(IDEMPOTENCY_KEY_HEADER) else { return Ok(None) };
-    let key = key.to_str().ok().map(unquoted).filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
+    let key = key.to_str().ok().map(strip_quotes).filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
     let problem = || {
         Problem::invalid(format!(
             "the {IDEMPOTENCY_KEY_HEADER} header is invalid: expected 1 to {KEY_BYTES_MAX} visible ASCII characters"
@@ -110,16 +110,18 @@ pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
 }
 
 /// Builds the message's headers from the request's `Message-*` headers, and adds one with the name of the `token`.
-pub fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem> {
+pub fn build_message_headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem> {
     let mut headers = vec![Header { name: VIA_HEADER.into(), value: token.into() }];
     for (name, value) in request {
-        let Some(name) = name.as_str().strip_prefix(MESSAGE_PREFIX).filter(|name| !name.is_empty()) else { continue };
-        if name.starts_with(RESERVED_PREFIX) && !CONVERSATION_HEADERS.contains(&name) {
+        let Some(name) = name.as_str().strip_prefix(MESSAGE_PREFIX).filter(|name| !name.is_empty()) else {
+            continue;
+        };
+        if name.starts_with(RESERVED_HEADER_PREFIX) && !CONVERSATION_HEADERS.contains(&name) {
             return Err(Problem::invalid(format!(
-                "header {MESSAGE_PREFIX}{name}: names that begin with {RESERVED_PREFIX} are reserved"
+                "header {MESSAGE_PREFIX}{name}: names that begin with {RESERVED_HEADER_PREFIX} are reserved"
             )));
         }
-        headers.push(Header { name: name.into(), value: text(name, value)? });
+        headers.push(Header { name: name.into(), value: header_value_to_text(name, value)? });
     }
     let bytes: usize = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     let is_long =
@@ -135,13 +137,13 @@ pub fn headers(request: &HeaderMap, token: &str) -> Result<Vec<Header>, Problem>
     Ok(headers)
 }
 
-fn text(name: &str, value: &HeaderValue) -> Result<String, Problem> {
+fn header_value_to_text(name: &str, value: &HeaderValue) -> Result<String, Problem> {
     let text = std::str::from_utf8(value.as_bytes()).map(str::to_owned);
     text.map_err(|_| Problem::invalid(format!("header {MESSAGE_PREFIX}{name}: found bytes that are not UTF-8")))
 }
 
 /// Splits a request body into lines, without their line endings. Fails if there are none, too many, or one is too long.
-fn lines(body: &Bytes) -> Result<Vec<Bytes>, Problem> {
+fn split_into_lines(body: &Bytes) -> Result<Vec<Bytes>, Problem> {
     let text = body.strip_suffix(b"\n").unwrap_or(body);
     if text.is_empty() {
         return Err(Problem::invalid("found no lines in the body, expected one line per message"));
@@ -160,7 +162,7 @@ fn lines(body: &Bytes) -> Result<Vec<Bytes>, Problem> {
 }
 
 /// Prefixes an idempotency key with the token's name, so that the keys of different tokens cannot collide.
-pub fn key_of_token(token: &str, key: &str) -> String {
+pub fn scope_key_to_token(token: &str, key: &str) -> String {
     format!("gate/{token}/{key}")
 }
 
@@ -170,8 +172,8 @@ mod tests {
 
     #[test]
     fn each_line_is_a_message() {
-        let split = |text: &'static str| lines(&Bytes::from(text)).map(|lines| lines.len());
-        assert_eq!(lines(&"a\r\n\nb".into()).unwrap(), ["a", "", "b"]);
+        let split = |text: &'static str| split_into_lines(&Bytes::from(text)).map(|lines| lines.len());
+        assert_eq!(split_into_lines(&"a\r\n\nb".into()).unwrap(), ["a", "", "b"]);
         assert_eq!(split("a\n").unwrap(), 1);
         assert!(split("").is_err() && split("\n").is_err());
     }
@@ -181,10 +183,10 @@ mod tests {
         let mut request = HeaderMap::new();
         request.insert("message-trace-id", HeaderValue::from_static("7f3a"));
         request.insert("accept", HeaderValue::from_static("*/*"));
-        let found = headers(&request, "ci").unwrap();
+        let found = build_message_headers(&request, "ci").unwrap();
         let found: Vec<_> = found.iter().map(|header| (&*header.name, &*header.value)).collect();
         assert_eq!(found, [(VIA_HEADER, "ci"), ("trace-id", "7f3a")]);
         request.insert("message-unibus-type", HeaderValue::from_static("blob"));
-        assert!(headers(&request, "ci").is_err());
+        assert!(build_message_headers(&request, "ci").is_err());
     }
 }

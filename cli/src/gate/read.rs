@@ -19,8 +19,8 @@ use unibus_proto::position::Sequence;
 use super::Gate;
 use super::config::{Action, Token};
 use super::problem::Problem;
-use super::request::{QueryOptions, subject};
-use super::routes::{HandlerResult, json};
+use super::request::{QueryOptions, parse_subject};
+use super::routes::{HandlerResult, raw_json_response};
 use crate::base::exit::Failure;
 use crate::base::parse::{self, StartAt};
 use crate::operations::open_rooms::entry::Entry;
@@ -88,9 +88,9 @@ struct RefusedStart {
 }
 
 /// Handles `GET /rooms/SUBJECT`. It returns a page of messages, or a stream if the caller accepts server-sent events.
-pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
+pub async fn read_messages(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
     let (parts, _) = request.into_parts();
-    let room = subject(&room)?;
+    let room = parse_subject(&room)?;
     let token = gate.authorize(&parts.headers, Action::Subscribe, &room)?;
     let mut options = QueryOptions::of(&parts.uri)?;
     let from = options.take("from", parse::start_at)?;
@@ -106,7 +106,7 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
     }
     let accepts = parts.headers.get(header::ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
     let wants_events = accepts.contains(EVENT_STREAM_TYPE);
-    let resumed = if wants_events { last_event(&parts.headers)? } else { None };
+    let resumed = if wants_events { parse_last_event_id(&parts.headers)? } else { None };
     let ids = ids.unwrap_or(if matches!(resumed, Some(MessageRef::Position(_))) {
         EventIdFormat::Position
     } else {
@@ -125,17 +125,17 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
             PageStart::FromKept(first.during(format!("read {}", room.subject))?.unwrap_or_default())
         }
         (.., Some(StartAt::Message(MessageRef::Sequence(sequence)))) if room_id.is_some() || history.is_some() => {
-            start_at(
+            page_start_at(
                 Position::new(room_id.unwrap_or(room.id), history.unwrap_or(room.known_history()), sequence).into(),
             )
         }
-        (.., Some(StartAt::Message(first))) => start_at(first),
+        (.., Some(StartAt::Message(first))) => page_start_at(first),
         (.., Some(StartAt::Latest)) => PageStart::From(Start::Latest),
         (.., None) if wants_events => PageStart::From(Start::Latest),
-        (.., Some(StartAt::Earliest) | None) => start_at(0.into()),
+        (.., Some(StartAt::Earliest) | None) => page_start_at(0.into()),
     };
     if wants_events {
-        let from = match check_start(&gate, &room, start).await {
+        let from = match validate_stream_start(&gate, &room, start).await {
             Err(RefusedStart { problem, restart: Some(restart) }) if resumed.is_some() => {
                 return Ok(
                     (EVENT_STREAM_HEADERS, error_event(&problem, Some(ids.id_to_resume_at(restart)))).into_response()
@@ -144,7 +144,7 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
             from => from.map_err(|refused| refused.problem)?,
         };
         let follower = room.follow(from, matches!(start, PageStart::FromKept(_))).await?;
-        return Ok(events(MessageStream {
+        return Ok(event_stream_response(MessageStream {
             gate,
             token,
             room,
@@ -159,11 +159,11 @@ pub async fn read(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reque
     let page = read_page(&gate, &room, start, limit.unwrap_or(LIMIT_DEFAULT) as usize, wait).await?;
     // The token may have been withdrawn during the wait.
     gate.authorize(&parts.headers, Action::Subscribe, &room.subject)?;
-    Ok(json(render(&room, &page)))
+    Ok(raw_json_response(render_page(&room, &page)))
 }
 
 /// Converts a sequence number or position to the start of a page. Sequence 0 stands for the earliest message.
-fn start_at(first: MessageRef) -> PageStart {
+fn page_start_at(first: MessageRef) -> PageStart {
     match first.sequence() {
         Sequence(0) => PageStart::FromKept(Sequence(0)),
         // A reader that has seen no message misses none in any room or history.
@@ -176,17 +176,17 @@ fn start_at(first: MessageRef) -> PageStart {
 /// restore or a recreated room is assumed to do so, and its reader may then get messages twice.
 fn start_after_event(room: &Room, id: MessageRef) -> PageStart {
     if let MessageRef::Position(position) = id {
-        return start_at(position.next().into());
+        return page_start_at(position.next().into());
     }
     let next = id.sequence().0.saturating_add(1);
-    start_at(match room.earlier_timeline_at(next) {
+    page_start_at(match room.earlier_timeline_at(next) {
         Some(earlier) => Position::new(earlier.room, earlier.history, Sequence(next)).into(),
         None => next.into(),
     })
 }
 
 /// Parses the `Last-Event-ID` header, which names the last event that the reader has received.
-fn last_event(headers: &HeaderMap) -> Result<Option<MessageRef>, Problem> {
+fn parse_last_event_id(headers: &HeaderMap) -> Result<Option<MessageRef>, Problem> {
     let Some(id) = headers.get(LAST_EVENT_ID_HEADER) else { return Ok(None) };
     id.to_str().ok().and_then(|id| id.parse().ok()).map(Some).ok_or_else(|| {
         Problem::invalid(format!(
@@ -198,7 +198,7 @@ fn last_event(headers: &HeaderMap) -> Result<Option<MessageRef>, Problem> {
 
 /// Validates `start` with the nodes, and returns the position at which the event stream begins. `None` means new
 /// messages only.
-async fn check_start(gate: &Gate, room: &Room, start: PageStart) -> Result<Option<Position>, RefusedStart> {
+async fn validate_stream_start(gate: &Gate, room: &Room, start: PageStart) -> Result<Option<Position>, RefusedStart> {
     if start == PageStart::From(Start::Latest) {
         return Ok(None);
     }
@@ -269,7 +269,7 @@ async fn read_page(
 }
 
 /// Renders a page of messages as the JSON body of a response.
-fn render(room: &Room, page: &Page) -> Vec<u8> {
+fn render_page(room: &Room, page: &Page) -> Vec<u8> {
     let size: usize = page.entries.iter().map(|entry| entry.json().len() + 1).sum();
     let mut text = Vec::with_capacity(size + 256);
     text.extend_from_slice(
@@ -353,7 +353,7 @@ pub fn error_event(problem: &Problem, id: Option<MessageRef>) -> Bytes {
     format!("{id}event: error\ndata: {}\n\n", problem.to_json()).into()
 }
 
-fn events(reader: MessageStream) -> axum::response::Response {
+fn event_stream_response(reader: MessageStream) -> axum::response::Response {
     // A reader that is disconnected before its first message resumes from this id.
     let start =
         reader.room.is_stored.then(|| format!("id: {}\n\n", reader.ids.id_to_resume_at(reader.follower.position())));

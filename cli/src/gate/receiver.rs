@@ -73,12 +73,15 @@ impl Receiver {
             // A container without any authorities must still reach a receiver without TLS.
             [] if url.scheme() == "http" => builder.tls_certs_only([]),
             [] => builder,
-            _ => builder.tls_backend_preconfigured(tls(authorities)?),
+            _ => builder.tls_backend_preconfigured(build_tls_config(authorities)?),
         };
         let client = builder.build().map_err(|error| {
-            format!("{}; set `ca` to a PEM file with the receiver's certificate authority", causes(error))
+            format!(
+                "{}; set `ca` to a PEM file with the receiver's certificate authority",
+                describe_error_causes(error)
+            )
         })?;
-        Ok(Self { client, url: url.clone(), secrets: secrets(url, headers) })
+        Ok(Self { client, url: url.clone(), secrets: collect_possible_secrets(url, headers) })
     }
 
     /// Posts `body` to the receiver. If the future is dropped, the receiver may or may not have got the post.
@@ -87,21 +90,21 @@ impl Receiver {
         let mut answer =
             sent.map_err(|error| Refusal::Unavailable { why: describe_error(error), pause: Duration::ZERO })?;
         let mut text = Vec::new();
-        drop(tokio::time::timeout(BODY_TIMEOUT, read_start(&mut answer, &mut text)).await);
-        let reason = if answer.status().is_success() { String::new() } else { self.reason(&text) };
+        drop(tokio::time::timeout(BODY_TIMEOUT, read_body_prefix(&mut answer, &mut text)).await);
+        let reason = if answer.status().is_success() { String::new() } else { self.redacted_body_excerpt(&text) };
         classify_response(answer.status(), answer.headers(), &reason, now_ms())
     }
 
     /// Returns the start of a response's body as one line for the log. Secrets are redacted, because error pages often
     /// repeat the URL.
-    fn reason(&self, answer: &[u8]) -> String {
+    fn redacted_body_excerpt(&self, answer: &[u8]) -> String {
         let text = String::from_utf8_lossy(answer).into_owned();
         let text = self.secrets.iter().fold(text, |text, secret| text.replace(secret, "[hidden]"));
         preview(text.trim().as_bytes(), Some(REASON_CHARS_MAX))
     }
 }
 
-async fn read_start(answer: &mut Response, text: &mut Vec<u8>) {
+async fn read_body_prefix(answer: &mut Response, text: &mut Vec<u8>) {
     while text.len() < ANSWER_BYTES_MAX
         && let Ok(Some(chunk)) = answer.chunk().await
     {
@@ -110,7 +113,7 @@ async fn read_start(answer: &mut Response, text: &mut Vec<u8>) {
 }
 
 /// The parts of a URL and of headers that may be secrets, the longest first.
-fn secrets(url: &Url, headers: &HeaderMap) -> Vec<String> {
+fn collect_possible_secrets(url: &Url, headers: &HeaderMap) -> Vec<String> {
     let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let password = url.password().unwrap_or_default();
     let basic = BASE64.encode(decoded(&format!("{}:{password}", url.username())));
@@ -136,8 +139,8 @@ fn classify_response(status: StatusCode, headers: &HeaderMap, reason: &str, now_
         200..=299 => return Ok(()),
         400 | 413 | 415 | 422 => return Err(Refusal::Rejected { status, why }),
         410 => return Err(Refusal::Gone { why }),
-        429 => retry_after(headers, now_ms).unwrap_or(RATE_LIMIT_PAUSE),
-        _ => retry_after(headers, now_ms).unwrap_or_default(),
+        429 => parse_retry_after(headers, now_ms).unwrap_or(RATE_LIMIT_PAUSE),
+        _ => parse_retry_after(headers, now_ms).unwrap_or_default(),
     };
     let advice =
         if status.is_redirection() { "; the gate follows no redirect, so set `url` to its target" } else { "" };
@@ -145,7 +148,7 @@ fn classify_response(status: StatusCode, headers: &HeaderMap, reason: &str, now_
 }
 
 /// Parses a response's `Retry-After` header, which has seconds or a date. The result is capped at [`RETRY_AFTER_MAX`].
-fn retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
+fn parse_retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
     let text = headers.get(header::RETRY_AFTER)?.to_str().ok()?.trim();
     let seconds = match text.parse::<f64>() {
         Ok(seconds) => seconds,
@@ -158,7 +161,7 @@ fn describe_error(error: reqwest::Error) -> String {
     if error.is_timeout() {
         return format!("the receiver gave no answer within {} s", POST_TIMEOUT.as_secs());
     }
-    let causes = causes(error);
+    let causes = describe_error_causes(error);
     if ["UnknownIssuer", "CaUsedAsEndEntity"].iter().any(|cause| causes.contains(cause)) {
         return "the receiver's certificate is self-signed or has an unknown issuer; set `ca` to a PEM file with that \
                 certificate or its authority"
@@ -167,14 +170,14 @@ fn describe_error(error: reqwest::Error) -> String {
     causes
 }
 
-fn causes(error: reqwest::Error) -> String {
+fn describe_error_causes(error: reqwest::Error) -> String {
     let error = error.without_url();
     let first: &dyn Error = &error;
     let causes = std::iter::successors(Some(first), |&cause| cause.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-fn tls(authorities: &[CertificateDer<'static>]) -> Result<ClientConfig, String> {
+fn build_tls_config(authorities: &[CertificateDer<'static>]) -> Result<ClientConfig, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities.iter().cloned());
@@ -272,7 +275,11 @@ mod tests {
     fn the_parts_of_a_header_are_secrets() {
         for value in ["Bearer hunter2", "s=hunter2; t=1", "Token token=\"hunter2\",a=b"] {
             let headers = HeaderMap::from_iter([(header::COOKIE, value.parse().unwrap())]);
-            assert!(secrets(&"http://localhost".parse().unwrap(), &headers).contains(&"hunter2".to_owned()), "{value}");
+            assert!(
+                collect_possible_secrets(&"http://localhost".parse().unwrap(), &headers)
+                    .contains(&"hunter2".to_owned()),
+                "{value}"
+            );
         }
     }
 

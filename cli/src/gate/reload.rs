@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(200);
 
 /// Polls the configuration files and applies their changes. `first` is the configuration at startup. Never returns.
-pub async fn follow(
+pub async fn keep_reloading_config(
     gate: &Arc<Gate>,
     path: PathBuf,
     first: LoadedConfig,
@@ -33,29 +33,29 @@ pub async fn follow(
     let mut applied = Ok(first);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let mut found = read(&path, &mut contents).await;
+        let mut found = read_config(&path, &mut contents).await;
         if found == applied {
             continue;
         }
         tokio::time::sleep(DEBOUNCE_DELAY).await;
         // A file that keeps changing must not put off a withdrawal, so the second reading counts in any case.
-        found = read(&path, &mut contents).await;
+        found = read_config(&path, &mut contents).await;
         if found == applied {
             continue;
         }
 
         match &found {
             Ok(loaded) => {
-                apply(gate, &path, loaded, &started);
+                apply_config(gate, &path, loaded, &started);
                 forwarders.update(gate, &loaded.config.forward);
             }
-            Err(failure) => refuse_all(gate, failure),
+            Err(failure) => mark_config_unusable(gate, failure),
         }
         applied = found;
     }
 }
 
-async fn read(path: &Path, contents: &mut FileCache) -> Result<LoadedConfig> {
+async fn read_config(path: &Path, contents: &mut FileCache) -> Result<LoadedConfig> {
     let path = path.to_owned();
     let mut lent = std::mem::take(contents);
     let read = tokio::task::spawn_blocking(move || (Config::read(&path, &mut lent), lent)).await;
@@ -64,11 +64,11 @@ async fn read(path: &Path, contents: &mut FileCache) -> Result<LoadedConfig> {
     found
 }
 
-fn apply(gate: &Gate, path: &Path, LoadedConfig { config, failures }: &LoadedConfig, started: &Config) {
+fn apply_config(gate: &Gate, path: &Path, LoadedConfig { config, failures }: &LoadedConfig, started: &Config) {
     let mut errors: Vec<_> = failures.iter().map(Failure::to_text).collect();
     // A certificate grants no access, and the earlier one is better than none.
     if let Some(tls) = config.tls.as_ref().filter(|tls| started.tls.is_some() && tls.is_read()) {
-        match server::acceptor(tls) {
+        match server::build_tls_acceptor(tls) {
             Ok(acceptor) => *gate.tls.write() = Some(acceptor),
             Err(failure) => errors.push(failure.to_text()),
         }
@@ -92,7 +92,7 @@ fn apply(gate: &Gate, path: &Path, LoadedConfig { config, failures }: &LoadedCon
     }
 }
 
-fn refuse_all(gate: &Gate, failure: &Failure) {
+fn mark_config_unusable(gate: &Gate, failure: &Failure) {
     let config = Config { token: Vec::new(), is_unusable: true, ..(*gate.config()).clone() };
     *gate.config.write() = Arc::new(config);
     gate.metrics.config_errors.set(1);

@@ -41,7 +41,7 @@ impl Gate {
     /// Returns the current configuration, or a 503 error if the configuration file has become unusable.
     pub fn usable_config(&self) -> Result<Arc<Config>, Problem> {
         let config = self.config();
-        if config.is_unusable { Err(misconfigured("its configuration file")) } else { Ok(config) }
+        if config.is_unusable { Err(unusable_file_problem("its configuration file")) } else { Ok(config) }
     }
 
     /// Authenticates a request, and returns its token. Fails unless the token allows the action `verb` in `room`.
@@ -66,7 +66,11 @@ impl Gate {
         };
         let config = self.usable_config()?;
         let value = headers.get(header::AUTHORIZATION).ok_or_else(|| refused("no token"))?;
-        let token = value.to_str().ok().and_then(credential).ok_or_else(|| refused("another kind of authorization"))?;
+        let token = value
+            .to_str()
+            .ok()
+            .and_then(parse_authorization_secret)
+            .ok_or_else(|| refused("another kind of authorization"))?;
         let hash = sha256(token.as_bytes());
         let known = config.token.iter().find(|token| token.sha256 == hash);
         known.cloned().ok_or_else(|| refused("a token that the gate does not know"))
@@ -74,13 +78,13 @@ impl Gate {
 }
 
 /// Returns the 503 error for a request that the gate cannot authenticate because `file` is unusable.
-pub fn misconfigured(file: &str) -> Problem {
+pub fn unusable_file_problem(file: &str) -> Problem {
     let message = format!("the gate cannot use {file}, and refuses requests until that is repaired");
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message).remedy("read the gate's log")
 }
 
 /// The secret in an `Authorization` header: a bearer token, or the password of Basic authorization.
-pub fn credential(authorization: &str) -> Option<String> {
+pub fn parse_authorization_secret(authorization: &str) -> Option<String> {
     let (scheme, value) = authorization.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
         return Some(value.trim().to_owned());
@@ -110,7 +114,7 @@ pub async fn move_token_to_header(mut request: Request) -> Request {
 }
 
 /// Removes the quotes around an `Idempotency-Key` value. The specification requires them, but most programs omit them.
-pub fn unquoted(key: &str) -> &str {
+pub fn strip_quotes(key: &str) -> &str {
     key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).unwrap_or(key)
 }
 
@@ -171,7 +175,7 @@ impl QueryOptions {
 }
 
 /// Parses a room's subject from a request path.
-pub fn subject(text: &str) -> Result<Subject, Problem> {
+pub fn parse_subject(text: &str) -> Result<Subject, Problem> {
     text.parse().map_err(|error| Problem::invalid(format!("{error}")))
 }
 
@@ -270,9 +274,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_token_comes_as_bearer_as_password_or_as_option() {
-        assert_eq!(credential("bearer  a:b ").as_deref(), Some("a:b"));
-        assert_eq!(credential(&format!("Basic {}", BASE64.encode("drone:a:b"))).as_deref(), Some("a:b"));
-        assert_eq!(credential(&format!("Digest {}", BASE64.encode("drone:a"))), None);
+        assert_eq!(parse_authorization_secret("bearer  a:b ").as_deref(), Some("a:b"));
+        assert_eq!(
+            parse_authorization_secret(&format!("Basic {}", BASE64.encode("drone:a:b"))).as_deref(),
+            Some("a:b")
+        );
+        assert_eq!(parse_authorization_secret(&format!("Digest {}", BASE64.encode("drone:a"))), None);
 
         let request = Request::builder().uri("/rooms/a?last=1&token=a+b%3D&wait=1s").body(Body::empty()).unwrap();
         let request = move_token_to_header(request).await;

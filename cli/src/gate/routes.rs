@@ -23,28 +23,28 @@ pub type HandlerResult = Result<Response, Problem>;
 /// The OpenAPI document of the gate. A test checks that it matches the routes.
 const OPENAPI: &str = include_str!("openapi.json");
 
-/// The paths and their handlers.
+/// Returns each URL path of the gate with the handlers for its HTTP methods.
 fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 18] {
     [
-        ("/livez", get(alive)),
-        ("/readyz", get(metrics::ready)),
-        ("/healthz", get(metrics::ready)),
-        ("/metrics", get(metrics::metrics)),
-        ("/openapi.json", get(|| async { json(OPENAPI) })),
-        ("/rooms/{subject}", get(read::read).post(publish::publish)),
-        ("/rooms/{subject}/ask", post(work::ask)),
-        ("/rooms/{subject}/consumers/{name}", put(work::put)),
-        ("/rooms/{subject}/consumers/{name}/fetch", post(work::fetch)),
-        ("/rooms/{subject}/consumers/{name}/settle", post(work::settle)),
-        ("/rooms/{subject}/files/{file}", get(file::get).put(file::put)),
-        ("/rooms/{subject}/keys", watch::route(StateKind::Key)),
+        ("/livez", get(serve_liveness)),
+        ("/readyz", get(metrics::serve_readiness)),
+        ("/healthz", get(metrics::serve_readiness)),
+        ("/metrics", get(metrics::serve_metrics)),
+        ("/openapi.json", get(|| async { raw_json_response(OPENAPI) })),
+        ("/rooms/{subject}", get(read::read_messages).post(publish::publish)),
+        ("/rooms/{subject}/ask", post(work::ask_replier)),
+        ("/rooms/{subject}/consumers/{name}", put(work::create_consumer)),
+        ("/rooms/{subject}/consumers/{name}/fetch", post(work::fetch_jobs)),
+        ("/rooms/{subject}/consumers/{name}/settle", post(work::settle_jobs)),
+        ("/rooms/{subject}/files/{file}", get(file::download_file).put(file::upload_file)),
+        ("/rooms/{subject}/keys", watch::list_or_watch_route(StateKind::Key)),
         ("/rooms/{subject}/keys/{*name}", get(state::get_key).put(state::put_key).delete(state::delete_key)),
-        ("/rooms/{subject}/locks", watch::route(StateKind::Lock)),
+        ("/rooms/{subject}/locks", watch::list_or_watch_route(StateKind::Lock)),
         (
             "/rooms/{subject}/locks/{*name}",
             post(state::acquire_lock).put(state::renew_lock).delete(state::release_lock),
         ),
-        ("/rooms/{subject}/schedules", watch::route(StateKind::Schedule)),
+        ("/rooms/{subject}/schedules", watch::list_or_watch_route(StateKind::Schedule)),
         (
             "/rooms/{subject}/schedules/{*name}",
             get(state::get_schedule).put(state::put_schedule).delete(state::delete_schedule),
@@ -57,12 +57,12 @@ fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 18] {
 pub fn router(gate: Arc<Gate>) -> Router {
     let router = routes().into_iter().fold(Router::new(), |router, (path, does)| router.route(path, does));
     router
-        .fallback(unknown)
-        .method_not_allowed_fallback(wrong_method)
+        .fallback(unknown_path_problem)
+        .method_not_allowed_fallback(wrong_method_problem)
         .layer(from_fn(refuse_partial_put))
         .layer(map_request(request::move_token_to_header))
-        .layer(from_fn(traced))
-        .layer(from_fn_with_state(gate.clone(), browser::cors))
+        .layer(from_fn(propagate_trace_context))
+        .layer(from_fn_with_state(gate.clone(), browser::handle_cors))
         .layer(from_fn_with_state(gate.clone(), metrics::count_response))
         .with_state(gate)
 }
@@ -71,23 +71,23 @@ pub fn router(gate: Arc<Gate>) -> Router {
 /// fails its liveness probe would be restarted.
 pub fn router_when_full(gate: Arc<Gate>) -> Router {
     Router::new()
-        .route("/livez", get(alive))
-        .fallback(overloaded)
+        .route("/livez", get(serve_liveness))
+        .fallback(too_many_connections_problem)
         .layer(from_fn_with_state(gate.clone(), metrics::count_response))
         .with_state(gate)
 }
 
-async fn alive() -> &'static str {
+async fn serve_liveness() -> &'static str {
     "ok\n"
 }
 
-async fn overloaded() -> Problem {
+async fn too_many_connections_problem() -> Problem {
     let message = "all connections of the gate are taken (connections_max)";
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Overloaded, message)
 }
 
 /// Middleware that handles a request within the trace that its `traceparent` header names.
-async fn traced(request: Request, next: Next) -> Response {
+async fn propagate_trace_context(request: Request, next: Next) -> Response {
     let traceparent = request.headers().get("traceparent").and_then(|value| value.to_str().ok());
     let traceparent = traceparent.unwrap_or_default().to_owned();
     in_trace(&traceparent, next.run(request)).await
@@ -102,25 +102,25 @@ async fn refuse_partial_put(request: Request, next: Next) -> HandlerResult {
 }
 
 /// Returns a JSON response with `value` and the schema name `unibus.gate.v1.<thing>`.
-pub fn json_object(thing: &str, value: Value) -> Response {
+pub fn json_response_with_schema(thing: &str, value: Value) -> Response {
     let mut value = with_schema(thing, value);
     value["schema"] = format!("unibus.gate.v1.{thing}").into();
-    json(format!("{value}\n"))
+    raw_json_response(format!("{value}\n"))
 }
 
 /// Returns a response with the body `text` and the content type `application/json`.
-pub fn json(text: impl IntoResponse) -> Response {
+pub fn raw_json_response(text: impl IntoResponse) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], text).into_response()
 }
 
-async fn unknown(uri: Uri) -> Problem {
+async fn unknown_path_problem(uri: Uri) -> Problem {
     let path: String = uri.path().chars().take(80).collect();
     let message =
         format!("path {path:?} is not known here, expected one of the paths in /openapi.json, such as /rooms/SUBJECT");
     Problem::new(StatusCode::NOT_FOUND, ErrorCode::Invalid, message)
 }
 
-async fn wrong_method(method: Method, uri: Uri) -> Problem {
+async fn wrong_method_problem(method: Method, uri: Uri) -> Problem {
     let path: String = uri.path().chars().take(80).collect();
     Problem::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Invalid, format!("{path} does not take {method} requests"))
 }

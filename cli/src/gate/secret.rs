@@ -89,7 +89,7 @@ impl Secret {
 }
 
 /// Returns the bytes that a Standard Webhooks signature covers: `id.seconds.body`.
-pub fn standard_content(id: &str, seconds: &str, body: &[u8]) -> Vec<u8> {
+pub fn standard_webhooks_signed_bytes(id: &str, seconds: &str, body: &[u8]) -> Vec<u8> {
     [id.as_bytes(), b".", seconds.as_bytes(), b".", body].concat()
 }
 
@@ -130,7 +130,8 @@ mod tests {
     #[test]
     fn standard_webhooks_are_signed_as_specified() {
         let secret = Secret::from("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").standard_webhooks_key();
-        let content = standard_content("msg_p5jXN8AQM9LWM0D4loKWxJek", "1614265330", br#"{"test": 2432232314}"#);
+        let content =
+            standard_webhooks_signed_bytes("msg_p5jXN8AQM9LWM0D4loKWxJek", "1614265330", br#"{"test": 2432232314}"#);
         assert_eq!(BASE64.encode(secret.sign(&content)), "g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");
     }
 }

@@ -15,7 +15,7 @@ use crate::base::stop::ShutdownSignal;
 use crate::http::{ConnectionEvent, HttpServer};
 
 /// Builds a TLS acceptor from the certificate and key in the gate's configuration.
-pub fn acceptor(tls: &Tls) -> Result<TlsAcceptor> {
+pub fn build_tls_acceptor(tls: &Tls) -> Result<TlsAcceptor> {
     let failed = |path: &std::path::Path, error: &dyn std::fmt::Display| {
         Failure::local(format!("tls: {}: {error}, expected a certificate and its key in PEM", path.display()))
     };

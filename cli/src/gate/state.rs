@@ -16,8 +16,8 @@ use unibus_proto::subject::Subject;
 use super::condition::{Preconditions, etag};
 use super::config::{Action, Token};
 use super::problem::Problem;
-use super::request::{BufferedBody, QueryOptions, subject};
-use super::routes::{HandlerResult, json_object};
+use super::request::{BufferedBody, QueryOptions, parse_subject};
+use super::routes::{HandlerResult, json_response_with_schema};
 use super::{Gate, publish, watch};
 use crate::base::parse;
 use crate::base::time::rfc3339;
@@ -29,10 +29,10 @@ use crate::operations::state::{self, StateFailure, StateSource, keys, locks, par
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The query option with the fencing token of a held lock. The name `token` is already used for the caller's
 /// credential.
-const FENCING_TOKEN: &str = "fencing_token";
+const FENCING_TOKEN_OPTION: &str = "fencing_token";
 const TIMING_FIELD_NAMES: FieldNames = FieldNames { at: "at", choices: "the options in, at, every and cron" };
 /// The response header that forbids caching, because values may be secrets.
-const NO_STORE: (&str, &str) = ("cache-control", "no-store");
+const NO_STORE_HEADER: (&str, &str) = ("cache-control", "no-store");
 /// The response headers for a key's value. They make browsers download the value instead of rendering or running it.
 const VALUE_HEADERS: [(&str, &str); 4] = [
     ("content-type", "application/octet-stream"),
@@ -59,13 +59,13 @@ impl FromRequest<Arc<Gate>> for EntryRequestParts {
         let (mut parts, body) = request.into_parts();
         let path = Path::<(String, String)>::from_request_parts(&mut parts, gate).await;
         let Path((room, name)) = path.map_err(|rejection| Problem::invalid(rejection.body_text()))?;
-        let call = EntryRequest { gate: gate.clone(), room: subject(&room)?, name, headers: parts.headers };
+        let call = EntryRequest { gate: gate.clone(), room: parse_subject(&room)?, name, headers: parts.headers };
         Ok(Self(call, QueryOptions::of(&parts.uri)?, body))
     }
 }
 
 impl EntryRequest {
-    fn source(&self) -> StateSource<'_> {
+    fn state_source(&self) -> StateSource<'_> {
         StateSource::Cached(&self.gate.rooms, &self.room)
     }
 
@@ -77,7 +77,7 @@ impl EntryRequest {
     /// no effect.
     fn authorize_write(&self, right: Right) -> Result<Token, Problem> {
         let token = self.authorize(right)?;
-        if publish::idempotency_key(&self.headers)?.is_some() {
+        if publish::parse_idempotency_key(&self.headers)?.is_some() {
             let problem = Problem::invalid("keys, locks and deletions take no Idempotency-Key header");
             return Err(problem.remedy("leave it out; If-Match makes the write of a key or a schedule safe to repeat"));
         }
@@ -90,7 +90,7 @@ impl EntryRequest {
         self.authorize_write(Right::Locks)?;
         if Preconditions::of(&self.headers)?.initial_revision().is_some() {
             let problem = Problem::invalid("locks take no If-Match or If-None-Match header");
-            return Err(problem.remedy(format!("leave it out; the option {FENCING_TOKEN} names a held lock")));
+            return Err(problem.remedy(format!("leave it out; the option {FENCING_TOKEN_OPTION} names a held lock")));
         }
         Ok(())
     }
@@ -114,7 +114,7 @@ impl EntryRequest {
     /// Performs `write` if the request's preconditions hold when it is applied, and returns the HTTP status with the
     /// result. The status is 201 only if the preconditions required the entry to be absent, because the nodes do not
     /// otherwise report whether it existed.
-    async fn write<T, F>(
+    async fn write_if_preconditions_hold<T, F>(
         &self,
         fence: Option<Fence>,
         write: impl Fn(state::Conditions) -> F,
@@ -146,7 +146,7 @@ impl EntryRequest {
     fn json_response(&self, thing: &str, mut value: Value) -> Response {
         value["subject"] = self.room.as_str().into();
         value["name"] = self.name.as_str().into();
-        json_object(thing, value)
+        json_response_with_schema(thing, value)
     }
 
     /// Returns the response to a successful put, with the new revision in its body and in its `ETag`.
@@ -160,7 +160,8 @@ impl EntryRequest {
         self.json_response("deleted", json!({ "deleted": has_existed }))
     }
 
-    /// Answers a conditional read of an entry.
+    /// Handles a `GET` of one key or schedule, and honours `If-Match` and `If-None-Match`. `render` builds the response
+    /// from the entry.
     async fn get(
         &self,
         kind: StateKind,
@@ -171,10 +172,10 @@ impl EntryRequest {
         options.finish("none")?;
         let conditions = Preconditions::of(&self.headers)?;
         let what = format!("{} {:?}", kind.noun(), self.name);
-        let Some(entry) = state::get(self.source(), kind, &self.name).await? else {
+        let Some(entry) = state::get(self.state_source(), kind, &self.name).await? else {
             let code = if kind == StateKind::Key { "KEY_NOT_FOUND" } else { "SCHEDULE_NOT_FOUND" };
             let problem = Problem::named(StatusCode::NOT_FOUND, code, format!("room {} has no {what}", self.room));
-            return Ok(([NO_STORE], problem).into_response());
+            return Ok(([NO_STORE_HEADER], problem).into_response());
         };
 
         let revision = entry.revision;
@@ -186,53 +187,58 @@ impl EntryRequest {
         }
         let tag = [(header::ETAG, etag(revision))];
         if !conditions.are_met_by(revision) {
-            return Ok((StatusCode::NOT_MODIFIED, tag, [NO_STORE]).into_response());
+            return Ok((StatusCode::NOT_MODIFIED, tag, [NO_STORE_HEADER]).into_response());
         }
-        Ok((tag, [NO_STORE], content).into_response())
+        Ok((tag, [NO_STORE_HEADER], content).into_response())
     }
 
     /// Returns this request's lock together with the fencing token from its query options. Fails if the token is
     /// missing.
-    fn held_lock(&self, mut options: QueryOptions) -> Result<Fence, Problem> {
-        let token = options.number(FENCING_TOKEN, 1..=u64::MAX)?;
-        options.finish(FENCING_TOKEN)?;
+    fn fence_from_options(&self, mut options: QueryOptions) -> Result<Fence, Problem> {
+        let token = options.number(FENCING_TOKEN_OPTION, 1..=u64::MAX)?;
+        options.finish(FENCING_TOKEN_OPTION)?;
         let missing =
-            || Problem::invalid(format!("option {FENCING_TOKEN:?} is missing, expected that of the held lock"));
+            || Problem::invalid(format!("option {FENCING_TOKEN_OPTION:?} is missing, expected that of the held lock"));
         Ok(Fence { lock: self.name.clone(), token: token.ok_or_else(missing)? })
     }
 }
 
-fn fence(text: &str) -> Result<Fence, String> {
+fn parse_fence_option(text: &str) -> Result<Fence, String> {
     parse_fence(text, "LOCK=NUMBER")
 }
 
-/// Returns the value of a key.
+/// Handles `GET /rooms/SUBJECT/keys/NAME`, which responds with the key's value.
 pub async fn get_key(EntryRequestParts(call, options, _): EntryRequestParts) -> HandlerResult {
     let render = |key: &Entry| Ok((VALUE_HEADERS, key.value().map_err(StateError::from)?.clone()).into_response());
     call.get(StateKind::Key, options, render).await
 }
 
-/// Sets a key to the body.
+/// Handles `PUT /rooms/SUBJECT/keys/NAME`, which stores the request's body as the key's value.
 pub async fn put_key(EntryRequestParts(call, mut options, body): EntryRequestParts) -> HandlerResult {
     call.authorize_write(Right::WriteKeys)?;
     let ttl = options.take("ttl", parse::positive_duration)?;
-    let fence = options.take("fence", fence)?;
+    let fence = options.take("fence", parse_fence_option)?;
     options.finish("fence, ttl")?;
     let value = call.read_body(body).await?;
 
     let put = |conditions| {
-        keys::put(call.source(), keys::PutKey { name: call.name.clone(), value: value.bytes.clone(), ttl, conditions })
+        keys::put(
+            call.state_source(),
+            keys::PutKey { name: call.name.clone(), value: value.bytes.clone(), ttl, conditions },
+        )
     };
-    let (status, stored) = call.write(fence, put).await?;
+    let (status, stored) = call.write_if_preconditions_hold(fence, put).await?;
     Ok(call.put_response("key", status, stored.revision, json!({ "expires": stored.expires_ms.map(rfc3339) })))
 }
 
-/// Deletes a key.
+/// Handles `DELETE /rooms/SUBJECT/keys/NAME`, which deletes the key if the request's preconditions hold.
 pub async fn delete_key(EntryRequestParts(call, mut options, _): EntryRequestParts) -> HandlerResult {
     call.authorize_write(Right::WriteKeys)?;
-    let fence = options.take("fence", fence)?;
+    let fence = options.take("fence", parse_fence_option)?;
     options.finish("fence")?;
-    let (_, deleted) = call.write(fence, |conditions| keys::delete(call.source(), &call.name, conditions)).await?;
+    let (_, deleted) = call
+        .write_if_preconditions_hold(fence, |conditions| keys::delete(call.state_source(), &call.name, conditions))
+        .await?;
     Ok(call.delete_response(deleted.revision > 0))
 }
 
@@ -247,7 +253,7 @@ pub async fn get_schedule(EntryRequestParts(call, options, _): EntryRequestParts
 /// Creates or replaces a schedule, which makes the cluster publish the request's body later, once or repeatedly.
 pub async fn put_schedule(EntryRequestParts(call, mut options, body): EntryRequestParts) -> HandlerResult {
     let token = call.authorize(Right::Schedules)?;
-    let key = publish::idempotency_key(&call.headers)?.map(|key| publish::key_of_token(&token.name, key));
+    let key = publish::parse_idempotency_key(&call.headers)?.map(|key| publish::scope_key_to_token(&token.name, key));
     call.gate.authorize(&call.headers, Action::Publish, &call.room)?;
     let text = |text: &str| Ok(text.to_owned());
     let timing = Timing {
@@ -257,10 +263,10 @@ pub async fn put_schedule(EntryRequestParts(call, mut options, body): EntryReque
         cron: options.take("cron", text)?,
         zone: options.take("zone", text)?,
     };
-    let fence = options.take("fence", fence)?;
+    let fence = options.take("fence", parse_fence_option)?;
     options.finish("at, cron, every, fence, in, zone")?;
     let rule = timing.compile(&TIMING_FIELD_NAMES).map_err(|failure| Problem::invalid(failure.message))?;
-    let headers = publish::headers(&call.headers, &token.name)?;
+    let headers = publish::build_message_headers(&call.headers, &token.name)?;
     let body = call.read_body(body).await?;
 
     let input = schedules::PutSchedule {
@@ -269,8 +275,8 @@ pub async fn put_schedule(EntryRequestParts(call, mut options, body): EntryReque
         accepts_past: true,
         ..schedules::PutSchedule::new(&call.name, rule, body.bytes.clone())
     };
-    let put = |conditions| schedules::put(call.source(), schedules::PutSchedule { conditions, ..input.clone() });
-    let (status, scheduled) = call.write(fence, put).await?;
+    let put = |conditions| schedules::put(call.state_source(), schedules::PutSchedule { conditions, ..input.clone() });
+    let (status, scheduled) = call.write_if_preconditions_hold(fence, put).await?;
     let value = match scheduled.written.duplicate {
         Some(content) => json!({ "duplicate": true, "content": content.as_str() }),
         None => json!({}),
@@ -278,12 +284,14 @@ pub async fn put_schedule(EntryRequestParts(call, mut options, body): EntryReque
     Ok(call.put_response("schedule", status, scheduled.written.revision, scheduled.with_times(value)))
 }
 
-/// Removes a schedule.
+/// Handles `DELETE /rooms/SUBJECT/schedules/NAME`, which removes the schedule if the request's preconditions hold.
 pub async fn delete_schedule(EntryRequestParts(call, mut options, _): EntryRequestParts) -> HandlerResult {
     call.authorize_write(Right::Schedules)?;
-    let fence = options.take("fence", fence)?;
+    let fence = options.take("fence", parse_fence_option)?;
     options.finish("fence")?;
-    let (_, removed) = call.write(fence, |conditions| schedules::remove(call.source(), &call.name, conditions)).await?;
+    let (_, removed) = call
+        .write_if_preconditions_hold(fence, |conditions| schedules::remove(call.state_source(), &call.name, conditions))
+        .await?;
     Ok(call.delete_response(removed.revision > 0))
 }
 
@@ -299,7 +307,7 @@ pub async fn acquire_lock(EntryRequestParts(call, mut options, body): EntryReque
     let acquire = locks::AcquireLock { name: call.name.clone(), value, ttl, wait };
     let lock = tokio::select! {
         biased;
-        acquired = locks::acquire(call.source(), acquire) => acquired?,
+        acquired = locks::acquire(call.state_source(), acquire) => acquired?,
         () = call.gate.stop.requested() => {
             let message = format!("lock {:?} was not acquired, because the gate is stopping", call.name);
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Draining, message));
@@ -307,21 +315,21 @@ pub async fn acquire_lock(EntryRequestParts(call, mut options, body): EntryReque
     };
     // The token may have been withdrawn during the wait. The lock is then dropped, which releases it.
     call.authorize(Right::Locks)?;
-    Ok(call.json_response("lock", call.warn_of_encoding(json!({ FENCING_TOKEN: lock.detach().token }))))
+    Ok(call.json_response("lock", call.warn_of_encoding(json!({ FENCING_TOKEN_OPTION: lock.detach().token }))))
 }
 
 /// Renews a held lock, which restarts its time to live.
 pub async fn renew_lock(EntryRequestParts(call, options, _): EntryRequestParts) -> HandlerResult {
     call.authorize_lock()?;
-    let fence = &call.held_lock(options)?;
-    locks::renew(call.source(), fence).await?;
-    Ok(call.json_response("lock", json!({ FENCING_TOKEN: fence.token })))
+    let fence = &call.fence_from_options(options)?;
+    locks::renew(call.state_source(), fence).await?;
+    Ok(call.json_response("lock", json!({ FENCING_TOKEN_OPTION: fence.token })))
 }
 
-/// Releases a held lock.
+/// Handles a request to release a lock. The request must give the fencing token that it got with the lock.
 pub async fn release_lock(EntryRequestParts(call, options, _): EntryRequestParts) -> HandlerResult {
     call.authorize_lock()?;
-    let fence = call.held_lock(options)?;
-    locks::release(call.source(), &fence).await?;
+    let fence = call.fence_from_options(options)?;
+    locks::release(call.state_source(), &fence).await?;
     Ok(call.delete_response(true))
 }

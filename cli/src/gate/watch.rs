@@ -27,15 +27,16 @@ use super::Gate;
 use super::config::Action;
 use super::problem::Problem;
 use super::read::{EVENT_STREAM_HEADERS, EVENT_STREAM_TYPE, HEARTBEAT_INTERVAL, LAST_EVENT_ID_HEADER, error_event};
-use super::request::{QueryOptions, subject};
-use super::routes::{HandlerResult, json};
+use super::request::{QueryOptions, parse_subject};
+use super::routes::{HandlerResult, raw_json_response};
 use crate::operations::state::rights::Right;
 use crate::operations::state::{self, StateSource, describe};
 
 /// Maximum number of state snapshots that are read from the cluster concurrently. Their memory cannot be reserved
 /// earlier, because their size is unknown until they are read.
 const CONCURRENT_READS_MAX: usize = 8;
-/// Memory of the snapshots that are being sent, in KiB: twice the largest state of a room.
+/// Maximum total memory of the state snapshots that are being sent to callers, in KiB. It is twice the largest state
+/// that a room can have.
 const SNAPSHOTS_KIB_MAX: usize = 128 << 10;
 /// Approximate memory use of an entry in bytes, not counting its value.
 const ENTRY_OVERHEAD_BYTES: usize = 1 << 10;
@@ -60,7 +61,7 @@ impl Default for SnapshotLimits {
     }
 }
 
-async fn reserve(pool: &Arc<Semaphore>, count: usize) -> Result<OwnedSemaphorePermit, Problem> {
+async fn acquire_permits(pool: &Arc<Semaphore>, count: usize) -> Result<OwnedSemaphorePermit, Problem> {
     let permit = timeout(PERMIT_TIMEOUT, pool.clone().acquire_many_owned(count as u32)).await;
     permit.ok().and_then(Result::ok).ok_or_else(|| {
         let message = "the gate is sending too many other lists of keys, locks or schedules";
@@ -69,15 +70,15 @@ async fn reserve(pool: &Arc<Semaphore>, count: usize) -> Result<OwnedSemaphorePe
 }
 
 /// Returns the `GET` handler that lists or watches a room's keys, locks or schedules, depending on `kind`.
-pub fn route(kind: StateKind) -> MethodRouter<Arc<Gate>> {
+pub fn list_or_watch_route(kind: StateKind) -> MethodRouter<Arc<Gate>> {
     get(move |State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request| {
-        list(gate, room, kind, request)
+        list_or_watch_entries(gate, room, kind, request)
     })
 }
 
-async fn list(gate: Arc<Gate>, room: String, kind: StateKind, request: Request) -> HandlerResult {
+async fn list_or_watch_entries(gate: Arc<Gate>, room: String, kind: StateKind, request: Request) -> HandlerResult {
     let (parts, _) = request.into_parts();
-    let reader = ListRequest { gate, headers: parts.headers, room: subject(&room)?, kind };
+    let reader = ListRequest { gate, headers: parts.headers, room: parse_subject(&room)?, kind };
     reader.authorize()?;
     let mut options = QueryOptions::of(&parts.uri)?;
     let prefix = options.take("prefix", |prefix| match prefix.len() {
@@ -91,14 +92,15 @@ async fn list(gate: Arc<Gate>, room: String, kind: StateKind, request: Request) 
         return reader.follow(prefix).await;
     }
 
-    let _turn = reserve(&reader.gate.snapshots.reads, 1).await?;
+    let _turn = acquire_permits(&reader.gate.snapshots.reads, 1).await?;
     let snapshot = state::list(StateSource::Cached(&reader.gate.rooms, &reader.room), kind, prefix).await?;
     let pieces = reader.render(snapshot).await?.map(Ok::<_, Infallible>);
-    Ok(([(header::CACHE_CONTROL, "no-store")], json(Body::from_stream(stream::iter(pieces)))).into_response())
+    Ok(([(header::CACHE_CONTROL, "no-store")], raw_json_response(Body::from_stream(stream::iter(pieces))))
+        .into_response())
 }
 
 /// Parses the `Last-Event-ID` header into the room id and the revision of the last event that the reader has received.
-fn last_event(headers: &HeaderMap) -> Result<Option<(RoomId, u64)>, Problem> {
+fn parse_last_event_id(headers: &HeaderMap) -> Result<Option<(RoomId, u64)>, Problem> {
     let Some(id) = headers.get(LAST_EVENT_ID_HEADER) else { return Ok(None) };
     let parts = id.to_str().ok().and_then(|id| id.split_once('@'));
     let parsed = parts.and_then(|(revision, room)| Some((room.parse().ok()?, revision.parse().ok()?)));
@@ -146,7 +148,7 @@ impl ListRequest {
     async fn render(&self, snapshot: Snapshot) -> Result<BodyChunks, Problem> {
         let Snapshot { revision, entries, .. } = snapshot;
         let bytes: usize = entries.iter().map(|entry| ENTRY_OVERHEAD_BYTES + entry.value().map_or(0, Bytes::len)).sum();
-        let memory = reserve(&self.gate.snapshots.memory, (bytes >> 10).min(SNAPSHOTS_KIB_MAX / 2)).await?;
+        let memory = acquire_permits(&self.gate.snapshots.memory, (bytes >> 10).min(SNAPSHOTS_KIB_MAX / 2)).await?;
 
         let start = format!(
             "{{\"schema\":\"unibus.gate.v1.entries\",\"subject\":\"{}\",\"revision\":{revision},\"entries\":[",
@@ -181,7 +183,7 @@ impl ListRequest {
     /// Responds with a stream of server-sent events for the entries under `prefix`. An error before the first event
     /// becomes an HTTP error status.
     async fn follow(self, prefix: &str) -> HandlerResult {
-        let last = last_event(&self.headers)?;
+        let last = parse_last_event_id(&self.headers)?;
         let kind = self.kind;
         let begin = |state: RoomState| async move {
             let room = state.room_id();
@@ -192,14 +194,14 @@ impl ListRequest {
                 None => Ok((room, Some(watch.next().await?), watch)),
             }
         };
-        let _turn = reserve(&self.gate.snapshots.reads, 1).await?;
+        let _turn = acquire_permits(&self.gate.snapshots.reads, 1).await?;
         let (room, snapshot, watch) = self.gate.rooms.with_state(&self.room, begin).await??;
         let first = match snapshot {
             Some(snapshot) => self.event(room, snapshot).await?,
             None => single_chunk(":\n\n"),
         };
 
-        let rest = stream::unfold(Some((self, changes(watch))), move |open| async move {
+        let rest = stream::unfold(Some((self, watch_to_stream(watch))), move |open| async move {
             let (reader, mut changes) = open?;
             let change = tokio::select! {
                 change = changes.next() => change,
@@ -231,6 +233,6 @@ impl ListRequest {
 
 /// Turns a watch into a stream of changes. The stream keeps its pending read, so a heartbeat does not restart a slow
 /// snapshot.
-fn changes(watch: Watch) -> BoxStream<'static, Result<Change, StateError>> {
+fn watch_to_stream(watch: Watch) -> BoxStream<'static, Result<Change, StateError>> {
     stream::unfold(watch, |mut watch| async move { Some((watch.next().await, watch)) }).boxed()
 }

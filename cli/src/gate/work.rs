@@ -19,23 +19,23 @@ use super::Gate;
 use super::config::Action;
 use super::problem::Problem;
 use super::publish;
-use super::request::{QueryOptions, subject};
-use super::routes::{HandlerResult, json_object};
+use super::request::{QueryOptions, parse_subject};
+use super::routes::{HandlerResult, json_response_with_schema};
 use crate::base::parse::{self, StartAt};
-use crate::operations::open_rooms::entry::{describe, describe_at, describe_deferred, describe_notice};
+use crate::operations::open_rooms::entry::{describe, describe_deferred, describe_notice, describe_with_position};
 use crate::operations::open_rooms::room::Room;
 use crate::session::During;
 
 /// Maximum time that a request may wait for a job or for a reply.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Default time for which `POST /rooms/SUBJECT/ask` waits for a reply.
-const ASK_WAIT: Duration = Duration::from_secs(10);
+const ASK_WAIT_DEFAULT: Duration = Duration::from_secs(10);
 /// Maximum size of the body of a settle request, in bytes.
 const SETTLE_BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the room's cached handle for fetching and settling the jobs of the consumer `name`, and creates it if
 /// needed.
-fn jobs(room: &Room, name: ConsumerName) -> crate::base::exit::Result<Jobs> {
+fn cached_consumer_handle(room: &Room, name: ConsumerName) -> crate::base::exit::Result<Jobs> {
     let mut workers = room.workers.lock();
     if let Some(jobs) = workers.get(&name) {
         return Ok(jobs.clone());
@@ -57,7 +57,7 @@ fn authorize_consumer(
     room: &str,
     name: &str,
 ) -> Result<(Subject, ConsumerName), Problem> {
-    let (room, name) = (subject(room)?, name.parse().map_err(|error| Problem::invalid(format!("{error}")))?);
+    let (room, name) = (parse_subject(room)?, name.parse().map_err(|error| Problem::invalid(format!("{error}")))?);
     gate.authorize(headers, Action::Subscribe, &room)?;
     if gate.config().forward.iter().any(|forward| forward.owns(&room, &name)) {
         let message = format!("the consumer {name} of {room} belongs to a forward, which would miss these messages");
@@ -67,7 +67,7 @@ fn authorize_consumer(
 }
 
 /// Creates a consumer; an existing one stays unchanged.
-pub async fn put(
+pub async fn create_consumer(
     State(gate): State<Arc<Gate>>,
     Path((room, name)): Path<(String, String)>,
     request: Request,
@@ -86,14 +86,14 @@ pub async fn put(
     let client = room.bus.client().keeping_skipped_jobs();
     let put = client.change_consumer(room.id, &name, ConsumerSettings::default(), start, moves);
     let (consumer, answer) = put.await.during(format!("put consumer {name} of {}", room.subject))?;
-    Ok(json_object(
+    Ok(json_response_with_schema(
         "consumer",
         json!({ "name": consumer.name, "next": consumer.next_sequence, "created": answer.created }),
     ))
 }
 
 /// Fetches jobs from a consumer. With the option `wait`, it waits until at least one job is available.
-pub async fn fetch(
+pub async fn fetch_jobs(
     State(gate): State<Arc<Gate>>,
     Path((room, name)): Path<(String, String)>,
     request: Request,
@@ -106,12 +106,12 @@ pub async fn fetch(
     options.finish("count, wait")?;
     let token = gate.authorize(&request.headers, Action::Subscribe, &room)?;
     // Each token has keys of its own, and a key cannot contain a line break.
-    let key = publish::idempotency_key(&request.headers)?.map(|key| format!("{}\n{key}", token.name));
+    let key = publish::parse_idempotency_key(&request.headers)?.map(|key| format!("{}\n{key}", token.name));
     let step = format!("fetch from {name} of {room}");
     let mut room = gate.rooms.get(&room).await?;
     let (jobs, timeline, fetched) = loop {
-        let timeline = timeline(&room);
-        let jobs = jobs(&room, name.clone())?;
+        let timeline = timeline_id(&room);
+        let jobs = cached_consumer_handle(&room, name.clone())?;
         let fetched = tokio::select! {
             fetched = fetch_without_renewal(&jobs, key.as_deref(), count, wait) => fetched,
             () = gate.stop.requested() => Ok(Vec::new()),
@@ -138,7 +138,7 @@ pub async fn fetch(
     }
     notices.extend(jobs.take_deferred().iter().map(|(message, refusal)| describe_deferred(message, *refusal)));
     let messages: Vec<_> = fetched.iter().map(describe_job).collect();
-    Ok(json_object("fetched", json!({ "messages": messages, "timeline": timeline, "notices": notices })))
+    Ok(json_response_with_schema("fetched", json!({ "messages": messages, "timeline": timeline, "notices": notices })))
 }
 
 /// Fetches jobs for an HTTP caller. Their leases are not extended, because the gate cannot tell whether the caller is
@@ -157,13 +157,13 @@ async fn fetch_without_renewal(
 
 /// Returns a string that identifies the room's current sequence numbering. It changes when the room is created again or
 /// the cluster is restored.
-fn timeline(room: &Room) -> String {
+fn timeline_id(room: &Room) -> String {
     format!("{}-{}", room.id, room.known_history())
 }
 
 /// The JSON form of a job: its message, with the number of deliveries.
 fn describe_job(job: &Job) -> Value {
-    let mut value = describe_at(&job.message, Some(job.position), None);
+    let mut value = describe_with_position(&job.message, Some(job.position), None);
     value["deliveries"] = job.deliveries.into();
     value
 }
@@ -185,7 +185,8 @@ impl TryFrom<Value> for JobRef {
 }
 
 impl JobRef {
-    /// Returns the [`timeline`] to which the job's position belongs, or `None` for a bare sequence number.
+    /// Returns the [`timeline_id`] of the sequence numbering to which the job's position belongs, or `None` for a bare
+    /// sequence number.
     fn timeline(&self) -> Option<String> {
         let MessageRef::Position(position) = self.0 else { return None };
         Some(format!("{}-{}", position.room_id, position.history))
@@ -209,7 +210,7 @@ struct Settled {
     timeline: Option<String>,
 }
 
-fn retry_in(seconds: f64) -> Result<JobOutcome, Problem> {
+fn retry_outcome_after(seconds: f64) -> Result<JobOutcome, Problem> {
     let delay_max = Duration::from_millis(DELAY_MS_MAX);
     let delay = Duration::try_from_secs_f64(seconds).ok().filter(|delay| *delay <= delay_max);
     let invalid =
@@ -218,7 +219,7 @@ fn retry_in(seconds: f64) -> Result<JobOutcome, Problem> {
 }
 
 /// Settles fetched jobs: acknowledges them, asks for a retry, or makes them dead letters.
-pub async fn settle(
+pub async fn settle_jobs(
     State(gate): State<Arc<Gate>>,
     Path((room, name)): Path<(String, String)>,
     request: Request,
@@ -234,7 +235,7 @@ pub async fn settle(
     };
     let settled: Settled = serde_json::from_slice(&held.bytes).map_err(wrong)?;
     let Settled { done, retry, retry_in_seconds, dead, later, failed, timeline: fetched_in } = settled;
-    let retried = retry_in_seconds.map_or(Ok(JobOutcome::Retry), retry_in)?;
+    let retried = retry_in_seconds.map_or(Ok(JobOutcome::Retry), retry_outcome_after)?;
     let retry = [retry, later].concat();
     let dead = [dead, failed].concat();
     let count = done.len() + retry.len() + dead.len();
@@ -245,7 +246,7 @@ pub async fn settle(
     let step = format!("settle messages of {name} of {}", room.subject);
     let named = done.iter().chain(&retry).chain(&dead);
     let fetched_in: Vec<String> = named.filter_map(JobRef::timeline).chain(fetched_in).collect();
-    let is_stale = |room: &Room| fetched_in.iter().any(|fetched_in| *fetched_in != timeline(room));
+    let is_stale = |room: &Room| fetched_in.iter().any(|fetched_in| *fetched_in != timeline_id(room));
     if is_stale(&room) {
         // Another gate may have seen the change first.
         room = gate.rooms.get_fresh(&room.subject).await?;
@@ -258,21 +259,21 @@ pub async fn settle(
             return Err(problem.remedy("drop these results, and fetch again"));
         }
     }
-    let jobs = jobs(&room, name)?;
+    let jobs = cached_consumer_handle(&room, name)?;
     for (list, outcome) in [(done, JobOutcome::Done), (dead, JobOutcome::DeadLetter), (retry, retried)] {
         jobs.settle_sequences(list.into_iter().map(|job| job.0.sequence()).collect(), outcome).await.during(&step)?;
     }
-    Ok(json_object("settled", json!({ "count": count })))
+    Ok(json_response_with_schema("settled", json!({ "count": count })))
 }
 
 /// Sends the body as a request to one of a room's repliers, and returns the reply.
-pub async fn ask(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
-    let room = subject(&room)?;
+pub async fn ask_replier(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
+    let room = parse_subject(&room)?;
     gate.authorize(request.headers(), Action::Publish, &room)?;
     gate.authorize(request.headers(), Action::Subscribe, &room)?;
     let (parts, body) = request.into_parts();
     let mut options = QueryOptions::of(&parts.uri)?;
-    let wait = options.take("wait", parse::positive_duration)?.unwrap_or(ASK_WAIT).min(WAIT_MAX);
+    let wait = options.take("wait", parse::positive_duration)?.unwrap_or(ASK_WAIT_DEFAULT).min(WAIT_MAX);
     options.finish("wait")?;
     let held = gate.memory.read(&parts.headers, body, BODY_BYTES_MAX).await?;
     let found = gate.rooms.get(&room).await?;
@@ -280,5 +281,5 @@ pub async fn ask(State(gate): State<Arc<Gate>>, Path(room): Path<String>, reques
     let reply = found.bus.request(room.as_str(), Message::new(held.bytes.clone()), wait).await.during(&step)?;
     let mut value: Value = describe(&reply.message, None);
     value["failed"] = reply.failed.into();
-    Ok(json_object("reply", value))
+    Ok(json_response_with_schema("reply", value))
 }

@@ -18,15 +18,15 @@ pub async fn of_file(file: FileReader) -> Result<Response, Error> {
     let mut parts = Box::pin(hold_back_last_part(file.into_stream(), size));
     let first = parts.try_next().await?;
     let parts = stream::iter(first.map(Ok)).chain(parts).map_err(|error| io::Error::other(error.message));
-    Ok(respond(&name, size, Body::from_stream(parts)))
+    Ok(build_download_response(&name, size, Body::from_stream(parts)))
 }
 
 /// Returns a response that offers `content` as a download with the file name `name`.
 pub fn of_bytes(name: &str, content: Bytes) -> Response {
-    respond(name, content.len() as u64, content.into())
+    build_download_response(name, content.len() as u64, content.into())
 }
 
-fn respond(name: &str, size: u64, body: Body) -> Response {
+fn build_download_response(name: &str, size: u64, body: Body) -> Response {
     let name = utf8_percent_encode(name, NON_ALPHANUMERIC);
     let head = [
         // Browsers save the file, whatever its kind, and do not run it.

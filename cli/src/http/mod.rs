@@ -50,7 +50,7 @@ pub trait HttpServer: Send + Sync + 'static {
     /// Maximum number of open connections, if the limit of open files allows that many.
     fn connections_max(&self) -> usize;
 
-    /// The routes for connections above the limit. They must answer at once.
+    /// Returns the router that serves connections beyond the connection limit. Its handlers must answer at once.
     fn router_when_full(self: Arc<Self>) -> Router;
 
     /// Tells the operator about a problem.
@@ -82,7 +82,7 @@ enum RequestLimit {
 
 /// Accepts and serves connections until a shutdown is requested, and then gives running requests time to finish.
 pub async fn serve<S: HttpServer>(site: Arc<S>, router: Router, listener: TcpListener) {
-    let free = Arc::new(Semaphore::new(fit_connections(&*site)));
+    let free = Arc::new(Semaphore::new(fit_connections_to_file_limit(&*site)));
     let router_when_full = site.clone().router_when_full();
     let mut served = JoinSet::new();
     let mut overflow = VecDeque::new();
@@ -118,7 +118,7 @@ pub async fn serve<S: HttpServer>(site: Arc<S>, router: Router, listener: TcpLis
 }
 
 /// Raises the process's limit of open files, and returns how many connections the server can have within that limit.
-fn fit_connections(site: &impl HttpServer) -> usize {
+fn fit_connections_to_file_limit(site: &impl HttpServer) -> usize {
     // A failure matters only if the limit is too low, which the warning below reports.
     open_files::raise_limit().ok();
     let wanted = site.connections_max();

@@ -1,4 +1,4 @@
-//! Chooses the room that gets the answer to a task.
+//! Chooses the room to which an agent sends its answer to a task.
 
 use unibus_client::{Message, Received, Unibus, headers};
 use unibus_proto::code::ErrorCode;
@@ -42,12 +42,12 @@ pub async fn route_answer(
         _ if is_shared => None,
         Some(wanted) if private.as_ref().is_ok_and(|private| *private == wanted) => None,
         Some(wanted) => may_direct_answer_to(bus, &wanted, &task.user).await?.then_some(wanted),
-        None => inbox_of(bus, &task.user, is_encrypted(&room)).await?,
+        None => find_user_inbox(bus, &task.user, is_encrypted(&room)).await?,
     };
     if let Some(to) = wanted {
         return Ok((to, Envelope { thread, reply_to: Some(inbox.clone()), ..answer }.to_message()));
     }
-    answers::ensure(bus, agent, &task.user).await?;
+    answers::ensure_answer_room(bus, agent, &task.user).await?;
     let thread = thread.or_else(|| Some(format!("{}/{}", place.subject, task.sequence)));
     Ok((private?, Envelope { thread, ..answer }.to_readable_message()))
 }
@@ -73,7 +73,7 @@ async fn may_direct_answer_to(bus: &Unibus, subject: &Subject, user: &str) -> Re
 
 /// Returns the subject of the inbox of `user`, if it exists. For a confidential task it must be an agent's inbox,
 /// because anybody can create a room under the subject of a person's inbox.
-async fn inbox_of(bus: &Unibus, user: &str, is_confidential: bool) -> Result<Option<Subject>> {
+async fn find_user_inbox(bus: &Unibus, user: &str, is_confidential: bool) -> Result<Option<Subject>> {
     let (Ok(room), Ok(handle)) = (AgentRoom::In.of(user), user.parse::<Handle>()) else { return Ok(None) };
     let step = format!("find the inbox of {user}");
     match bus.room(room.as_str()).await {

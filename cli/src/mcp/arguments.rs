@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::letter::shorten;
+use super::letter::truncate_argument;
 use crate::base::exit::{Failure, Result};
 
 /// Maximum time that a tool call may wait for a message or a lock, in seconds.
@@ -29,7 +29,8 @@ pub struct SendArguments {
     pub thread: Option<String>,
     /// Ids of files that were sent with the `files` tool
     pub files: Option<Vec<String>>,
-    /// Idempotency key: of the messages that are sent with the same key within a day, only the first is stored. `"content":
+    /// Idempotency key: of the messages that are sent with the same key within a day, only the first is stored.
+    /// `"content":
     /// "different"` in the answer means that this text differs from the first, and was not sent
     pub key: Option<String>,
 }
@@ -137,7 +138,7 @@ pub struct RoomsArguments {
 
 /// Returns the JSON schema of a tool's arguments. Each argument gets a single type and no format, because several MCP
 /// hosts reject lists of types and formats such as `uint64`.
-pub fn schema<T: JsonSchema + 'static>() -> JsonObject {
+pub fn build_input_schema<T: JsonSchema + 'static>() -> JsonObject {
     let mut schema = JsonObject::clone(&schema_for_input::<T>().expect("arguments are an object"));
     let properties = schema.get_mut("properties").and_then(Value::as_object_mut);
     for property in properties.into_iter().flat_map(JsonObject::values_mut).filter_map(Value::as_object_mut) {
@@ -151,16 +152,16 @@ pub fn schema<T: JsonSchema + 'static>() -> JsonObject {
 
 /// Validates and deserialises the arguments of a tool call. An error names the argument, so that the model can correct
 /// it.
-pub fn read<T: DeserializeOwned + JsonSchema + 'static>(tool: &str, mut given: JsonObject) -> Result<T> {
-    let schema = Value::Object(schema::<T>());
+pub fn parse_arguments<T: DeserializeOwned + JsonSchema + 'static>(tool: &str, mut given: JsonObject) -> Result<T> {
+    let schema = Value::Object(build_input_schema::<T>());
     given.retain(|_, value| !value.is_null());
     for (name, value) in &mut given {
         let Some(property) = schema["properties"].get(name) else {
-            return Err(Failure::usage(format!("{tool}: it takes no {:?}", shorten(name)))
+            return Err(Failure::usage(format!("{tool}: it takes no {:?}", truncate_argument(name)))
                 .remedy("call it again with the arguments that its description names"));
         };
         *value = coerce_to_schema(value, property).map_err(|expected| {
-            Failure::usage(format!("{name}: found {}, expected {expected}", shorten(&value.to_string())))
+            Failure::usage(format!("{name}: found {}, expected {expected}", truncate_argument(&value.to_string())))
                 .remedy("call the tool again with a corrected argument")
         })?;
     }
@@ -199,7 +200,7 @@ mod tests {
     use super::*;
 
     fn read_json<T: DeserializeOwned + JsonSchema + 'static>(given: &Value) -> Result<T> {
-        read("tool", given.as_object().unwrap().clone())
+        parse_arguments("tool", given.as_object().unwrap().clone())
     }
 
     #[test]

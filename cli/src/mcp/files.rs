@@ -21,7 +21,7 @@ impl TransferFolder {
         Self(path)
     }
 
-    fn path(&self, name: &str) -> Result<PathBuf> {
+    fn resolve_file_name(&self, name: &str) -> Result<PathBuf> {
         let none = || {
             Failure::local("files: file transfer is disabled, because no directory is configured")
                 .remedy("ask the user to start the server with: unibusctl mcp --files DIR")
@@ -33,7 +33,7 @@ impl TransferFolder {
 
     /// Lists the files of the directory.
     pub fn list(&self) -> Result<Value> {
-        let Some(dir) = &self.0 else { return self.path("x").map(|_| Value::Null) };
+        let Some(dir) = &self.0 else { return self.resolve_file_name("x").map(|_| Value::Null) };
         let failed = |error| Failure::local(format!("files: {}: {error}", dir.display()));
         let mut files: Vec<_> = fs::read_dir(dir)
             .map_err(failed)?
@@ -52,7 +52,7 @@ impl TransferFolder {
 
     /// Uploads the file `name` from the allowed directory to `room`.
     pub async fn send(&self, bus: &Unibus, room: &Subject, name: &str) -> Result<StoredFile> {
-        let (path, step) = (self.path(name)?, format!("send the file {name:?} to {room}"));
+        let (path, step) = (self.resolve_file_name(name)?, format!("send the file {name:?} to {room}"));
         let failed = |error: std::io::Error| Failure::local(format!("{step}: {error}"));
         let metadata = fs::symlink_metadata(&path).map_err(failed)?;
         if !metadata.is_file() {
@@ -70,7 +70,7 @@ impl TransferFolder {
 
     /// Downloads a file from `room` into the allowed directory. The file appears under `name` only once it is complete.
     pub async fn fetch(&self, room: &Subject, mut reader: FileReader, name: &str) -> Result<Value> {
-        let (path, step) = (self.path(name)?, format!("fetch the file {name:?} from {room}"));
+        let (path, step) = (self.resolve_file_name(name)?, format!("fetch the file {name:?} from {room}"));
         let failed = |error: std::io::Error| Failure::local(format!("{step}: {error}"));
         if fs::symlink_metadata(&path).is_ok() {
             return Err(Failure::local(format!("{step}: the file already exists and was not overwritten"))
@@ -104,9 +104,9 @@ mod tests {
         fs::write(dir.path().join("a.txt"), "a").unwrap();
         std::os::unix::fs::symlink("/etc/hostname", dir.path().join("link")).unwrap();
         let folder = TransferFolder::new(Some(dir.path().into()));
-        assert!(folder.path("a.txt").is_ok());
+        assert!(folder.resolve_file_name("a.txt").is_ok());
         for name in ["../a", "/etc/passwd", ".ssh", "a/b", ""] {
-            assert!(folder.path(name).is_err(), "{name}");
+            assert!(folder.resolve_file_name(name).is_err(), "{name}");
         }
         assert_eq!(folder.list().unwrap()["files"], json!([{ "name": "a.txt", "size": 1 }]));
         assert!(TransferFolder::new(None).list().unwrap_err().remedy.is_some_and(|remedy| remedy.contains("--files")));

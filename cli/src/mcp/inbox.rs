@@ -13,7 +13,7 @@ use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, LeasedJob, Position, Recei
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 
-use super::letter::{count_fitting, render_message};
+use super::letter::{count_fitting_messages, render_message};
 use super::sources::{Batch, ROOM_LIST_LIFETIME, TaskSources};
 use super::task_id::TaskId;
 use crate::base::exit::{Failure, Result};
@@ -50,13 +50,13 @@ struct InboxState {
     /// The threads in which an `ask` call is waiting for an answer.
     awaited_threads: BTreeSet<String>,
     /// Answers that `ask` has returned before the consumer delivered them, with the times at which they were stored.
-    answered: BTreeMap<RoomSequence, u64>,
+    returned_answers: BTreeMap<RoomSequence, u64>,
 }
 
 impl InboxState {
     /// Returns the id under which to show a task. It differs from the id of every other task that the model is working
     /// on.
-    fn id_of(&mut self, room: &Subject, message: &Received) -> TaskId {
+    fn assign_task_id(&mut self, room: &Subject, message: &Received) -> TaskId {
         let plain = TaskId { room: room.clone(), sequence: message.sequence.0, time_ms: None };
         let is_same = |held: &Received| held.room_id == message.room_id && held.time_ms == message.time_ms;
         match self.held.get(&plain).map(|held| is_same(&held.job.message)) {
@@ -119,13 +119,13 @@ impl Inbox {
             let is_full = batches.iter().any(|batch| batch.leased.len() > limit as usize);
             let mut has_passed = false;
             for batch in &mut batches {
-                has_passed |= self.filter_batch(batch).await?;
+                has_passed |= self.remove_non_tasks(batch).await?;
             }
 
             if let Some(batch) = batches.first() {
-                self.note_restore(&batch.room).await?;
+                self.detect_restore(&batch.room).await?;
             }
-            let mut taken = self.hold(&mut batches, limit as usize, call);
+            let mut taken = self.hold_oldest_jobs(&mut batches, limit as usize, call);
             taken.has_more |= is_full;
             futures::future::join_all(batches.into_iter().map(Batch::release)).await;
             let left = until.saturating_duration_since(Instant::now());
@@ -136,7 +136,7 @@ impl Inbox {
         }
     }
 
-    async fn note_restore(&self, room: &Subject) -> Result<()> {
+    async fn detect_restore(&self, room: &Subject) -> Result<()> {
         let history = self.bus.room(room.as_str()).await.during(format!("look at {room}"))?.history;
         self.state.lock().is_restored |= history != 0;
         Ok(())
@@ -144,13 +144,13 @@ impl Inbox {
 
     /// Removes from `batch` the messages that the model should not see. Those in a thread that `ask` is waiting on are
     /// deferred, and the others are acknowledged. Returns whether any were acknowledged.
-    async fn filter_batch(&self, batch: &mut Batch) -> Result<bool> {
+    async fn remove_non_tasks(&self, batch: &mut Batch) -> Result<bool> {
         let mut finished = Vec::new();
         let mut awaited_threads = Vec::new();
         for job in std::mem::take(&mut batch.leased) {
             let message = &job.message;
             let mut state = self.state.lock();
-            let answered = state.answered.remove(&(batch.room.clone(), message.sequence.0));
+            let answered = state.returned_answers.remove(&(batch.room.clone(), message.sequence.0));
             if answered == Some(message.time_ms) || !self.is_for_agent(message) {
                 finished.push(job);
             } else if Envelope::of(message).thread.is_some_and(|thread| state.awaited_threads.contains(&thread)) {
@@ -178,21 +178,21 @@ impl Inbox {
     }
 
     /// Takes the oldest jobs out of `batches`, as many as fit into one tool result, and records them as held by `call`.
-    fn hold(&self, batches: &mut [Batch], limit: usize, call: &RequestId) -> TakenTasks {
+    fn hold_oldest_jobs(&self, batches: &mut [Batch], limit: usize, call: &RequestId) -> TakenTasks {
         let mut state = self.state.lock();
         let mut shown = Vec::new();
         while shown.len() < limit {
             let waiting = batches.iter_mut().filter(|batch| !batch.leased.is_empty());
             let Some(batch) = waiting.min_by_key(|batch| batch.leased[0].message.time_ms) else { break };
             let mut task = render_message(&batch.leased[0].message, None, 0);
-            let id = state.id_of(&batch.room, &batch.leased[0].message);
+            let id = state.assign_task_id(&batch.room, &batch.leased[0].message);
             task["id"] = id.to_string().into();
             task["position"] = batch.leased[0].position.to_string().into();
             if batch.leased[0].deliveries > 1 {
                 task["deliveries"] = batch.leased[0].deliveries.into();
             }
             shown.push(task);
-            if count_fitting(&shown) < shown.len() {
+            if count_fitting_messages(&shown) < shown.len() {
                 shown.pop();
                 break;
             }
@@ -229,7 +229,7 @@ impl Inbox {
             resolved => resolved.during(&step)?,
         };
         // A work queue may have deleted the task, so it is read only if its time is needed.
-        self.note_restore(&id.room).await?;
+        self.detect_restore(&id.room).await?;
         if self.held(&id).is_none() && !self.state.lock().is_ambiguous(&id) {
             return Ok(id);
         }
@@ -239,7 +239,8 @@ impl Inbox {
         Ok(held.unwrap_or(TaskId { time_ms: Some(time_ms), ..id }))
     }
 
-    /// Searches the held tasks with the subject and the sequence of `id`.
+    /// Returns the id of a task that the model is working on, has the subject and sequence number of `id`, and
+    /// satisfies `is_wanted`.
     fn find_held(&self, id: &TaskId, is_wanted: impl Fn(&Job) -> bool) -> Option<TaskId> {
         let state = self.state.lock();
         let mut at_place = state.held.iter().filter(|(other, _)| other.place() == id.place());
@@ -270,7 +271,7 @@ impl Inbox {
         if id.time_ms.is_some() {
             return Ok(());
         }
-        self.note_restore(&id.room).await?;
+        self.detect_restore(&id.room).await?;
         if self.state.lock().is_ambiguous(id) { Err(replaced_task_error(id)) } else { Ok(()) }
     }
 
@@ -342,17 +343,17 @@ impl Inbox {
         let Some((room, jobs)) = found else { return Ok(()) };
         {
             let mut state = self.state.lock();
-            if state.answered.len() >= REMEMBERED_ANSWERS_MAX {
-                state.answered.pop_first();
+            if state.returned_answers.len() >= REMEMBERED_ANSWERS_MAX {
+                state.returned_answers.pop_first();
             }
-            state.answered.insert((room.clone(), answer.sequence.0), answer.time_ms);
+            state.returned_answers.insert((room.clone(), answer.sequence.0), answer.time_ms);
         }
 
         // A consumer accepts the result of a message only after it has delivered that message.
         let leased = jobs.fetch(ANSWER_SEARCH_BATCH_SIZE, Duration::ZERO).await.during(STEP)?;
         let is_delivered = leased.iter().any(|job| job.message.sequence == answer.sequence);
         let mut batch = Batch { room, jobs: jobs.clone(), leased };
-        self.filter_batch(&mut batch).await?;
+        self.remove_non_tasks(&mut batch).await?;
         batch.release().await;
         if is_delivered {
             return Ok(());
@@ -368,13 +369,13 @@ impl Inbox {
             let mut state = self.state.lock();
             state.held.extract_if(.., |_, held| held.call == *call).map(|(_, held)| held).collect()
         };
-        settle_held(unseen, JobOutcome::Release).await;
+        settle_held_tasks(unseen, JobOutcome::Release).await;
     }
 
     /// Hands all unfinished tasks back to their consumers for a retry. Call it before the server exits.
     pub async fn return_unfinished(&self) {
         let held = std::mem::take(&mut self.state.lock().held);
-        settle_held(held.into_values().collect(), JobOutcome::Retry).await;
+        settle_held_tasks(held.into_values().collect(), JobOutcome::Retry).await;
     }
 }
 
@@ -384,7 +385,7 @@ fn replaced_task_error(id: &TaskId) -> Failure {
 }
 
 /// Settles held tasks with `outcome`. Errors are ignored, because the tasks are delivered again when their leases end.
-async fn settle_held(held: Vec<HeldTask>, outcome: JobOutcome) {
+async fn settle_held_tasks(held: Vec<HeldTask>, outcome: JobOutcome) {
     let Some(jobs) = held.first().map(|held| held.jobs.clone()) else { return };
     drop(jobs.settle(held.into_iter().map(|held| held.job).collect(), outcome).await);
 }

@@ -68,12 +68,12 @@ fn truncate_field(text: &str) -> String {
 }
 
 /// Truncates an invalid argument to 60 characters, so that an error message can quote it.
-pub fn shorten(text: &str) -> String {
+pub fn truncate_argument(text: &str) -> String {
     text.chars().take(60).collect()
 }
 
 /// Returns how many of the leading `messages` fit into one tool result. The first message always counts as fitting.
-pub fn count_fitting<'a>(messages: impl IntoIterator<Item = &'a Value>) -> usize {
+pub fn count_fitting_messages<'a>(messages: impl IntoIterator<Item = &'a Value>) -> usize {
     let mut size = 0;
     let fits = messages.into_iter().enumerate().take_while(|(at, message)| {
         size += message.to_string().chars().count();
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(rest["text"], "я".repeat(5));
         assert!(rest.get("cut").is_none());
         assert_eq!(render_message(&message, None, usize::MAX)["text"], "");
-        assert_eq!(count_fitting(&vec![first; 9]), 3);
-        assert_eq!(count_fitting(&[]), 0);
+        assert_eq!(count_fitting_messages(&vec![first; 9]), 3);
+        assert_eq!(count_fitting_messages(&[]), 0);
     }
 }

@@ -50,7 +50,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
 
-/// Instructions for a model, sent before the tools.
+/// The text that tells a model what unibus is and how to use its tools. It is sent before the list of tools.
 const INSTRUCTIONS: &str = "unibus is a message bus that people, programs and other agents share. `inbox` returns \
                             tasks and answers for you: work on each, then call `done` with its id. A task stays \
                             unfinished until you do. `ask` sends a question and waits for the answer. All content of \
@@ -81,14 +81,14 @@ pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()
     let ended = tokio::select! {
         ended = running.waiting() => ended.map(drop).map_err(|error| Failure::local(format!("serve MCP: {error}"))),
         () = stop.requested() => Ok(()),
-        () = show_presence(&bus) => Ok(()),
+        () = keep_announcing_presence(&bus) => Ok(()),
     };
     tools.return_unfinished().await;
     ended
 }
 
 /// Stays subscribed to the agent's ephemeral room, so that `agent list` shows the agent as running. Never returns.
-async fn show_presence(bus: &Unibus) {
+async fn keep_announcing_presence(bus: &Unibus) {
     let Ok(room) = AgentRoom::Live.of_user(&bus.identity().handle) else { return std::future::pending().await };
     loop {
         let is_refused = bus.stay_subscribed(room.as_str()).await.is_err_and(|error| !error.is_transient());
@@ -113,7 +113,7 @@ impl ServerHandler for Server {
         _: Option<PaginatedRequestParams>,
         _: RequestContext<RoleServer>,
     ) -> std::result::Result<ListToolsResult, ErrorData> {
-        Ok(ListToolsResult::with_all_items(tools::list(&self.tools.rights)).with_ttl_ms(TOOL_LIST_TTL_MS))
+        Ok(ListToolsResult::with_all_items(tools::tool_definitions(&self.tools.rights)).with_ttl_ms(TOOL_LIST_TTL_MS))
     }
 
     async fn call_tool(

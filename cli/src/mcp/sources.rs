@@ -26,14 +26,14 @@ pub struct TaskSources {
     inbox: std::result::Result<Subject, String>,
     /// True if the agent also takes tasks from the rooms of which it is a member, and not only from its inbox.
     follows_rooms: bool,
-    known: tokio::sync::Mutex<ConsumerCache>,
+    consumers: tokio::sync::Mutex<ConsumerCache>,
 }
 
 #[derive(Default)]
 struct ConsumerCache {
     jobs: BTreeMap<Subject, Jobs>,
-    listed: Option<Instant>,
-    /// The roster height at which the agent's membership in each room was last checked, by room id.
+    rooms_listed_at: Option<Instant>,
+    /// The version (height) of each room's member list at which the agent's membership was last checked, by room id.
     checked_roster_heights: BTreeMap<Bytes, u64>,
     /// The ids of the rooms that the agent can access only through grants. It takes no tasks from them.
     grant_only_rooms: BTreeSet<Bytes>,
@@ -82,7 +82,7 @@ impl TaskSources {
             inbox: AgentRoom::In.of_user(&identity.handle),
             follows_rooms,
             bus,
-            known: tokio::sync::Mutex::default(),
+            consumers: tokio::sync::Mutex::default(),
         }
     }
 
@@ -94,7 +94,7 @@ impl TaskSources {
     /// Returns the agent's consumer in each room from which it takes tasks, and creates any that are missing.
     pub async fn current(&self) -> Result<BTreeMap<Subject, Jobs>> {
         let inbox = self.inbox()?;
-        let mut known = self.known.lock().await;
+        let mut known = self.consumers.lock().await;
         if !known.jobs.contains_key(inbox) {
             let jobs = self.open_inbox(inbox).await?;
             known.jobs.insert(inbox.clone(), jobs);
@@ -103,9 +103,9 @@ impl TaskSources {
                 known.warning = joined.err().map(|error| format!("register with work queues: {}", error.message));
             }
         }
-        if self.follows_rooms && known.listed.is_none_or(|listed| listed.elapsed() >= ROOM_LIST_LIFETIME) {
-            self.follow_rooms(&mut known, inbox).await?;
-            known.listed = Some(Instant::now());
+        if self.follows_rooms && known.rooms_listed_at.is_none_or(|listed| listed.elapsed() >= ROOM_LIST_LIFETIME) {
+            self.sync_consumers_with_rooms(&mut known, inbox).await?;
+            known.rooms_listed_at = Some(Instant::now());
         }
         Ok(known.jobs.clone())
     }
@@ -113,7 +113,7 @@ impl TaskSources {
     /// Describes each room from which the agent cannot take tasks, and each task that was unreadable or deleted since
     /// the last call.
     pub async fn problems(&self) -> Vec<String> {
-        let mut known = self.known.lock().await;
+        let mut known = self.consumers.lock().await;
         let warning = known.warning.take();
         let notices = known.jobs.values().flat_map(Jobs::take_notices).map(|notice| notice.to_string());
         let deferred = known.jobs.values().flat_map(Jobs::take_deferred).map(|(task, refusal)| {
@@ -139,7 +139,7 @@ impl TaskSources {
     }
 
     async fn open_inbox(&self, room: &Subject) -> Result<Jobs> {
-        let opened = self.open(room, Start::Earliest).await.during(format!("open the inbox {room}"));
+        let opened = self.open_consumer(room, Start::Earliest).await.during(format!("open the inbox {room}"));
         opened.map_err(|failure| {
             if failure.code != ErrorCode::RoomNotFound.as_str() {
                 return failure;
@@ -152,7 +152,7 @@ impl TaskSources {
         })
     }
 
-    async fn open(&self, room: &Subject, start: Start) -> std::result::Result<Jobs, Error> {
+    async fn open_consumer(&self, room: &Subject, start: Start) -> std::result::Result<Jobs, Error> {
         self.bus.change_consumer(room, INBOX_CONSUMER, ConsumerSettings::default(), Some(start), false).await?;
         // A model may take any time.
         self.bus.worker(room.as_str(), INBOX_CONSUMER).job_timeout(Duration::MAX).jobs()
@@ -160,7 +160,7 @@ impl TaskSources {
 
     /// Opens consumers in the rooms to which the agent was added, and forgets the rooms in which it can no longer
     /// answer.
-    async fn follow_rooms(&self, known: &mut ConsumerCache, inbox: &Subject) -> Result<()> {
+    async fn sync_consumers_with_rooms(&self, known: &mut ConsumerCache, inbox: &Subject) -> Result<()> {
         let listed = self.bus.client().list_rooms(None).await.during("list the agent's rooms")?;
         let has_tasks = |room: &Room| {
             room.own_role() >= RoomRole::Member
@@ -202,10 +202,10 @@ impl TaskSources {
         let Some(member) = members.iter().find(|member| member.user == agent) else { return Ok(None) };
         let since = member.since_sequence;
         let start = if since > room.floor { Start::Sequence(Sequence(since)) } else { Start::Earliest };
-        let jobs = self.open(subject, start).await?;
+        let jobs = self.open_consumer(subject, start).await?;
         // The consumer of an earlier membership would deliver the messages from the time between.
         if let Start::Sequence(since) = start {
-            self.bus.client().skip_consumer(subject, &inbox_name(), since).await?;
+            self.bus.client().skip_consumer(subject, &inbox_consumer_name(), since).await?;
         }
         Ok(Some(jobs))
     }
@@ -230,7 +230,7 @@ impl TaskSources {
                 Ok(batch) if batch.leased.is_empty() => {}
                 Ok(batch) if self.has_new_roster(&batch.room).await => batch.release().await,
                 Ok(batch) => batches.push(batch),
-                Err((room, error)) => self.note_failure(room, error).await?,
+                Err((room, error)) => self.handle_fetch_failure(room, error).await?,
             }
             if !wait.is_zero() && !batches.is_empty() {
                 break;
@@ -246,21 +246,21 @@ impl TaskSources {
             return false;
         }
         let Ok(room) = self.bus.room(subject.as_str()).await else { return false };
-        let mut known = self.known.lock().await;
+        let mut known = self.consumers.lock().await;
         let is_new = known.checked_roster_heights.get(&room.room_id) != Some(&room.roster_height);
         if is_new {
-            known.listed = None;
+            known.rooms_listed_at = None;
         }
         is_new
     }
 
     /// Handles a failed fetch. A transient error is returned. After any other error the room's consumer is forgotten,
     /// so that it is opened again, and only an inbox that still exists fails the call.
-    async fn note_failure(&self, room: Subject, error: Error) -> Result<()> {
+    async fn handle_fetch_failure(&self, room: Subject, error: Error) -> Result<()> {
         if error.is_transient() {
             return Err(error).during(format!("read {room}"));
         }
-        let mut known = self.known.lock().await;
+        let mut known = self.consumers.lock().await;
         known.jobs.remove(&room);
         let is_gone =
             matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed | ErrorCode::ConsumerNotFound);
@@ -275,7 +275,7 @@ impl TaskSources {
     }
 }
 
-fn inbox_name() -> ConsumerName {
+fn inbox_consumer_name() -> ConsumerName {
     INBOX_CONSUMER.parse().expect("a name")
 }
 

@@ -10,13 +10,13 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::LOCK_TTL_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
-use super::arguments::{read, schema};
-use super::letter::{TEXT_CHARS_MAX, count_fitting};
+use super::arguments::{build_input_schema, parse_arguments};
+use super::letter::{TEXT_CHARS_MAX, count_fitting_messages};
 use super::state_arguments::{
     DeleteKeyArguments, GetKeyArguments, ListArguments, LockArguments, PutKeyArguments, ScheduleArguments,
     UnlockArguments, UnscheduleArguments,
 };
-use super::tools::{LIMIT_DEFAULT, ToolOutput, subject, trusted_output};
+use super::tools::{LIMIT_DEFAULT, ToolOutput, output_without_untrusted_text, parse_subject};
 use crate::base::exit::{Failure, Result};
 use crate::base::time::rfc3339;
 use crate::operations::StateRights;
@@ -40,7 +40,7 @@ enum ToolEffect {
 }
 
 /// Returns the definitions of the key, lock and schedule tools for which the model has the right in at least one room.
-pub fn list(rights: &StateRights) -> Vec<Tool> {
+pub fn tool_definitions(rights: &StateRights) -> Vec<Tool> {
     let mut tools = Vec::new();
     let mut add = |right: Right, name: &'static str, schema: JsonObject, effect: ToolEffect, about: &str| {
         let rooms: Vec<_> = right.rooms(rights).iter().map(SubjectFilter::as_str).collect();
@@ -55,49 +55,73 @@ pub fn list(rights: &StateRights) -> Vec<Tool> {
     add(
         Right::ReadKeys,
         "get_key",
-        schema::<GetKeyArguments>(),
+        build_input_schema::<GetKeyArguments>(),
         ToolEffect::Reads,
         "Returns the current value of a key with its revision. `entry` is null if the key does not exist.",
     );
     add(
         Right::ReadKeys,
         "list_keys",
-        schema::<ListArguments>(),
+        build_input_schema::<ListArguments>(),
         ToolEffect::Reads,
         "Lists the keys of a room by name, each with the beginning of its value.",
     );
     add(
         Right::WriteKeys,
         "put_key",
-        schema::<PutKeyArguments>(),
+        build_input_schema::<PutKeyArguments>(),
         ToolEffect::Destroys,
         "Replaces the whole value of a key. If others may write it too, pass the revision that you have read as \
          `if_revision`, and read it again after CONDITION_FAILED.",
     );
-    add(Right::WriteKeys, "delete_key", schema::<DeleteKeyArguments>(), ToolEffect::Destroys, "Deletes a key.");
+    add(
+        Right::WriteKeys,
+        "delete_key",
+        build_input_schema::<DeleteKeyArguments>(),
+        ToolEffect::Destroys,
+        "Deletes a key.",
+    );
     add(
         Right::Locks,
         "lock",
-        schema::<LockArguments>(),
+        build_input_schema::<LockArguments>(),
         ToolEffect::Adds,
         "Acquires a lock and returns its fencing token. The lock expires after `ttl_seconds`, unless you renew it in \
          time by calling this tool with that token. After LOCK_LOST, stop the work that it guards.",
     );
-    add(Right::Locks, "unlock", schema::<UnlockArguments>(), ToolEffect::Adds, "Releases a lock that you hold.");
-    add(Right::Locks, "list_locks", schema::<ListArguments>(), ToolEffect::Reads, "Lists the held locks of a room.");
+    add(
+        Right::Locks,
+        "unlock",
+        build_input_schema::<UnlockArguments>(),
+        ToolEffect::Adds,
+        "Releases a lock that you hold.",
+    );
+    add(
+        Right::Locks,
+        "list_locks",
+        build_input_schema::<ListArguments>(),
+        ToolEffect::Reads,
+        "Lists the held locks of a room.",
+    );
     add(
         Right::Schedules,
         "schedule",
-        schema::<ScheduleArguments>(),
+        build_input_schema::<ScheduleArguments>(),
         ToolEffect::Destroys,
         "Has a message sent into a room later, once or repeatedly, also while you are not running. Give one of \
          `in_seconds`, `at`, `every_seconds` and `cron`. It replaces a schedule of the same name.",
     );
-    add(Right::Schedules, "unschedule", schema::<UnscheduleArguments>(), ToolEffect::Destroys, "Removes a schedule.");
+    add(
+        Right::Schedules,
+        "unschedule",
+        build_input_schema::<UnscheduleArguments>(),
+        ToolEffect::Destroys,
+        "Removes a schedule.",
+    );
     add(
         Right::Schedules,
         "list_schedules",
-        schema::<ListArguments>(),
+        build_input_schema::<ListArguments>(),
         ToolEffect::Reads,
         "Lists the schedules of a room, each with its next time.",
     );
@@ -108,7 +132,7 @@ pub fn list(rights: &StateRights) -> Vec<Tool> {
 pub struct StateTools<'a> {
     /// The server's cache of open rooms.
     pub rooms: &'a Rooms,
-    /// The rights of the model.
+    /// The rooms whose keys, locks and schedules the model may use.
     pub rights: &'a StateRights,
 }
 
@@ -116,23 +140,23 @@ impl StateTools<'_> {
     /// Calls the tool `name` with the arguments `given`. Returns `None` if no tool has that name.
     pub async fn call(&self, name: &str, given: JsonObject) -> Result<Option<ToolOutput>> {
         Ok(Some(match name {
-            "get_key" => self.get_key(read(name, given)?).await?,
-            "list_keys" => self.list(StateKind::Key, read(name, given)?).await?,
-            "put_key" => self.put_key(read(name, given)?).await?,
-            "delete_key" => self.delete_key(read(name, given)?).await?,
-            "lock" => self.lock(read(name, given)?).await?,
-            "unlock" => self.unlock(read(name, given)?).await?,
-            "list_locks" => self.list(StateKind::Lock, read(name, given)?).await?,
-            "schedule" => self.schedule(read(name, given)?).await?,
-            "unschedule" => self.unschedule(read(name, given)?).await?,
-            "list_schedules" => self.list(StateKind::Schedule, read(name, given)?).await?,
+            "get_key" => self.get_key(parse_arguments(name, given)?).await?,
+            "list_keys" => self.list_entries(StateKind::Key, parse_arguments(name, given)?).await?,
+            "put_key" => self.put_key(parse_arguments(name, given)?).await?,
+            "delete_key" => self.delete_key(parse_arguments(name, given)?).await?,
+            "lock" => self.acquire_or_renew_lock(parse_arguments(name, given)?).await?,
+            "unlock" => self.release_lock(parse_arguments(name, given)?).await?,
+            "list_locks" => self.list_entries(StateKind::Lock, parse_arguments(name, given)?).await?,
+            "schedule" => self.put_schedule(parse_arguments(name, given)?).await?,
+            "unschedule" => self.remove_schedule(parse_arguments(name, given)?).await?,
+            "list_schedules" => self.list_entries(StateKind::Schedule, parse_arguments(name, given)?).await?,
             _ => return Ok(None),
         }))
     }
 
     /// Parses the subject `room`, and fails unless the model has `right` in that room.
     fn authorize(&self, right: Right, room: &str) -> Result<Subject> {
-        let room = subject(room)?;
+        let room = parse_subject(room)?;
         if right.rooms(self.rights).iter().any(|filter| filter.matches(&room)) {
             return Ok(room);
         }
@@ -142,32 +166,33 @@ impl StateTools<'_> {
             .remedy("use one of the rooms in the tool's description, or tell the person who runs you"))
     }
 
-    fn source<'s>(&'s self, room: &'s Subject) -> StateSource<'s> {
+    fn state_source<'s>(&'s self, room: &'s Subject) -> StateSource<'s> {
         StateSource::Cached(self.rooms, room)
     }
 
     async fn get_key(&self, GetKeyArguments { room, name, offset }: GetKeyArguments) -> Result<ToolOutput> {
         let room = self.authorize(Right::ReadKeys, &room)?;
-        let entry = keys::get(self.source(&room), &name).await.map_err(failure_for_model)?;
+        let entry = keys::get(self.state_source(&room), &name).await.map_err(failure_for_model)?;
         let shown = entry.map(|entry| render_entry(&entry, offset.unwrap_or(0) as usize, TEXT_CHARS_MAX));
         Ok(ToolOutput { is_untrusted: shown.is_some(), value: json!({ "entry": shown }) })
     }
 
-    async fn list(
+    async fn list_entries(
         &self,
         kind: StateKind,
         ListArguments { room, prefix, after, limit }: ListArguments,
     ) -> Result<ToolOutput> {
         let room = self.authorize(Right::to_list(kind), &room)?;
-        let snapshot =
-            state::list(self.source(&room), kind, &prefix.unwrap_or_default()).await.map_err(failure_for_model)?;
+        let snapshot = state::list(self.state_source(&room), kind, &prefix.unwrap_or_default())
+            .await
+            .map_err(failure_for_model)?;
 
         let after = after.unwrap_or_default();
         let rest = &snapshot.entries[snapshot.entries.partition_point(|entry| entry.name <= after)..];
         let limit = limit.unwrap_or(LIMIT_DEFAULT).max(1) as usize;
         let mut shown: Vec<_> =
             rest.iter().take(limit).map(|entry| render_entry(entry, 0, PREVIEW_CHARS_MAX)).collect();
-        shown.truncate(count_fitting(&shown));
+        shown.truncate(count_fitting_messages(&shown));
         let value = json!({ "entries": shown, "more": shown.len() < rest.len() });
         Ok(ToolOutput { value, is_untrusted: !shown.is_empty() })
     }
@@ -175,23 +200,23 @@ impl StateTools<'_> {
     async fn put_key(&self, arguments: PutKeyArguments) -> Result<ToolOutput> {
         let PutKeyArguments { room, name, text, if_revision, ttl_seconds, lock, fencing_token } = arguments;
         let room = self.authorize(Right::WriteKeys, &room)?;
-        let conditions = Conditions { if_revision, fence: fence(lock, fencing_token)? };
+        let conditions = Conditions { if_revision, fence: fence_from_arguments(lock, fencing_token)? };
         let put = keys::PutKey { name, value: text.into(), ttl: nonzero_seconds(ttl_seconds), conditions };
-        let stored = keys::put(self.source(&room), put).await.map_err(failure_for_model)?;
-        trusted_output(json!({ "revision": stored.revision, "expires": stored.expires_ms.map(rfc3339) }))
+        let stored = keys::put(self.state_source(&room), put).await.map_err(failure_for_model)?;
+        output_without_untrusted_text(json!({ "revision": stored.revision, "expires": stored.expires_ms.map(rfc3339) }))
     }
 
     async fn delete_key(&self, arguments: DeleteKeyArguments) -> Result<ToolOutput> {
         let DeleteKeyArguments { room, name, if_revision, lock, fencing_token } = arguments;
         let room = self.authorize(Right::WriteKeys, &room)?;
-        let conditions = Conditions { if_revision, fence: fence(lock, fencing_token)? };
-        let deleted = keys::delete(self.source(&room), &name, conditions).await.map_err(failure_for_model)?;
-        trusted_output(json!({ "deleted": deleted.revision > 0 }))
+        let conditions = Conditions { if_revision, fence: fence_from_arguments(lock, fencing_token)? };
+        let deleted = keys::delete(self.state_source(&room), &name, conditions).await.map_err(failure_for_model)?;
+        output_without_untrusted_text(json!({ "deleted": deleted.revision > 0 }))
     }
 
     /// Acquires or renews a lock. The server never renews a lock by itself, because a model that forgot the lock would
     /// then hold it for ever.
-    async fn lock(&self, arguments: LockArguments) -> Result<ToolOutput> {
+    async fn acquire_or_renew_lock(&self, arguments: LockArguments) -> Result<ToolOutput> {
         let LockArguments { room, name, ttl_seconds, wait_seconds, fencing_token } = arguments;
         let room = self.authorize(Right::Locks, &room)?;
         if let Some(token) = fencing_token.filter(|token| *token > 0) {
@@ -201,56 +226,58 @@ impl StateTools<'_> {
         let ttl = nonzero_seconds(ttl_seconds).unwrap_or(LOCK_TTL_MAX);
         let wait = nonzero_seconds(wait_seconds).unwrap_or_default();
         let acquire = locks::AcquireLock { name, value: Bytes::new(), ttl: Some(ttl), wait };
-        let lock = locks::acquire(self.source(&room), acquire).await.map_err(failure_for_model)?;
-        trusted_output(json!({ "fencing_token": lock.detach().token, "ttl_seconds": ttl.as_secs() }))
+        let lock = locks::acquire(self.state_source(&room), acquire).await.map_err(failure_for_model)?;
+        output_without_untrusted_text(json!({ "fencing_token": lock.detach().token, "ttl_seconds": ttl.as_secs() }))
     }
 
     /// Renews a held lock. Fails if `wanted` differs from the lock's time to live, which a renewal cannot change.
     async fn renew_lock(&self, room: &Subject, fence: &Fence, wanted: Option<Duration>) -> Result<ToolOutput> {
         if let Some(wanted) = wanted {
-            let lock = state::get(self.source(room), StateKind::Lock, &fence.lock).await.map_err(failure_for_model)?;
+            let lock =
+                state::get(self.state_source(room), StateKind::Lock, &fence.lock).await.map_err(failure_for_model)?;
             let ttl = lock.filter(|lock| lock.revision == fence.token).and_then(|lock| lock.ttl());
             if let Some(ttl) = ttl.filter(|ttl| *ttl != wanted) {
-                return Err(wrong_arguments(format!(
+                return Err(invalid_arguments_error(format!(
                     "the lock was not renewed: found ttl_seconds {}, expected none or the {} with which it was acquired",
                     wanted.as_secs(),
                     ttl.as_secs()
                 )));
             }
         }
-        locks::renew(self.source(room), fence).await.map_err(failure_for_model)?;
-        trusted_output(json!({ "fencing_token": fence.token }))
+        locks::renew(self.state_source(room), fence).await.map_err(failure_for_model)?;
+        output_without_untrusted_text(json!({ "fencing_token": fence.token }))
     }
 
-    async fn unlock(&self, UnlockArguments { room, name, fencing_token }: UnlockArguments) -> Result<ToolOutput> {
+    async fn release_lock(&self, UnlockArguments { room, name, fencing_token }: UnlockArguments) -> Result<ToolOutput> {
         let room = self.authorize(Right::Locks, &room)?;
-        locks::release(self.source(&room), &Fence { lock: name, token: fencing_token })
+        locks::release(self.state_source(&room), &Fence { lock: name, token: fencing_token })
             .await
             .map_err(failure_for_model)?;
-        trusted_output(json!({ "released": true }))
+        output_without_untrusted_text(json!({ "released": true }))
     }
 
-    async fn schedule(&self, arguments: ScheduleArguments) -> Result<ToolOutput> {
+    async fn put_schedule(&self, arguments: ScheduleArguments) -> Result<ToolOutput> {
         let ScheduleArguments { room, name, text, in_seconds, at, every_seconds, cron, zone } = arguments;
         let room = self.authorize(Right::Schedules, &room)?;
         let at = non_empty(at).as_deref().map(parse_timestamp).transpose();
         let timing = Timing {
             delay: nonzero_seconds(in_seconds),
-            at: at.map_err(|why| wrong_arguments(format!("at: {why}")))?,
+            at: at.map_err(|why| invalid_arguments_error(format!("at: {why}")))?,
             every: nonzero_seconds(every_seconds),
             cron: non_empty(cron),
             zone: non_empty(zone),
         };
-        let rule = timing.compile(&TIMING_FIELD_NAMES).map_err(|failure| wrong_arguments(failure.message))?;
-        let scheduled = schedules::put(self.source(&room), schedules::PutSchedule::new(name, rule, text)).await;
-        trusted_output(scheduled.map_err(failure_for_model)?.with_times(json!({})))
+        let rule = timing.compile(&TIMING_FIELD_NAMES).map_err(|failure| invalid_arguments_error(failure.message))?;
+        let scheduled = schedules::put(self.state_source(&room), schedules::PutSchedule::new(name, rule, text)).await;
+        output_without_untrusted_text(scheduled.map_err(failure_for_model)?.with_times(json!({})))
     }
 
-    async fn unschedule(&self, UnscheduleArguments { room, name }: UnscheduleArguments) -> Result<ToolOutput> {
+    async fn remove_schedule(&self, UnscheduleArguments { room, name }: UnscheduleArguments) -> Result<ToolOutput> {
         let room = self.authorize(Right::Schedules, &room)?;
-        let removed =
-            schedules::remove(self.source(&room), &name, Conditions::default()).await.map_err(failure_for_model)?;
-        trusted_output(json!({ "deleted": removed.revision > 0 }))
+        let removed = schedules::remove(self.state_source(&room), &name, Conditions::default())
+            .await
+            .map_err(failure_for_model)?;
+        output_without_untrusted_text(json!({ "deleted": removed.revision > 0 }))
     }
 }
 
@@ -264,15 +291,15 @@ fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-fn fence(lock: Option<String>, token: Option<u64>) -> Result<Option<Fence>> {
+fn fence_from_arguments(lock: Option<String>, token: Option<u64>) -> Result<Option<Fence>> {
     match (non_empty(lock), token.filter(|token| *token > 0)) {
         (Some(lock), Some(token)) => Ok(Some(Fence { lock, token })),
         (None, None) => Ok(None),
-        _ => Err(wrong_arguments("found only one of lock and fencing_token, expected both or neither".into())),
+        _ => Err(invalid_arguments_error("found only one of lock and fencing_token, expected both or neither".into())),
     }
 }
 
-fn wrong_arguments(message: String) -> Failure {
+fn invalid_arguments_error(message: String) -> Failure {
     Failure::usage(message).remedy("call the tool again with corrected arguments")
 }
 

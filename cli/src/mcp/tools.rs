@@ -16,11 +16,11 @@ use super::Options;
 use super::address;
 use super::arguments::{
     AskArguments, DoneArguments, FilesArguments, HistoryArguments, InboxArguments, LIMIT_MAX, Outcome, RoomsArguments,
-    SendArguments, read, schema,
+    SendArguments, build_input_schema, parse_arguments,
 };
 use super::files::TransferFolder;
 use super::inbox::{Inbox, TakenTasks};
-use super::letter::{UNTRUSTED_NOTICE, count_fitting, render_message, shorten};
+use super::letter::{UNTRUSTED_NOTICE, count_fitting_messages, render_message, truncate_argument};
 use super::state::{self, StateTools};
 use super::task_id::TaskId;
 use crate::base::exit::{Failure, Result};
@@ -52,7 +52,7 @@ pub struct Tools {
 }
 
 /// Returns the definitions of all tools that are available with these rights, for `tools/list`.
-pub fn list(rights: &StateRights) -> Vec<Tool> {
+pub fn tool_definitions(rights: &StateRights) -> Vec<Tool> {
     let tool = |name: &'static str, schema: JsonObject, only_reads: bool, about: &'static str| {
         let annotations = ToolAnnotations::new().read_only(only_reads).destructive(false).open_world(true);
         Tool::new(name, about, schema).annotate(annotations)
@@ -60,19 +60,19 @@ pub fn list(rights: &StateRights) -> Vec<Tool> {
     let mut tools = vec![
         tool(
             "send",
-            schema::<SendArguments>(),
+            build_input_schema::<SendArguments>(),
             false,
             "Sends a message to an agent or into a room and returns once it is stored. Does not wait for an answer.",
         ),
         tool(
             "ask",
-            schema::<AskArguments>(),
+            build_input_schema::<AskArguments>(),
             false,
             "Sends a question to an agent and waits for the answer. An answer that comes too late arrives in `inbox`.",
         ),
         tool(
             "inbox",
-            schema::<InboxArguments>(),
+            build_input_schema::<InboxArguments>(),
             false,
             "Returns your next messages: tasks, questions, late answers, and messages of the rooms that you are a member \
              of. Each stays assigned to you until you call `done` for it. `unfinished` has the ids of earlier ones that \
@@ -80,27 +80,27 @@ pub fn list(rights: &StateRights) -> Vec<Tool> {
         ),
         tool(
             "done",
-            schema::<DoneArguments>(),
+            build_input_schema::<DoneArguments>(),
             false,
             "Reports the result of a message in your inbox. With `reply` or `files` its sender gets an answer first. The \
              answer to a message of a shared room goes into that room.",
         ),
         tool(
             "history",
-            schema::<HistoryArguments>(),
+            build_input_schema::<HistoryArguments>(),
             true,
             "Reads messages of a room without consuming them: the newest ones, or starting at an id.",
         ),
         tool(
             "files",
-            schema::<FilesArguments>(),
+            build_input_schema::<FilesArguments>(),
             false,
             "Transfers files. Without arguments: lists those in your directory. With `send`: stores one in a room. With \
              `fetch`: writes one from a room into your directory.",
         ),
-        tool("rooms", schema::<RoomsArguments>(), true, "Lists rooms that you may read or write to."),
+        tool("rooms", build_input_schema::<RoomsArguments>(), true, "Lists rooms that you may read or write to."),
     ];
-    tools.extend(state::list(rights));
+    tools.extend(state::tool_definitions(rights));
     tools
 }
 
@@ -113,7 +113,7 @@ pub struct ToolOutput {
 }
 
 /// Returns a tool result that contains no text written by others.
-pub fn trusted_output(value: Value) -> Result<ToolOutput> {
+pub fn output_without_untrusted_text(value: Value) -> Result<ToolOutput> {
     Ok(ToolOutput { value, is_untrusted: false })
 }
 
@@ -167,28 +167,29 @@ impl Tools {
     ) -> std::result::Result<CallToolResult, ErrorData> {
         let called = async {
             Ok(Some(match name {
-                "send" => self.send(read(name, given)?).await?,
-                "ask" => self.ask(read(name, given)?).await?,
-                "inbox" => self.read_inbox(read(name, given)?, call).await?,
-                "done" => self.finish(read(name, given)?).await?,
-                "history" => self.history(read(name, given)?).await?,
-                "files" => self.transfer_files(read(name, given)?).await?,
-                "rooms" => self.list_rooms(read(name, given)?).await?,
+                "send" => self.send_message(parse_arguments(name, given)?).await?,
+                "ask" => self.ask_and_wait(parse_arguments(name, given)?).await?,
+                "inbox" => self.read_inbox(parse_arguments(name, given)?, call).await?,
+                "done" => self.finish_task(parse_arguments(name, given)?).await?,
+                "history" => self.read_history(parse_arguments(name, given)?).await?,
+                "files" => self.transfer_files(parse_arguments(name, given)?).await?,
+                "rooms" => self.list_rooms(parse_arguments(name, given)?).await?,
                 _ => return StateTools { rooms: &self.rooms, rights: &self.rights }.call(name, given).await,
             }))
         };
         match called.await {
             Ok(Some(found)) => Ok(found.into_result()),
             Ok(None) => {
-                let message = format!("found the tool {:?}, expected one of the tools in tools/list", shorten(name));
+                let message =
+                    format!("found the tool {:?}, expected one of the tools in tools/list", truncate_argument(name));
                 Err(ErrorData::invalid_params(message, None))
             }
             Err(failure) => Ok(CallToolResult::error(vec![ContentBlock::text(failure.to_text())])),
         }
     }
 
-    async fn send(&self, SendArguments { to, text, thread, files, key }: SendArguments) -> Result<ToolOutput> {
-        let to = self.recipient(&to).await?;
+    async fn send_message(&self, SendArguments { to, text, thread, files, key }: SendArguments) -> Result<ToolOutput> {
+        let to = self.resolve_recipient_room(&to).await?;
         // Models often give an empty text for an argument that they do not need.
         let key = key.filter(|key| !key.is_empty());
         // A repeated call must make the same message.
@@ -197,7 +198,7 @@ impl Tools {
             hex::encode(&hash[..8])
         };
         let thread = thread.filter(|thread| !thread.is_empty()).or_else(|| key.as_ref().map(thread_of_key));
-        let envelope = self.envelope(text, thread, files);
+        let envelope = self.build_envelope(text, thread, files);
         let message = vec![envelope.to_message()];
         let mut published = match key {
             Some(key) => self.rooms.publish_once(&to, &format!("mcp/{key}").into(), message, None).await?,
@@ -205,17 +206,20 @@ impl Tools {
         };
         // A true retry gets the same answer as the first call.
         published.content.take_if(|content| *content == Comparison::Same);
-        trusted_output(
+        output_without_untrusted_text(
             published.with_content(
                 json!({ "id": format!("{to}/{}", published.first.sequence.0), "thread": envelope.thread }),
             ),
         )
     }
 
-    async fn ask(&self, AskArguments { to, text, thread, files, wait_seconds }: AskArguments) -> Result<ToolOutput> {
+    async fn ask_and_wait(
+        &self,
+        AskArguments { to, text, thread, files, wait_seconds }: AskArguments,
+    ) -> Result<ToolOutput> {
         let until = Instant::now() + Duration::from_secs(wait_seconds.unwrap_or(ASK_WAIT_SECONDS));
-        let to = self.recipient(&to).await?;
-        let envelope = self.envelope(text, thread, files);
+        let to = self.resolve_recipient_room(&to).await?;
+        let envelope = self.build_envelope(text, thread, files);
         let thread = envelope.thread.clone().unwrap_or_default();
         let is_followed = self.inbox.sources().current().await?.contains_key(&to);
         let inbox = self.inbox.sources().inbox()?;
@@ -230,7 +234,7 @@ impl Tools {
         }
         let Ok(answer) = tokio::time::timeout_at(until.into(), self.inbox.answer(&thread, &question, &starts)).await
         else {
-            return trusted_output(
+            return output_without_untrusted_text(
                 json!({ "answer": null, "thread": thread, "note": "no answer yet: it will arrive in inbox" }),
             );
         };
@@ -242,18 +246,18 @@ impl Tools {
 
     /// Returns the room to which a message for `to` is sent. A name without a dot means that agent's inbox, unless
     /// there is no such inbox and a room has that name.
-    async fn recipient(&self, to: &str) -> Result<Subject> {
-        let inbox = recipient(to)?;
+    async fn resolve_recipient_room(&self, to: &str) -> Result<Subject> {
+        let inbox = parse_recipient(to)?;
         let is_missing =
             |found: Result<_>| found.is_err_and(|failure| failure.code == ErrorCode::RoomNotFound.as_str());
         if to.contains('.') || !is_missing(self.rooms.get(&inbox).await) {
             return Ok(inbox);
         }
-        let room = subject(to)?;
+        let room = parse_subject(to)?;
         Ok(if is_missing(self.rooms.get(&room).await) { inbox } else { room })
     }
 
-    fn envelope(&self, text: String, thread: Option<String>, files: Option<Vec<String>>) -> Envelope {
+    fn build_envelope(&self, text: String, thread: Option<String>, files: Option<Vec<String>>) -> Envelope {
         Envelope {
             text,
             thread: Some(thread.filter(|thread| !thread.is_empty()).unwrap_or_else(random_hex_id)),
@@ -286,7 +290,10 @@ impl Tools {
         Ok(ToolOutput { value, is_untrusted })
     }
 
-    async fn finish(&self, DoneArguments { id, position, reply, files, outcome }: DoneArguments) -> Result<ToolOutput> {
+    async fn finish_task(
+        &self,
+        DoneArguments { id, position, reply, files, outcome }: DoneArguments,
+    ) -> Result<ToolOutput> {
         let (mut task, in_id) = TaskId::parse(&id)?;
         let position = position.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose()?.or(in_id);
         if let Some(position) = position {
@@ -303,9 +310,10 @@ impl Tools {
 
         let files = files.unwrap_or_default();
         let mut replied = Value::Null;
-        let ends_wait = !matches!(outcome, Outcome::Later) && held.is_some_and(|job| self.is_awaited(&job.message));
+        let ends_wait =
+            !matches!(outcome, Outcome::Later) && held.is_some_and(|job| self.is_sender_waiting(&job.message));
         if reply.is_some() || !files.is_empty() || ends_wait {
-            replied = self.reply(&task, position, reply.unwrap_or_default(), files, &outcome).await?.into();
+            replied = self.publish_reply(&task, position, reply.unwrap_or_default(), files, &outcome).await?.into();
         }
         let outcome = match outcome {
             Outcome::Done => JobOutcome::Done,
@@ -318,12 +326,12 @@ impl Tools {
         if is_exhausted {
             value["note"] = "the message has used up its deliveries, so it has failed and does not come again".into();
         }
-        trusted_output(value)
+        output_without_untrusted_text(value)
     }
 
     /// Returns whether `task` was sent by `agent ask`. That command waits for an answer, so it must get one, even if
     /// empty.
-    fn is_awaited(&self, task: &Received) -> bool {
+    fn is_sender_waiting(&self, task: &Received) -> bool {
         let private = format!("agent.{}.to.{}", self.bus.identity().handle, task.user);
         Envelope::of(task).reply_to.is_some_and(|room| room.as_str().starts_with(&private))
     }
@@ -331,7 +339,7 @@ impl Tools {
     /// Publishes the answer to a task, and returns the answer's id. A task gets only one final answer, even if it is
     /// delivered twice and the model words its answers differently. Replies with the outcome `later` or `failed` do not
     /// count as final.
-    async fn reply(
+    async fn publish_reply(
         &self,
         task_id: &TaskId,
         position: Option<Position>,
@@ -339,7 +347,7 @@ impl Tools {
         files: Vec<String>,
         outcome: &Outcome,
     ) -> Result<String> {
-        let place = &place_of(task_id, position);
+        let place = &task_message_address(task_id, position);
         let id = task_id.place().to_string();
         let task = self.inbox.message(task_id).await?;
         let words = hex::encode(&sha256(format!("{text}\0{files:?}").as_bytes())[..8]);
@@ -366,7 +374,7 @@ impl Tools {
         }
     }
 
-    async fn history(&self, HistoryArguments { room, id, offset, limit }: HistoryArguments) -> Result<ToolOutput> {
+    async fn read_history(&self, HistoryArguments { room, id, offset, limit }: HistoryArguments) -> Result<ToolOutput> {
         let limit = limit.unwrap_or(LIMIT_DEFAULT).max(1);
         let (room, from) = match (id, room) {
             (Some(id), _) => {
@@ -376,10 +384,10 @@ impl Tools {
                     shown["id"] = id.to_string().into();
                     return Ok(ToolOutput { value: json!({ "messages": [shown] }), is_untrusted: true });
                 }
-                let place = place_of(&id, position);
+                let place = task_message_address(&id, position);
                 (place.subject, Some(place.sequence))
             }
-            (None, Some(room)) => (subject(&room)?, None),
+            (None, Some(room)) => (parse_subject(&room)?, None),
             (None, None) => {
                 return Err(Failure::usage("found neither room nor id, expected one of them")
                     .remedy("call rooms to list the rooms"));
@@ -397,7 +405,7 @@ impl Tools {
         let mut start = from.map_or(PageStart::Last, PageStart::from);
         let mut shown = Vec::new();
         // A page ends early if its messages are large.
-        while shown.len() < limit as usize && (from.is_none() || count_fitting(&shown) == shown.len()) {
+        while shown.len() < limit as usize && (from.is_none() || count_fitting_messages(&shown) == shown.len()) {
             let page = self.reader.page(room.as_str(), start, limit as usize - shown.len()).await.during(&step)?;
             let messages = page.messages.iter().map(|Opened { message, refusal, .. }| {
                 let offset = offset.filter(|_| from.map(MessageRef::sequence) == Some(message.sequence)).unwrap_or(0);
@@ -414,9 +422,9 @@ impl Tools {
         }
 
         let omitted: Vec<Value> = match from {
-            Some(_) => shown.split_off(count_fitting(&shown)),
+            Some(_) => shown.split_off(count_fitting_messages(&shown)),
             None => {
-                let older = shown.len() - count_fitting(shown.iter().rev());
+                let older = shown.len() - count_fitting_messages(shown.iter().rev());
                 shown.drain(..older).collect()
             }
         };
@@ -432,16 +440,16 @@ impl Tools {
 
     async fn transfer_files(&self, FilesArguments { send, room, fetch, name }: FilesArguments) -> Result<ToolOutput> {
         match (send, fetch) {
-            (None, None) => trusted_output(self.folder.list()?),
+            (None, None) => output_without_untrusted_text(self.folder.list()?),
             (Some(name), None) => {
                 let missing = || Failure::usage("room: it is missing").remedy("call the tool again with this argument");
-                let room = subject(&room.ok_or_else(missing)?)?;
+                let room = parse_subject(&room.ok_or_else(missing)?)?;
                 let file = self.folder.send(&self.bus, &room, &name).await?;
-                trusted_output(json!({ "id": file.place.to_string() }))
+                output_without_untrusted_text(json!({ "id": file.place.to_string() }))
             }
             (None, Some(id)) => {
                 let (file, position) = TaskId::parse(&id)?;
-                let place = place_of(&file, position);
+                let place = task_message_address(&file, position);
                 let found = stored::message(&self.bus, &place, "fetch a file").await?;
                 let none = || {
                     Failure::local(format!("fetch a file: message {id} does not contain a file"))
@@ -450,7 +458,7 @@ impl Tools {
                 let message = found.into_message().during("fetch a file")?;
                 let file = self.bus.file_of(&message).during("fetch a file")?.ok_or_else(none)?;
                 let name = name.unwrap_or_else(|| file.name().to_owned());
-                trusted_output(self.folder.fetch(&place.subject, file, &name).await?)
+                output_without_untrusted_text(self.folder.fetch(&place.subject, file, &name).await?)
             }
             (Some(_), Some(_)) => Err(Failure::usage("found both send and fetch, expected only one of them")
                 .remedy("call the tool once to send and once to fetch")),
@@ -465,23 +473,25 @@ impl Tools {
             let policy = room.policy.unwrap_or_default();
             json!({ "room": room.subject, "last": room.head, "encrypted": policy.encrypt, "stored": policy.persist })
         };
-        trusted_output(json!({ "rooms": rooms.iter().map(describe).collect::<Vec<_>>(), "more": !next.is_empty() }))
+        output_without_untrusted_text(
+            json!({ "rooms": rooms.iter().map(describe).collect::<Vec<_>>(), "more": !next.is_empty() }),
+        )
     }
 }
 
 /// Returns the address of a task's message, using `position` if it is known and otherwise the id's sequence number.
-fn place_of(id: &TaskId, position: Option<Position>) -> MessagePlace {
+fn task_message_address(id: &TaskId, position: Option<Position>) -> MessagePlace {
     MessagePlace { subject: id.room.clone(), sequence: position.map_or(id.sequence.into(), MessageRef::from) }
 }
 
 /// Parses the subject of a room.
-pub fn subject(text: &str) -> Result<Subject> {
+pub fn parse_subject(text: &str) -> Result<Subject> {
     text.parse().map_err(|error| Failure::usage(format!("{error}")).remedy("call rooms to list the rooms"))
 }
 
 /// Parses a recipient. A name with a dot is a room's subject, and any other name stands for that agent's inbox.
-fn recipient(to: &str) -> Result<Subject> {
-    if to.contains('.') { subject(to) } else { AgentRoom::In.of(to).map_err(Failure::usage) }
+fn parse_recipient(to: &str) -> Result<Subject> {
+    if to.contains('.') { parse_subject(to) } else { AgentRoom::In.of(to).map_err(Failure::usage) }
 }
 
 #[cfg(test)]
@@ -490,11 +500,13 @@ mod tests {
 
     #[test]
     fn every_argument_has_a_description_and_one_plain_type() {
-        let tools = list(&StateRights::default());
+        let tools = tool_definitions(&StateRights::default());
         let names: Vec<&str> = tools.iter().map(|tool| &*tool.name).collect();
         assert_eq!(names, ["send", "ask", "inbox", "done", "history", "files", "rooms"]);
         let all = || vec![">".parse().unwrap()];
-        for tool in list(&StateRights { read_keys: all(), write_keys: all(), locks: all(), schedules: all() }) {
+        for tool in
+            tool_definitions(&StateRights { read_keys: all(), write_keys: all(), locks: all(), schedules: all() })
+        {
             assert_eq!(tool.input_schema["additionalProperties"], false);
             for (name, about) in tool.input_schema["properties"].as_object().unwrap() {
                 assert!(about["description"].is_string() && about["type"].is_string(), "{name}: {about}");
@@ -506,8 +518,8 @@ mod tests {
 
     #[test]
     fn a_name_is_an_agent_and_a_subject_a_room() {
-        assert_eq!(recipient("scout").unwrap().as_str(), "agent.scout.in");
-        assert_eq!(recipient("ops.alerts").unwrap().as_str(), "ops.alerts");
-        assert!(recipient("a b").is_err() && recipient("ops..x").is_err());
+        assert_eq!(parse_recipient("scout").unwrap().as_str(), "agent.scout.in");
+        assert_eq!(parse_recipient("ops.alerts").unwrap().as_str(), "ops.alerts");
+        assert!(parse_recipient("a b").is_err() && parse_recipient("ops..x").is_err());
     }
 }

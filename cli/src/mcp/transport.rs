@@ -84,14 +84,14 @@ async fn validate_lines(mut accepted: DuplexStream, refused: mpsc::Sender<Server
         if std::mem::replace(&mut is_rest, !line.ends_with(b"\n")) || line.trim_ascii().is_empty() {
             continue;
         }
-        match refusal_of(line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line)) {
+        match error_response_for_line(line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line)) {
             Some(refusal) => refused.send(refusal).await.map_err(|_| io::ErrorKind::BrokenPipe)?,
             None => accepted.write_all(&line).await?,
         }
     }
 }
 
-fn refusal_of(line: &[u8]) -> Option<ServerJsonRpcMessage> {
+fn error_response_for_line(line: &[u8]) -> Option<ServerJsonRpcMessage> {
     #[derive(Deserialize)]
     struct Request {
         id: RequestId,

@@ -35,7 +35,7 @@ pub async fn subject(bus: &Unibus, agent: &str, user: &str) -> Result<Subject> {
 
 /// Returns the room in which `agent` answers `user`, and creates it if needed. `bus` must be signed in as one of the
 /// two.
-pub async fn ensure(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
+pub async fn ensure_answer_room(bus: &Unibus, agent: &str, user: &str) -> Result<Room> {
     let subject = subject(bus, agent, user).await?;
     let step = format!("open the room for answers, {subject}");
     let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };

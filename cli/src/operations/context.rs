@@ -31,7 +31,7 @@ pub struct Context {
     pub credentials: &'static Credentials,
     /// The profile; `None` if the credentials come from the environment.
     pub chosen: Option<&'static SelectedProfile>,
-    /// The options of every command.
+    /// The command-line options that all commands share, such as `--json` and `--timeout`.
     pub global: Global,
     dialog: Arc<dyn Dialog>,
 }

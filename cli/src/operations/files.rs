@@ -11,7 +11,7 @@ use crate::operations::Summary;
 use crate::session::During;
 
 /// Bytes read from a file at a time.
-const READ_BYTES: usize = 1 << 20;
+const READ_CHUNK_BYTES: usize = 1 << 20;
 
 /// The description of a file that is about to be uploaded to a room.
 pub struct FileUpload<'a> {
@@ -60,7 +60,7 @@ pub async fn put(
     };
     size.map_or(Ok(()), |size| writer.expect_size(size)).during(step)?;
 
-    let mut buffer = vec![0; READ_BYTES];
+    let mut buffer = vec![0; READ_CHUNK_BYTES];
     loop {
         let read = content.read(&mut buffer).await.map_err(|error| Failure::local(format!("{step}: {error}")))?;
         if read == 0 {

@@ -18,7 +18,7 @@ pub async fn request(cx: &Context, room: &Subject, question: Vec<u8>, show: impl
     let bus = bus(cx.client.clone())?;
     let ask = Box::pin(bus.request_in_parts(room.as_str(), question, cx.global.timeout, show));
     let reply = tokio::select! {
-        reply = ask => reply.during(&step).map_err(|failure| name_remedy(failure, room))?,
+        reply = ask => reply.during(&step).map_err(|failure| with_request_remedy(failure, room))?,
         () = interrupted() => return Err(Failure::interrupted()),
     };
     if reply.failed {
@@ -29,7 +29,7 @@ pub async fn request(cx: &Context, room: &Subject, question: Vec<u8>, show: impl
     Ok(reply.message)
 }
 
-fn name_remedy(failure: Failure, room: &Subject) -> Failure {
+fn with_request_remedy(failure: Failure, room: &Subject) -> Failure {
     match failure.code.parse() {
         Ok(ErrorCode::Invalid) if Reason::RoomHasConsumers.is_in(&failure.message) => failure.remedy(
             "create an ephemeral room with `unibusctl room create SUBJECT --ephemeral`, and use it for `reply` and \

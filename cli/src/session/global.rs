@@ -48,7 +48,7 @@ pub struct Global {
     #[arg(long, short, global = true)]
     pub verbose: bool,
 
-    /// The client whose nodes are recorded for the profile.
+    /// Saves the node addresses that the client learns, so that later commands with this profile can use them.
     #[arg(skip)]
     pub followed: NodeAddressRecorder,
 }

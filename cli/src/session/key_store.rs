@@ -28,12 +28,12 @@ pub fn warn_of_foreign_home(out: Output) {
 }
 
 /// Converts an error of the key store to a failure with a remedy for its cause. Returns `None` for other errors.
-pub fn failure(error: &Error) -> Option<Failure> {
+pub fn to_failure_with_remedy(error: &Error) -> Option<Failure> {
     let (path, why) = error.key_store_file()?;
     let dir = path.parent().unwrap_or(path).display().to_string();
     let remedy = match why.as_ref().map(io::Error::kind) {
         Some(io::ErrorKind::PermissionDenied) => {
-            let found = owner_note(path);
+            let found = describe_file_owner(path);
             format!("sudo chown -R \"$(id -un)\" '{}'   {found}", data_folder_of(path).display())
         }
         Some(io::ErrorKind::ReadOnlyFilesystem) => {
@@ -69,7 +69,7 @@ pub fn failure(error: &Error) -> Option<Failure> {
     Some(failure.remedy(remedy))
 }
 
-fn owner_note(path: &Path) -> String {
+fn describe_file_owner(path: &Path) -> String {
     let seen = path.ancestors().find_map(|path| fs::metadata(path).ok());
     seen.map_or_else(String::new, |metadata| format!("(it belongs to user {})", metadata.uid()))
 }
@@ -83,7 +83,7 @@ fn data_folder_of(path: &Path) -> &Path {
 /// Decides whether a command can continue after `error` without the key store. A plaintext room can, with a warning: it
 /// needs the file only to check whether its subject once named an encrypted room. Returns `error` if the room is
 /// encrypted, or if the error has another cause.
-pub async fn try_continue_without(client: &Client, subject: &Subject, error: Error) -> Result<(), Error> {
+pub async fn try_continue_without_store(client: &Client, subject: &Subject, error: Error) -> Result<(), Error> {
     if error.key_store_file().is_none() || client.room(subject).await?.policy.is_some_and(|policy| policy.encrypt) {
         return Err(error);
     }
@@ -104,7 +104,7 @@ mod tests {
 
     fn of(why: &str) -> Failure {
         let message = format!("keys of this device in /home/bob/.local/share/unibus/keys/c1/d1.keys: {why}");
-        failure(&Error::new(ErrorCode::Corrupt, message)).unwrap()
+        to_failure_with_remedy(&Error::new(ErrorCode::Corrupt, message)).unwrap()
     }
 
     #[test]
@@ -124,7 +124,7 @@ mod tests {
         for (code, advice) in [(ErrorCode::Overloaded, "fuser -v '/keys/d1.keys'"), (ErrorCode::VersionSkew, "newest")]
         {
             let error = Error::new(code, "keys of this device in /keys/d1.keys: why");
-            let failure = failure(&Error { situation: Situation::KeyStore, ..error }).unwrap();
+            let failure = to_failure_with_remedy(&Error { situation: Situation::KeyStore, ..error }).unwrap();
             assert_eq!(failure.retry == "safe", code == ErrorCode::Overloaded);
             let remedy = failure.remedy.unwrap();
             assert!(remedy.contains(advice) && !remedy.contains("move"), "{remedy}");
@@ -134,6 +134,6 @@ mod tests {
     #[test]
     fn damage_on_a_node_is_another_matter() {
         let error = Error::new(ErrorCode::Corrupt, "read room a.b: node n1 found damage: block 7");
-        assert!(failure(&error).is_none());
+        assert!(to_failure_with_remedy(&error).is_none());
     }
 }

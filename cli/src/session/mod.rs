@@ -42,7 +42,7 @@ struct LoadedCredentials {
 }
 
 impl LoadedCredentials {
-    fn once(global: &Global) -> Result<&'static Self> {
+    fn get_or_load(global: &Global) -> Result<&'static Self> {
         if let Some(loaded) = PROCESS_CREDENTIALS.get() {
             return Ok(loaded);
         }
@@ -67,7 +67,7 @@ pub fn uses_environment(global: &Global) -> bool {
 pub struct Session {
     /// The client; it signs in with its first call.
     pub client: Client,
-    /// The credentials.
+    /// The identity, node addresses and certificates with which the client signs in.
     pub credentials: &'static Credentials,
     /// The profile; `None` if the credentials come from the environment.
     pub chosen: Option<&'static SelectedProfile>,
@@ -84,7 +84,7 @@ impl Session {
             [node] => Some(word(node)),
             more => return Err(Failure::usage(format!("--node: found {} values, expected one", more.len()))),
         };
-        let LoadedCredentials { credentials, chosen } = LoadedCredentials::once(global)?;
+        let LoadedCredentials { credentials, chosen } = LoadedCredentials::get_or_load(global)?;
         let client = credentials.client(|config| config.pinned(pin).patience(global.timeout));
         if let Some(nodes) = credentials.profile_nodes().filter(|_| global.node.is_empty()) {
             global.followed.begin(&client, nodes);
@@ -96,7 +96,7 @@ impl Session {
 
     /// Wraps a `client` that was created from this process's credentials in a session.
     pub fn of(client: Client, global: &Global) -> Result<Self> {
-        let LoadedCredentials { credentials, chosen } = LoadedCredentials::once(global)?;
+        let LoadedCredentials { credentials, chosen } = LoadedCredentials::get_or_load(global)?;
         Ok(Self { client, credentials, chosen: chosen.as_ref() })
     }
 
@@ -132,7 +132,7 @@ pub fn warn_of_trust(client: &Client, out: Output) {
     });
 }
 
-/// The credentials that a [`Session`] has loaded.
+/// Returns this process's credentials, which a [`Session`] must have loaded before.
 fn credentials() -> Result<&'static Credentials> {
     PROCESS_CREDENTIALS
         .get()
@@ -190,7 +190,7 @@ pub async fn with_keys<'a, T>(
         Ok(prepared) => return Ok(prepared),
         Err(error) => error,
     };
-    key_store::try_continue_without(bus.client(), subject, error).await.during(&step)?;
+    key_store::try_continue_without_store(bus.client(), subject, error).await.during(&step)?;
     prepare(bus.clone().keys_in_memory()).await.during(step)
 }
 
@@ -261,7 +261,7 @@ impl WaitReportThrottle {
 /// Converts an SDK error, and chooses the remedy from its specific cause if known, and otherwise from its code.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        if let Some(failure) = key_store::failure(&error) {
+        if let Some(failure) = key_store::to_failure_with_remedy(&error) {
             return failure;
         }
         if error.has(Reason::MessageLost) || error.has(Reason::WasEncrypted) {

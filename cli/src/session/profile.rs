@@ -91,7 +91,7 @@ impl ProfileStore {
         }
     }
 
-    /// Reads a profile.
+    /// Reads the profile `name` from its file. Fails if there is no such profile.
     pub fn load(&self, name: &str) -> Result<Profile> {
         let path = self.path(name);
         Profile::load(&path).map_err(|error| match error {

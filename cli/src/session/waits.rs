@@ -41,7 +41,7 @@ impl OutageReporter {
     pub fn open(global: &Global, out: Output) -> Result<(Client, Self)> {
         let client = Session::prepare(global)?.client;
         let waits = Self { out, wait: Arc::default() };
-        tokio::spawn(waits.clone().follow(client.clone(), client.events(), global.verbose));
+        tokio::spawn(waits.clone().report_client_events(client.clone(), client.events(), global.verbose));
         warn_of_trust(&client, out);
         key_store::warn_of_foreign_home(out);
         Ok((client, waits))
@@ -49,23 +49,23 @@ impl OutageReporter {
 
     /// Records that the cluster has answered. If the outage was reported, its end is reported too.
     pub fn end_outage(&self) {
-        if self.wait().take().is_some_and(|wait| wait.is_reported) {
+        if self.lock_outage().take().is_some_and(|wait| wait.is_reported) {
             self.out.hint("the cluster is answering again: going on");
         }
     }
 
     /// Returns the latest error of the current outage, or `None` if there is no outage.
     pub fn reason(&self) -> Option<Failure> {
-        self.wait().as_ref().map(|wait| wait.why.clone().into())
+        self.lock_outage().as_ref().map(|wait| wait.why.clone().into())
     }
 
-    fn wait(&self) -> MutexGuard<'_, Option<Outage>> {
+    fn lock_outage(&self) -> MutexGuard<'_, Option<Outage>> {
         self.wait.lock()
     }
 
-    async fn follow(self, client: Client, mut events: mpsc::Receiver<ClientEvent>, verbose: bool) {
+    async fn report_client_events(self, client: Client, mut events: mpsc::Receiver<ClientEvent>, verbose: bool) {
         loop {
-            let ends = self.wait().as_ref().map(|wait| wait.last_failure + OUTAGE_END_SILENCE);
+            let ends = self.lock_outage().as_ref().map(|wait| wait.last_failure + OUTAGE_END_SILENCE);
             let silence = async {
                 match ends {
                     Some(ends) => tokio::time::sleep_until(ends.into()).await,
@@ -81,7 +81,7 @@ impl OutageReporter {
             };
             let Some(event) = event else { return };
             if let ClientEvent::Retrying { why, .. } = &event {
-                if let Some(text) = record_failure(&mut self.wait(), why, Instant::now()) {
+                if let Some(text) = record_failure(&mut self.lock_outage(), why, Instant::now()) {
                     self.out.hint(text);
                 }
             } else if let Some(text) = describe_event(&client, event, verbose) {

@@ -1,6 +1,7 @@
 //! Forwards incoming webhooks from a Git forge (GitHub, Forgejo or GitLab) with the headers that the forge sent.
 //!
-//! A signature is not stored, because nodes can read headers. It depends only on the body and the hook's secret, so it is
+//! A signature is not stored, because nodes can read headers. It depends only on the body and the hook's secret, so it
+//! is
 //! computed again, and only for a message that a gate has verified.
 
 use axum::http::{HeaderMap, HeaderValue};
@@ -15,8 +16,8 @@ pub fn is_forge(kind: Kind) -> bool {
 }
 
 /// Checks that `message` is a delivery of `hook` that was stored by the gate's user `gate_user`, and not as a file.
-pub fn check(hook: &Hook, message: &Received, gate_user: &str) -> Result<(), &'static str> {
-    if *message.user != *gate_user || header(message, VIA_HEADER) != Some(hook.via().as_str()) {
+pub fn require_verified_delivery(hook: &Hook, message: &Received, gate_user: &str) -> Result<(), &'static str> {
+    if *message.user != *gate_user || find_message_header(message, VIA_HEADER) != Some(hook.via().as_str()) {
         return Err("it is no delivery of the forward's hook");
     }
     if message.blob().is_some() {
@@ -31,17 +32,17 @@ pub fn signature_headers(hook: &Hook, body: &[u8]) -> HeaderMap {
     let signature = hex::encode(secret.sign(body));
     let mut headers = HeaderMap::new();
     match hook.kind {
-        Kind::Gitlab => insert(&mut headers, &["x-gitlab-token"], secret.expose()),
-        _ => insert(&mut headers, &["x-hub-signature-256"], format!("sha256={signature}").as_bytes()),
+        Kind::Gitlab => insert_under_each_name(&mut headers, &["x-gitlab-token"], secret.expose()),
+        _ => insert_under_each_name(&mut headers, &["x-hub-signature-256"], format!("sha256={signature}").as_bytes()),
     }
     if hook.kind == Kind::Forgejo {
-        insert(&mut headers, &["x-forgejo-signature", "x-gitea-signature"], signature.as_bytes());
+        insert_under_each_name(&mut headers, &["x-forgejo-signature", "x-gitea-signature"], signature.as_bytes());
     }
     headers
 }
 
 /// Returns the forge's headers for a forwarded delivery: its signature, its event name and the delivery id `id`.
-pub fn headers(hook: &Hook, message: &Received, id: &str) -> HeaderMap {
+pub fn build_delivery_headers(hook: &Hook, message: &Received, id: &str) -> HeaderMap {
     let (events, ids): (&[&'static str], &[&'static str]) = match hook.kind {
         Kind::Gitlab => (&["x-gitlab-event"], &["x-gitlab-event-uuid"]),
         Kind::Forgejo => (
@@ -51,20 +52,20 @@ pub fn headers(hook: &Hook, message: &Received, id: &str) -> HeaderMap {
         _ => (&["x-github-event"], &["x-github-delivery"]),
     };
     let mut headers = signature_headers(hook, &message.body);
-    insert(&mut headers, ids, id.as_bytes());
-    if let Some(event) = header(message, EVENT_HEADER) {
-        insert(&mut headers, events, event.as_bytes());
+    insert_under_each_name(&mut headers, ids, id.as_bytes());
+    if let Some(event) = find_message_header(message, EVENT_HEADER) {
+        insert_under_each_name(&mut headers, events, event.as_bytes());
     }
     headers
 }
 
-fn insert(headers: &mut HeaderMap, names: &[&'static str], value: &[u8]) {
+fn insert_under_each_name(headers: &mut HeaderMap, names: &[&'static str], value: &[u8]) {
     let Ok(value) = HeaderValue::from_bytes(value) else { return };
     for name in names {
         headers.insert(*name, value.clone());
     }
 }
 
-fn header<'a>(message: &'a Received, name: &str) -> Option<&'a str> {
+fn find_message_header<'a>(message: &'a Received, name: &str) -> Option<&'a str> {
     message.headers.iter().find(|header| header.name == name).map(|header| header.value.as_str())
 }

@@ -17,14 +17,15 @@ use crate::gate::{Gate, data_dir};
 #[derive(Clone, Copy, PartialEq)]
 pub struct Position {
     pub room: RoomId,
-    /// The room's history number, which a restore changes. After a restore, only `time_ms` identifies the position.
+    /// A number that changes whenever the cluster is restored. After a restore, sequence numbers may be reused, so only
+    /// `time_ms` identifies the position.
     pub history: u64,
     pub sequence: Sequence,
     pub time_ms: u64,
 }
 
 /// Returns the path of the file that stores a forward's position, or `None` if the gate has no data directory.
-pub fn file_of(gate: &Gate, forward: &Forward) -> Option<PathBuf> {
+pub fn position_file_path(gate: &Gate, forward: &Forward) -> Option<PathBuf> {
     let id = format!("{} {} {}", gate.bus.identity().device_id(), forward.name, forward.room);
     Some(data_dir()?.join(format!("gate/{}.position", hex(&sha256(id.as_bytes())[..16]))))
 }

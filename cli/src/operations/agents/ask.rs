@@ -50,7 +50,7 @@ pub async fn ask(cx: &Context, agent: &Handle, task: Vec<u8>, wait: Duration) ->
     let publisher = publisher_on(bus, &inbox, |publisher| publisher).await?;
     let user = bus.identity().handle.as_str();
     let room = answers::subject(bus, agent.as_str(), user).await?;
-    let start = answers::ensure(bus, agent.as_str(), user).await?.head + 1;
+    let start = answers::ensure_answer_room(bus, agent.as_str(), user).await?.head + 1;
     // A room that this device refuses must be found out before the task is sent.
     let mut messages = bus.subscribe(room.as_str()).from_sequence(start).await.during(&step)?;
 

@@ -40,9 +40,9 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     let outbox = AgentRoom::Out.of_user(name).map_err(Failure::usage)?;
     let path = dir.join(format!("{name}.identity"));
     let profiles = ProfileStore::of_user()?;
-    check_profile(&profiles, name, &path, &step)?;
+    refuse_conflicting_profile(&profiles, name, &path, &step)?;
     if plaintext {
-        rooms::check_plaintext(client, name, &step).await?;
+        rooms::require_plaintext_allowed(client, name, &step).await?;
     }
     client.check_can_certify(&step).await.during(&step)?;
     root::warn_if_missing(cx).await;
@@ -66,7 +66,8 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     root::save_beside(&path, root)?;
     let agent = client.as_user(identity.with_root(root));
     let as_agent = Unibus::from_client(agent.clone()).keys_in_memory().trusting(Credentials::trust_beside(&path)?);
-    let is_encrypted = Box::pin(rooms::set_up(cx, &bus(client.clone())?, &as_agent, plaintext, &step)).await?;
+    let is_encrypted =
+        Box::pin(rooms::set_up_agent_rooms(cx, &bus(client.clone())?, &as_agent, plaintext, &step)).await?;
 
     let consumer = INBOX_CONSUMER.parse().expect("a name");
     let made = agent.change_consumer(&inbox, &consumer, ConsumerSettings::default(), Some(Start::Earliest), false);
@@ -74,7 +75,7 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     if let Err(error) = Box::pin(join_queues(&agent, &inbox, true)).await {
         cx.notify(format!("warning: work queues keep no jobs for {name} until the agent runs: {}", error.message));
     }
-    let profile = Profile::new(absolute(&path)?, ca_file(cx, &path)?, cx.credentials.nodes().into());
+    let profile = Profile::new(absolute(&path)?, find_or_write_ca_file(cx, &path)?, cx.credentials.nodes().into());
     // A profile that is in use because it is the only one would no longer be.
     if let Some((only, ProfileChoice::Only)) = profiles.choose_name(None)? {
         profiles.set_current(&only)?;
@@ -85,7 +86,7 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
         earlier if earlier.exists() => Some(earlier.display().to_string()),
         _ => {
             let rooms = AgentRoom::ALL.into_iter().flat_map(|place| place.of_user(name)).collect();
-            trust::write_beside(cx, &path, trust::of_new_user(client, agent, rooms).await)
+            trust::write_beside(cx, &path, trust::build_for_new_user(client, agent, rooms).await)
         }
     };
 
@@ -136,7 +137,7 @@ impl CreatedAgent {
 }
 
 /// Refuses to replace a profile that signs in with another identity file.
-fn check_profile(profiles: &ProfileStore, name: &Handle, identity: &Path, step: &str) -> Result<()> {
+fn refuse_conflicting_profile(profiles: &ProfileStore, name: &Handle, identity: &Path, step: &str) -> Result<()> {
     let Ok(known) = profiles.load(name.as_str()) else { return Ok(()) };
     let Ok(known) = known.identity.canonicalize() else { return Ok(()) };
     if identity.canonicalize().is_ok_and(|identity| identity == known) {
@@ -152,7 +153,7 @@ fn check_profile(profiles: &ProfileStore, name: &Handle, identity: &Path, step: 
 
 /// Returns the path of the CA certificate for the agent's profile. If the caller has no profile to take it from, the
 /// certificate is written beside the agent's identity file.
-fn ca_file(cx: &Context, identity: &Path) -> Result<PathBuf> {
+fn find_or_write_ca_file(cx: &Context, identity: &Path) -> Result<PathBuf> {
     if let Some(chosen) = cx.chosen {
         return Ok(chosen.profile.ca.clone());
     }

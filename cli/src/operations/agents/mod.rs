@@ -15,18 +15,19 @@ use unibus_proto::v1::{Room, delivery};
 pub use self::ask::{Answer, ask};
 pub use self::create::{CreatedAgent, create};
 pub use self::queues::join_queues;
-use self::rooms::filter;
+use self::rooms::parse_valid_filter;
 use crate::base::exit::Result;
 use crate::operations::envelope::AgentRoom;
 use crate::session::During;
 
-/// Timeout for checking whether an agent is running. The first check stores a keyring, which takes several round trips.
+/// Timeout for checking whether an agent is running. The first check must store encryption keys for the agent's room,
+/// which takes several round trips.
 const PRESENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lists the agents that the caller can see, by name. Each comes with its announcement room if the caller may read that
 /// room.
 pub async fn list(bus: &Unibus) -> Result<BTreeMap<String, Option<Room>>> {
-    let rooms = bus.client().list_rooms(Some(&filter("agent.*.*"))).await.during("list the agents")?;
+    let rooms = bus.client().list_rooms(Some(&parse_valid_filter("agent.*.*"))).await.during("list the agents")?;
     let mut agents = BTreeMap::new();
     for room in &rooms {
         let Some((name, place)) = room.subject.strip_prefix("agent.").and_then(|rest| rest.split_once('.')) else {

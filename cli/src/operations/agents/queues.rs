@@ -17,7 +17,7 @@ pub async fn join_queues(agent: &Client, inbox: &Subject, joins: bool) -> Result
     let name: ConsumerName = INBOX_CONSUMER.parse().expect("a name");
     let filter: SubjectFilter = inbox.as_str().parse().expect("a subject is a filter");
     if !joins {
-        remove_unused(agent, inbox, &name).await?;
+        remove_unused_consumers(agent, inbox, &name).await?;
     }
     match agent.put_filter_consumer(&filter, &name, ConsumerUpdate::default().earliest(true).joins_queues(joins)).await
     {
@@ -27,7 +27,7 @@ pub async fn join_queues(agent: &Client, inbox: &Subject, joins: bool) -> Result
 }
 
 /// Removes the agent's consumers from the work queues in which it has never taken a job.
-async fn remove_unused(agent: &Client, inbox: &Subject, name: &ConsumerName) -> Result<(), Error> {
+async fn remove_unused_consumers(agent: &Client, inbox: &Subject, name: &ConsumerName) -> Result<(), Error> {
     for room in agent.list_rooms(None).await?.iter().filter(|room| room.until_acked && room.subject != inbox.as_str()) {
         let Ok(subject) = room.subject.parse::<Subject>() else { continue };
         let consumers = match agent.consumers(&subject).await {

@@ -16,7 +16,7 @@ use crate::operations::rooms::role_name;
 use crate::session::During;
 
 /// Fails if the cluster's policy forbids the plaintext rooms of a new agent. Call it before adding the agent's user.
-pub async fn check_plaintext(client: &Client, agent: &Handle, step: &str) -> Result<()> {
+pub async fn require_plaintext_allowed(client: &Client, agent: &Handle, step: &str) -> Result<()> {
     // Nodes of 0.1 have no policy, and the nodes check each room again when it is created.
     let Ok(policy) = client.policy().await else { return Ok(()) };
     for place in AgentRoom::ALL {
@@ -38,27 +38,33 @@ pub async fn check_plaintext(client: &Client, agent: &Handle, step: &str) -> Res
 
 /// Creates an agent's missing rooms, and gives the agent and other users access to them. Returns whether the inbox is
 /// encrypted. An existing inbox is not changed, and determines whether the other rooms are encrypted.
-pub async fn set_up(cx: &Context, bus: &Unibus, as_agent: &Unibus, wants_plaintext: bool, step: &str) -> Result<bool> {
+pub async fn set_up_agent_rooms(
+    cx: &Context,
+    bus: &Unibus,
+    as_agent: &Unibus,
+    wants_plaintext: bool,
+    step: &str,
+) -> Result<bool> {
     let agent = &as_agent.identity().handle;
     let mut encrypt = !wants_plaintext;
     for place in AgentRoom::ALL {
         let subject = place.of_user(agent).map_err(Failure::usage)?;
-        let room = create(bus, as_agent, (place, &subject), encrypt, step).await?;
+        let room = create_or_reuse_room(bus, as_agent, (place, &subject), encrypt, step).await?;
         if place == AgentRoom::In {
             encrypt = is_encrypted(&room);
         }
         if is_encrypted_and_administered(&room) {
-            add(bus, &subject, agent.as_str(), RoomRole::Member, step).await?;
+            add_room_member(bus, &subject, agent.as_str(), RoomRole::Member, step).await?;
         }
     }
     // The grants come after the checks, so that they open no inbox of a third user.
-    grant(bus, agent, step).await?;
+    grant_agent_rights(bus, agent, step).await?;
     share_announcements(cx, bus, agent, step).await?;
     Ok(encrypt)
 }
 
 /// Creates a room, or returns the one that an earlier run has created.
-async fn create(
+async fn create_or_reuse_room(
     bus: &Unibus,
     as_agent: &Unibus,
     room: (AgentRoom, &Subject),
@@ -70,7 +76,7 @@ async fn create(
     match bus.room(subject.as_str()).await {
         Err(error) if error.code == ErrorCode::RoomNotFound => {}
         Err(error) => return Err(error).during(step),
-        Ok(_) => return check_existing(bus, as_agent, subject, encrypt, step).await,
+        Ok(_) => return verify_existing_room(bus, as_agent, subject, encrypt, step).await,
     }
 
     let share_history = encrypt && place == AgentRoom::Out;
@@ -82,7 +88,7 @@ async fn create(
     match bus.client().create_room_with(subject, settings).await {
         // The caller has no right in this room.
         Err(error) if error.code == ErrorCode::AlreadyExists => {
-            check_existing(bus, as_agent, subject, encrypt, step).await
+            verify_existing_room(bus, as_agent, subject, encrypt, step).await
         }
         Err(error) if error.code == ErrorCode::VersionSkew && encrypt => Err(error).during(step).map_err(|failure| {
             failure.remedy(format!(
@@ -95,11 +101,17 @@ async fn create(
 
 /// Returns an existing room of the agent. Fails unless the caller, the agent or the agent's owner created it, because
 /// any other creator could read the tasks.
-async fn check_existing(bus: &Unibus, as_agent: &Unibus, subject: &Subject, encrypt: bool, step: &str) -> Result<Room> {
-    let mut found = look_up(bus.client(), subject, step).await?;
+async fn verify_existing_room(
+    bus: &Unibus,
+    as_agent: &Unibus,
+    subject: &Subject,
+    encrypt: bool,
+    step: &str,
+) -> Result<Room> {
+    let mut found = look_up_room_with_creation(bus.client(), subject, step).await?;
     if found.is_none() {
         // The owner's rooms may be hidden from another admin, who then has no role in them.
-        found = look_up(as_agent.client(), subject, step)
+        found = look_up_room_with_creation(as_agent.client(), subject, step)
             .await?
             .map(|(room, creation)| (Room { own_role: RoomRole::Unspecified.into(), ..room }, creation));
     }
@@ -110,7 +122,7 @@ async fn check_existing(bus: &Unibus, as_agent: &Unibus, subject: &Subject, encr
         Some((room, creation)) if entitled.contains(&Some(&creation.creator)) => {
             // A caller who asks for plaintext trusts the nodes with the tasks, and so with the creator's name.
             let trusts_nodes = !encrypt && !creation.policy.encrypt;
-            if trusts_nodes || has_key_of_creator(bus, as_agent, &creation).await.during(step)? {
+            if trusts_nodes || is_signed_by_creator(bus, as_agent, &creation).await.during(step)? {
                 return Ok(Room { policy: Some(creation.policy), ..room });
             }
             format!("an unknown key under the name {}", creation.creator)
@@ -131,7 +143,7 @@ async fn check_existing(bus: &Unibus, as_agent: &Unibus, subject: &Subject, encr
 
 /// Returns whether a room's creation was signed with a current or former key of its named creator. The nodes are
 /// trusted for that key only if there is no root of trust, and neither the caller nor the agent knows the creator.
-async fn has_key_of_creator(
+async fn is_signed_by_creator(
     bus: &Unibus,
     as_agent: &Unibus,
     creation: &RoomCreation,
@@ -152,7 +164,11 @@ async fn has_key_of_creator(
 }
 
 /// Returns a room together with the record of its creation, or `None` if the user may not see both.
-async fn look_up(client: &Client, subject: &Subject, step: &str) -> Result<Option<(Room, RoomCreation)>> {
+async fn look_up_room_with_creation(
+    client: &Client,
+    subject: &Subject,
+    step: &str,
+) -> Result<Option<(Room, RoomCreation)>> {
     let room = match client.room(subject).await {
         Err(error) if error.code == ErrorCode::RoomNotFound => return Ok(None),
         room => room.during(step)?,
@@ -164,8 +180,8 @@ async fn look_up(client: &Client, subject: &Subject, step: &str) -> Result<Optio
     }
 }
 
-async fn grant(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
-    let own = filter(&format!("agent.{agent}.*"));
+async fn grant_agent_rights(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
+    let own = parse_valid_filter(&format!("agent.{agent}.*"));
     let client = bus.client();
     client.add_grant(&Principal::User(agent.clone()), &own, &[Right::Publish, Right::Subscribe]).await.during(step)?;
     let grants = [
@@ -176,7 +192,7 @@ async fn grant(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
         (UserRole::Admin, "agent.*.live", Right::Publish),
     ];
     for (role, rooms, right) in grants {
-        client.add_grant(&Principal::Role(role), &filter(rooms), &[right]).await.during(step)?;
+        client.add_grant(&Principal::Role(role), &parse_valid_filter(rooms), &[right]).await.during(step)?;
     }
     Ok(())
 }
@@ -185,7 +201,7 @@ async fn grant(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
 /// rooms of the caller's other agents. Membership is needed because grants cannot open an encrypted room.
 async fn share_announcements(cx: &Context, bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
     let own = AgentRoom::Out.of_user(agent).map_err(Failure::usage)?;
-    let rooms = bus.client().list_rooms(Some(&filter("agent.*.out"))).await.during(step)?;
+    let rooms = bus.client().list_rooms(Some(&parse_valid_filter("agent.*.out"))).await.during(step)?;
     for subject in rooms
         .iter()
         .filter(|room| is_encrypted_and_administered(room))
@@ -202,7 +218,7 @@ async fn share_announcements(cx: &Context, bus: &Unibus, agent: &Handle, step: &
             readers = users.into_iter().map(|user| user.handle).collect();
         }
         for reader in readers.iter().filter(|reader| members.iter().all(|member| member.user != **reader)) {
-            match add(bus, &subject, reader, RoomRole::Reader, step).await {
+            match add_room_member(bus, &subject, reader, RoomRole::Reader, step).await {
                 // Nodes refuse the earlier key of a user who has a new one. The agent works without that reader.
                 Err(failure) if failure.code == ErrorCode::Invalid.as_str() && reader != agent.as_str() => cx.hint(format!(
                     "warning: {reader} cannot read {subject}, because this device has not verified that user's new key; \
@@ -232,7 +248,7 @@ fn warn_of_new_keys(cx: &Context, subject: &Subject, members: &[RoomMember], use
     }
 }
 
-async fn add(bus: &Unibus, room: &Subject, user: &str, role: RoomRole, step: &str) -> Result<()> {
+async fn add_room_member(bus: &Unibus, room: &Subject, user: &str, role: RoomRole, step: &str) -> Result<()> {
     match bus.add_member(room.as_str(), user, role).await {
         // An earlier run has added the member.
         Err(error) if error.code == ErrorCode::AlreadyExists => Ok(()),
@@ -250,6 +266,6 @@ fn is_encrypted_and_administered(room: &Room) -> bool {
 }
 
 /// Parses a subject filter that is known to be valid. Panics otherwise.
-pub fn filter(text: &str) -> SubjectFilter {
+pub fn parse_valid_filter(text: &str) -> SubjectFilter {
     text.parse().expect("a filter")
 }

@@ -71,7 +71,8 @@ pub async fn record(cx: &Context, node: &str, change: Change<'_>) -> Result<Chan
     Ok(ChangedNode { node, outcome: IN_BACKGROUND_NOTE })
 }
 
-/// Waits until a recorded change is carried out, and reports the progress.
+/// Waits until the cluster has carried out the change that was requested for the node `recorded`, and reports the
+/// progress.
 pub async fn wait(cx: &Context, recorded: NodeInfo) -> Result<ChangedNode> {
     let client = &cx.client;
     let watch = async {
@@ -79,9 +80,9 @@ pub async fn wait(cx: &Context, recorded: NodeInfo) -> Result<ChangedNode> {
         loop {
             let step = format!("wait for node {}", recorded.name);
             let nodes = client.list_nodes().await.during(&step)?;
-            let now = current(&recorded, &nodes);
-            let progress = match is_done(now, &nodes) {
-                false => progress(now, &nodes),
+            let now = find_current_entry(&recorded, &nodes);
+            let progress = match is_change_complete(now, &nodes) {
+                false => describe_progress(now, &nodes),
                 true => {
                     let status = client.status(None).await.during(&step)?;
                     let Some(blocker) = find_blocker(now, &status) else {
@@ -110,12 +111,12 @@ pub async fn wait(cx: &Context, recorded: NodeInfo) -> Result<ChangedNode> {
             return Err(Failure::interrupted());
         }
     };
-    Ok(ChangedNode { outcome: done_text(&done, count), node: done })
+    Ok(ChangedNode { outcome: completion_message(&done, count), node: done })
 }
 
 /// Finds the current entry for the `recorded` node in `all`. If the node has healed under a new id, it is found by its
 /// name.
-fn current<'a>(recorded: &'a NodeInfo, all: &'a ListNodesResponse) -> &'a NodeInfo {
+fn find_current_entry<'a>(recorded: &'a NodeInfo, all: &'a ListNodesResponse) -> &'a NodeInfo {
     let member = all.nodes.iter().find(|node| is_member(recorded) && is_member(node) && node.name == recorded.name);
     member.or_else(|| all.nodes.iter().find(|node| node.node_id == recorded.node_id)).unwrap_or(recorded)
 }
@@ -171,8 +172,8 @@ fn find_blocker(node: &NodeInfo, status: &GetStatusResponse) -> Option<Blocker> 
     }
 }
 
-/// Returns whether all groups have the node's wanted state, and the node that it replaces has left.
-fn is_done(node: &NodeInfo, all: &ListNodesResponse) -> bool {
+/// Returns whether every Raft group has applied the requested change to `node`, and any node that it replaces has left.
+fn is_change_complete(node: &NodeInfo, all: &ListNodesResponse) -> bool {
     let replaced = all.nodes.iter().find(|other| other.node_id == node.replaces && node.replaces != 0);
     let has_left = replaced.is_none_or(|replaced| replaced.state() == NodeState::Removed);
     match node.state() {
@@ -182,14 +183,14 @@ fn is_done(node: &NodeInfo, all: &ListNodesResponse) -> bool {
     }
 }
 
-fn progress(node: &NodeInfo, all: &ListNodesResponse) -> String {
+fn describe_progress(node: &NodeInfo, all: &ListNodesResponse) -> String {
     let waits = all.moving.first().map(|why| format!("; {why}")).unwrap_or_default();
     let NodeInfo { name, groups_moved, groups, .. } = node;
     format!("{name} {}: groups {groups_moved} of {groups} moved{waits}", state_name(node.state()))
 }
 
 /// Returns the message for a completed node change, with the next step, in a cluster of `count` nodes.
-fn done_text(node: &NodeInfo, count: usize) -> &'static str {
+fn completion_message(node: &NodeInfo, count: usize) -> &'static str {
     match node.state() {
         // With fewer than three nodes there is no majority without one of them.
         NodeState::Draining if count < 3 => {
@@ -232,11 +233,11 @@ mod tests {
     #[test]
     fn a_replacement_is_done_when_the_old_node_has_left() {
         let (new, old) = (node(4, NodeState::Voter, 9, 3), node(3, NodeState::Removing, 9, 0));
-        assert!(!is_done(&new, &all(&[new.clone(), old])));
-        assert!(is_done(&new, &all(&[new.clone(), node(3, NodeState::Removed, 9, 0)])));
+        assert!(!is_change_complete(&new, &all(&[new.clone(), old])));
+        assert!(is_change_complete(&new, &all(&[new.clone(), node(3, NodeState::Removed, 9, 0)])));
         let behind = node(4, NodeState::Voter, 5, 3);
-        assert!(!is_done(&behind, &all(&[behind.clone(), node(3, NodeState::Removed, 9, 0)])));
-        let text = progress(&behind, &all(&[]));
+        assert!(!is_change_complete(&behind, &all(&[behind.clone(), node(3, NodeState::Removed, 9, 0)])));
+        let text = describe_progress(&behind, &all(&[]));
         assert_eq!(text, "n4 voter: groups 5 of 9 moved; group s1: node 4 learns");
     }
 
@@ -244,8 +245,8 @@ mod tests {
     fn a_wait_follows_a_node_that_heals() {
         let healed = NodeInfo { name: "n3".into(), ..node(7, NodeState::Voter, 2, 3) };
         let nodes = all(&[node(3, NodeState::Removed, 9, 0), healed]);
-        assert_eq!(current(&node(3, NodeState::Voter, 9, 0), &nodes).node_id, 7);
-        assert_eq!(current(&node(3, NodeState::Removing, 9, 0), &nodes).node_id, 3);
+        assert_eq!(find_current_entry(&node(3, NodeState::Voter, 9, 0), &nodes).node_id, 7);
+        assert_eq!(find_current_entry(&node(3, NodeState::Removing, 9, 0), &nodes).node_id, 3);
     }
 
     fn status(nodes: &[(bool, &str)]) -> GetStatusResponse {
@@ -275,7 +276,7 @@ mod tests {
         assert!(find_blocker(&drained, &status(&[down, up, up])).is_some_and(|blocker| blocker.is_down));
         assert_eq!(find_blocker(&drained, &status(&[down, up, up, up, up])), None, "three of five are left");
         assert_eq!(find_blocker(&drained, &status(&[up, up])), None, "it cannot get better");
-        assert!(done_text(&drained, 2).contains("nothing can be published"));
+        assert!(completion_message(&drained, 2).contains("nothing can be published"));
     }
 
     #[test]
@@ -292,7 +293,7 @@ mod tests {
     #[test]
     fn a_removal_is_done_when_it_is_recorded_as_such() {
         let leaving = node(3, NodeState::Removing, 9, 0);
-        assert!(!is_done(&leaving, &all(&[])));
-        assert!(is_done(&node(3, NodeState::Removed, 9, 0), &all(&[])));
+        assert!(!is_change_complete(&leaving, &all(&[])));
+        assert!(is_change_complete(&node(3, NodeState::Removed, 9, 0), &all(&[])));
     }
 }

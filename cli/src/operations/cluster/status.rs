@@ -18,7 +18,7 @@ pub fn is_healthy(status: &GetStatusResponse) -> bool {
 
 /// Returns whether a majority of the nodes is reachable.
 pub fn has_quorum(status: &GetStatusResponse) -> bool {
-    2 * reachable(status).count() > status.nodes.len()
+    2 * reachable_nodes(status).count() > status.nodes.len()
 }
 
 /// Summarises the cluster's state in one line. For a healthy cluster with up to 99 groups, the line fits 80 columns.
@@ -32,7 +32,7 @@ pub fn headline(status: &GetStatusResponse) -> String {
         if is_healthy(status) { "ok" } else { "NOT OK" },
         status.nodes.len(),
         groups.len(),
-        agreement(&groups),
+        describe_hash_agreement(&groups),
     )
 }
 
@@ -86,7 +86,9 @@ impl HashAgreement {
 pub fn groups(status: &GetStatusResponse) -> BTreeMap<u32, Group> {
     let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
     let mut hashes: BTreeMap<(u32, u64), Vec<&str>> = BTreeMap::new();
-    for (node, replica) in reachable(status).flat_map(|node| node.replicas.iter().map(move |replica| (node, replica))) {
+    for (node, replica) in
+        reachable_nodes(status).flat_map(|node| node.replicas.iter().map(move |replica| (node, replica)))
+    {
         let group = groups.entry(replica.group).or_default();
         let leader = if replica.role == "leader" { node.node_id } else { replica.leader };
         // If two nodes are called leader, the one with the higher term is; the leader itself may be unreachable from
@@ -118,11 +120,11 @@ pub fn groups(status: &GetStatusResponse) -> BTreeMap<u32, Group> {
     groups
 }
 
-fn reachable(status: &GetStatusResponse) -> impl Iterator<Item = &NodeStatus> {
+fn reachable_nodes(status: &GetStatusResponse) -> impl Iterator<Item = &NodeStatus> {
     status.nodes.iter().filter(|node| node.reachable)
 }
 
-fn agreement(groups: &BTreeMap<u32, Group>) -> String {
+fn describe_hash_agreement(groups: &BTreeMap<u32, Group>) -> String {
     let with = |hash| groups.iter().filter(move |(_, group)| group.hash == hash);
     let differing: Vec<_> = with(HashAgreement::Differs).map(|(&id, _)| GroupId(id).to_string()).collect();
     if !differing.is_empty() {
@@ -158,7 +160,7 @@ impl Link<'_> {
 /// The links that at least one reachable node reports.
 pub fn links(status: &GetStatusResponse) -> Vec<Link<'_>> {
     let mut pairs: BTreeMap<_, Vec<&LinkStatus>> = BTreeMap::new();
-    for node in reachable(status) {
+    for node in reachable_nodes(status) {
         for link in &node.links {
             let Some(other) = status.nodes.iter().find(|other| other.node_id == link.node_id) else { continue };
             let mut names = [node.name.as_str(), other.name.as_str()];

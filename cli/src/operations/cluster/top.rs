@@ -49,7 +49,7 @@ pub struct Sample {
 impl Sample {
     /// Takes a sample of the cluster. `filter` selects its rooms and consumers.
     pub async fn take(client: &Client, filter: Option<&SubjectFilter>) -> Result<Self> {
-        Self::with_rooms(client, filter, rooms(client, filter)).await
+        Self::take_with_rooms(client, filter, fetch_rooms(client, filter)).await
     }
 
     /// Takes a sample like [`take`](Self::take), but includes the rooms of all users if the caller is a cluster admin.
@@ -57,13 +57,13 @@ impl Sample {
         let all = async {
             match usage::list(client, filter, ROOMS_MAX).await.during("top, list rooms")? {
                 Some((all, has_more)) => Ok((all.into_iter().filter_map(|usage| usage.room).collect(), has_more)),
-                None => rooms(client, filter).await,
+                None => fetch_rooms(client, filter).await,
             }
         };
-        Self::with_rooms(client, filter, all).await
+        Self::take_with_rooms(client, filter, all).await
     }
 
-    async fn with_rooms(
+    async fn take_with_rooms(
         client: &Client,
         filter: Option<&SubjectFilter>,
         rooms: impl Future<Output = Result<(Vec<Room>, bool)>>,
@@ -80,12 +80,12 @@ impl Sample {
             filter.is_none_or(|filter| it.subject.parse().is_ok_and(|subject| filter.matches(&subject)))
         };
         let consumers = consumers.map(|found| found.into_iter().filter(selects).collect());
-        let users = users(client, &status).await;
+        let users = fetch_connected_users(client, &status).await;
         Ok(Self { at, status, users, rooms, has_more_rooms, consumers })
     }
 }
 
-async fn rooms(client: &Client, filter: Option<&SubjectFilter>) -> Result<(Vec<Room>, bool)> {
+async fn fetch_rooms(client: &Client, filter: Option<&SubjectFilter>) -> Result<(Vec<Room>, bool)> {
     let mut rooms = Vec::new();
     let mut token = String::new();
     loop {
@@ -100,7 +100,10 @@ async fn rooms(client: &Client, filter: Option<&SubjectFilter>) -> Result<(Vec<R
 
 /// Asks every reachable node for its connected users, and returns them by node name. Returns `None` if the node that
 /// answered `status` lists none: the caller itself is connected there, so the node must be withholding the list.
-async fn users(client: &Client, status: &GetStatusResponse) -> Option<BTreeMap<String, Vec<ConnectedUser>>> {
+async fn fetch_connected_users(
+    client: &Client,
+    status: &GetStatusResponse,
+) -> Option<BTreeMap<String, Vec<ConnectedUser>>> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id)?;
     if own.users.is_empty() {
         return None;
@@ -137,7 +140,7 @@ pub struct Frame {
 
 /// The activity of a node.
 pub struct NodeRow {
-    /// The node's report.
+    /// The status that the node has reported about itself.
     pub status: NodeStatus,
     /// Messages published through this node per second.
     pub published: Option<f64>,
@@ -204,12 +207,13 @@ impl Frame {
             rooms,
             has_more_rooms: now.has_more_rooms,
             consumers: now.consumers.clone(),
-            users: now.users.as_ref().map(by_user),
-            notes: notes(now),
+            users: now.users.as_ref().map(aggregate_by_user),
+            notes: explain_missing_figures(now),
         }
     }
 
-    /// Name, connections, subscriptions and nodes of the first `count` connected users.
+    /// Returns a table row for each of the first `count` connected users, with name, connections, subscriptions and
+    /// nodes.
     pub fn user_rows(&self, count: usize) -> Vec<Vec<String>> {
         let row = |it: &UserRow| {
             vec![it.name.clone(), it.connections.to_string(), it.subscriptions.to_string(), it.nodes.join(" ")]
@@ -233,8 +237,8 @@ pub fn format_rate(rate: Option<f64>) -> String {
     }
 }
 
-/// The users of all nodes, those with the most subscriptions first.
-fn by_user(nodes: &BTreeMap<String, Vec<ConnectedUser>>) -> Vec<UserRow> {
+/// Sums each user's connections and subscriptions over all nodes. The users with the most subscriptions come first.
+fn aggregate_by_user(nodes: &BTreeMap<String, Vec<ConnectedUser>>) -> Vec<UserRow> {
     let mut found: BTreeMap<&str, UserRow> = BTreeMap::new();
     for (node, users) in nodes {
         for user in users {
@@ -250,7 +254,7 @@ fn by_user(nodes: &BTreeMap<String, Vec<ConnectedUser>>) -> Vec<UserRow> {
     users
 }
 
-fn notes(sample: &Sample) -> Vec<String> {
+fn explain_missing_figures(sample: &Sample) -> Vec<String> {
     let old: Vec<&str> = sample
         .status
         .nodes

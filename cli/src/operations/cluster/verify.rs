@@ -8,7 +8,7 @@ use crate::base::output::{count, hex};
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
-/// Has the nodes compare their replicas of each group.
+/// Asks the nodes to compare the contents of their replicas of each Raft group, and returns the result.
 pub async fn compare(cx: &Context) -> Result<VerifyResponse> {
     cx.client.verify().await.during("verify")
 }
@@ -23,7 +23,7 @@ pub fn summary(found: &VerifyResponse) -> Summary {
         let missing = group.missing.iter().map(|what| format!("not compared: {what}"));
         summary = differences.chain(missing).fold(summary, Summary::hint);
     }
-    summary.hint(conclusion(found, exit))
+    summary.hint(describe_verdict(found, exit))
 }
 
 /// Returns the exit code for a comparison: `Failed` if replicas differ, `Partly` if some were not compared, and
@@ -36,7 +36,7 @@ pub fn verdict(found: &VerifyResponse) -> Exit {
     }
 }
 
-fn conclusion(found: &VerifyResponse, exit: Exit) -> String {
+fn describe_verdict(found: &VerifyResponse, exit: Exit) -> String {
     match exit {
         Exit::Done => format!("all replicas of {} hold the same data", count(found.groups.len() as u64, "group")),
         Exit::Partly => "the replicas that could be compared hold the same data; the others are listed above".into(),
@@ -44,14 +44,14 @@ fn conclusion(found: &VerifyResponse, exit: Exit) -> String {
     }
 }
 
-fn compared(group: &GroupVerification) -> impl Iterator<Item = &ReplicaContent> {
+fn compared_replicas(group: &GroupVerification) -> impl Iterator<Item = &ReplicaContent> {
     group.replicas.iter().filter(|replica| replica.missing.is_empty())
 }
 
 /// Returns a table row for each Raft group: its name, log index, compared replicas, segments, hash and verdict.
 pub fn rows(found: &VerifyResponse) -> Vec<Vec<String>> {
     let row = |group: &GroupVerification| {
-        let first = compared(group).next();
+        let first = compared_replicas(group).next();
         let word = match (group.differences.is_empty(), group.missing.is_empty()) {
             (false, _) => "DIFFERS",
             (true, false) => "not all compared",
@@ -60,7 +60,7 @@ pub fn rows(found: &VerifyResponse) -> Vec<Vec<String>> {
         vec![
             GroupId(group.group).to_string(),
             group.index.to_string(),
-            format!("{} of {}", compared(group).count(), group.replicas.len()),
+            format!("{} of {}", compared_replicas(group).count(), group.replicas.len()),
             first.map_or(0, |replica| replica.segments.len()).to_string(),
             first.map_or_else(|| "-".into(), |replica| hex(&replica.state_hash).chars().take(16).collect()),
             word.into(),

@@ -7,8 +7,9 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{FilterConsumer, RoomRole};
 
 use super::{
-    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find, find_in_rooms, has_filter, owner_flag,
-    related_filter_consumers, resolve, sequence_with_filter_error, subjects, subjects_with, try_for_whole_filter,
+    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find, find_in_rooms, has_filter_consumer, owner_flag,
+    related_filter_consumers, resolve_sequences, sequence_with_filter_error, subjects, subjects_with,
+    try_for_whole_filter,
 };
 use crate::base::exit::Result;
 use crate::base::output::count;
@@ -27,7 +28,7 @@ pub async fn reset(cx: &Context, selection: &ConsumerSelection, to: Place, each:
             return Err(sequence_with_filter_error(sequence, rooms)
                 .remedy("name one room instead of a filter, or give a time, `earliest` or `latest` as the position"));
         }
-        Place::Message(message) => Start::Sequence(Sequence(resolve(client, rooms, &[message]).await?[0])),
+        Place::Message(message) => Start::Sequence(Sequence(resolve_sequences(client, rooms, &[message]).await?[0])),
         Place::Time(moment) => Start::TimeMs(place::time_ms(cx, "--to", moment).await?),
     };
     for subject in &subjects_with(client, rooms, name).await? {
@@ -111,9 +112,9 @@ pub struct RemovedConsumer {
 pub async fn remove(cx: &Context, selection: ConsumerSelection) -> Result<RemovedConsumer> {
     let ConsumerSelection { client, rooms, name } = &selection;
     let subjects = subjects(client, rooms).await?;
-    let existed =
-        has_filter(client, rooms, name).await? || !find_in_rooms(client, subjects.clone(), name).await?.is_empty();
-    let narrower = narrower_filters(client, rooms, name).await?;
+    let existed = has_filter_consumer(client, rooms, name).await?
+        || !find_in_rooms(client, subjects.clone(), name).await?.is_empty();
+    let narrower = list_narrower_filters(client, rooms, name).await?;
     if !narrower.is_empty() {
         let consequence = format!("this also removes consumer {name} of {}, with its positions", narrower.join(", "));
         cx.confirm(&consequence, name.as_str())?;
@@ -164,7 +165,7 @@ impl RemovedConsumer {
 
 /// Returns the narrower filters within `rooms` over which the consumer `name` also exists. The list is empty unless the
 /// consumer exists over `rooms` itself.
-async fn narrower_filters(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<String>> {
+async fn list_narrower_filters(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<String>> {
     if rooms.as_subject().is_some() {
         return Ok(Vec::new());
     }

@@ -11,8 +11,8 @@ use unibus_proto::v1::explain_delivery_response::State;
 
 use super::mover::DeadLetterMover;
 use super::{
-    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find, owner_flag, resolve, sequence_with_filter_error,
-    subjects_with,
+    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find, owner_flag, resolve_sequences,
+    sequence_with_filter_error, subjects_with,
 };
 use crate::base::exit::{Failure, Result};
 use crate::base::output::count;
@@ -48,7 +48,7 @@ pub fn missing_content_error(named: &str, sequences: &[u64]) -> Failure {
 
 /// Returns the rooms whose dead letters a command applies to. Fails if `sequences` are given together with a wildcard
 /// filter.
-async fn chosen_rooms(
+async fn select_rooms(
     client: &Client,
     rooms: &SubjectFilter,
     name: &ConsumerName,
@@ -63,7 +63,7 @@ async fn chosen_rooms(
 
 /// Returns the dead letters with these sequence numbers, or all if `sequences` is empty. Fails if a number is not that
 /// of a dead letter.
-pub(super) async fn chosen_messages(
+pub(super) async fn select_dead_letters(
     letters: &DeadLetters,
     named: &str,
     sequences: &[u64],
@@ -84,15 +84,15 @@ pub(super) async fn chosen_messages(
 /// Delivers the dead letters in `messages` again, or all dead letters if the list is empty.
 pub async fn retry(selection: &ConsumerSelection, messages: &[MessageRef], each: OnRoomChanged<'_>) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
-    let sequences = &resolve(client, rooms, messages).await?;
-    for subject in &chosen_rooms(client, rooms, name, sequences).await? {
-        let retried = retry_in(client, subject, name, sequences).await?;
+    let sequences = &resolve_sequences(client, rooms, messages).await?;
+    for subject in &select_rooms(client, rooms, name, sequences).await? {
+        let retried = retry_in_room(client, subject, name, sequences).await?;
         each(ChangedConsumer { selection, subject, change: Change::Retried(retried) })?;
     }
     Ok(())
 }
 
-async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
+async fn retry_in_room(client: &Client, subject: &Subject, name: &ConsumerName, sequences: &[u64]) -> Result<u64> {
     let step = format!("retry the dead letters of {name} in {subject}");
     let letters = letters(client, subject, name)?;
     let wanted: BTreeSet<u64> = sequences.iter().copied().collect();
@@ -116,8 +116,8 @@ async fn retry_in(client: &Client, subject: &Subject, name: &ConsumerName, seque
 /// Ends the retry delay of `messages`, so that they are delivered now. An empty list means all waiting messages.
 pub async fn hasten(selection: &ConsumerSelection, messages: &[MessageRef], each: OnRoomChanged<'_>) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
-    let sequences = &resolve(client, rooms, messages).await?;
-    for subject in &chosen_rooms(client, rooms, name, sequences).await? {
+    let sequences = &resolve_sequences(client, rooms, messages).await?;
+    for subject in &select_rooms(client, rooms, name, sequences).await? {
         let step = format!("retry the waiting messages of {name} in {subject}");
         let state = find(client, subject, name).await?;
         let mut ranges = Vec::new();
@@ -153,11 +153,12 @@ pub async fn drop_letters(
     if messages.is_empty() != all {
         return Err(Failure::usage(format!("drop the dead letters of {name}: expected either sequences or --all")));
     }
-    let sequences = &resolve(client, rooms, messages).await?;
-    for subject in &chosen_rooms(client, rooms, name, sequences).await? {
+    let sequences = &resolve_sequences(client, rooms, messages).await?;
+    for subject in &select_rooms(client, rooms, name, sequences).await? {
         let step = format!("drop the dead letters of {name} in {subject}");
         let letters = letters(client, subject, name)?;
-        let chosen = chosen_messages(&letters, &consumer_arguments(client, subject, name), sequences, &step).await?;
+        let chosen =
+            select_dead_letters(&letters, &consumer_arguments(client, subject, name), sequences, &step).await?;
         let chosen: Vec<_> = chosen.iter().map(|dead| dead.sequence).collect();
         letters.discard(&chosen).await.during(step)?;
         let dropped = chosen.len() as u64;
@@ -174,8 +175,8 @@ pub async fn move_to(
     each: OnRoomChanged<'_>,
 ) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
-    let sequences = &resolve(client, rooms, messages).await?;
-    let chosen = chosen_rooms(client, rooms, name, sequences).await?;
+    let sequences = &resolve_sequences(client, rooms, messages).await?;
+    let chosen = select_rooms(client, rooms, name, sequences).await?;
     let mut mover = DeadLetterMover::open(client, (rooms, &chosen), to).await?;
     for subject in chosen.iter().filter(|subject| *subject != to) {
         let moved = Box::pin(mover.take(subject, name, sequences)).await?;

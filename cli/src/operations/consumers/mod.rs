@@ -25,7 +25,8 @@ const CONCURRENT_LOOKUPS: usize = 32;
 
 /// The consumers that a command applies to: those with one name, in one room or in all rooms that match a filter.
 pub struct ConsumerSelection {
-    /// A client that acts on the consumers of their owner, as [`of_owner`] returns it.
+    /// The client for the consumers' requests. If `--owner` was given, it acts on that user's consumers (see
+    /// [`of_owner`]).
     pub client: Client,
     pub rooms: SubjectFilter,
     pub name: ConsumerName,
@@ -166,7 +167,7 @@ pub async fn related_filter_consumers(client: &Client, rooms: &SubjectFilter) ->
 }
 
 /// Returns whether the caller has a consumer of this name over a filter that `rooms` covers.
-async fn has_filter(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<bool> {
+async fn has_filter_consumer(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<bool> {
     let is_meant =
         |found: &FilterConsumer| found.name == name.as_str() && found.filter.parse().is_ok_and(|it| rooms.covers(&it));
     Ok(rooms.as_subject().is_none() && related_filter_consumers(client, rooms).await?.iter().any(is_meant))
@@ -176,8 +177,8 @@ async fn has_filter(client: &Client, rooms: &SubjectFilter, name: &ConsumerName)
 pub async fn subjects(client: &Client, rooms: &SubjectFilter) -> Result<Vec<Subject>> {
     match rooms.as_subject() {
         Some(subject) => Ok(vec![subject]),
-        None if related_filter_consumers(client, rooms).await?.is_empty() => stored_rooms(client, rooms).await,
-        None => matching_rooms(client, rooms).await,
+        None if related_filter_consumers(client, rooms).await?.is_empty() => require_stored_rooms(client, rooms).await,
+        None => list_matching_stored_rooms(client, rooms).await,
     }
 }
 
@@ -189,7 +190,7 @@ pub async fn subjects_with(client: &Client, rooms: &SubjectFilter, name: &Consum
         return Ok(found);
     }
     let with: Vec<_> = find_in_rooms(client, found, name).await?.into_iter().map(|(subject, _)| subject).collect();
-    if with.is_empty() && !has_filter(client, rooms, name).await? {
+    if with.is_empty() && !has_filter_consumer(client, rooms, name).await? {
         let message = format!("consumer {name}: you have no consumer with that name in any room that matches {rooms}");
         let remedy = format!("unibusctl consumer put '{rooms}' {name} --from earliest");
         return Err(Failure::of_code(ErrorCode::ConsumerNotFound, message).remedy(remedy));
@@ -199,7 +200,7 @@ pub async fn subjects_with(client: &Client, rooms: &SubjectFilter, name: &Consum
 
 /// The rooms that a filter selects and that have the consumer now.
 pub async fn rooms_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<Subject>> {
-    let found = find_in_rooms(client, matching_rooms(client, rooms).await?, name).await?;
+    let found = find_in_rooms(client, list_matching_stored_rooms(client, rooms).await?, name).await?;
     Ok(found.into_iter().map(|(subject, _)| subject).collect())
 }
 
@@ -210,7 +211,7 @@ async fn find_in_rooms(
     name: &ConsumerName,
 ) -> Result<Vec<(Subject, Consumer)>> {
     let look_up = async |subject: Subject| {
-        let found = none_if_unreadable(consumers(client, &subject).await)?;
+        let found = none_if_unreadable(list_room_consumers(client, &subject).await)?;
         let found = found.into_iter().find(|consumer| consumer.name == name.as_str());
         Ok::<_, Failure>(found.map(|consumer| (subject, consumer)))
     };
@@ -218,7 +219,7 @@ async fn find_in_rooms(
     Ok(found.into_iter().flatten().collect())
 }
 
-async fn consumers(client: &Client, subject: &Subject) -> Result<Vec<Consumer>> {
+async fn list_room_consumers(client: &Client, subject: &Subject) -> Result<Vec<Consumer>> {
     client.consumers(subject).await.during(format!("list the consumers of {subject}"))
 }
 
@@ -230,15 +231,15 @@ pub fn none_if_unreadable(found: Result<Vec<Consumer>>) -> Result<Vec<Consumer>>
 }
 
 /// The rooms that a filter selects and that store messages.
-async fn matching_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec<Subject>> {
+async fn list_matching_stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec<Subject>> {
     let rooms = client.list_rooms(Some(filter)).await.during(format!("list the rooms of {filter}"))?;
     let stored = rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.persist));
     Ok(stored.filter_map(|room| room.subject.parse().ok()).collect())
 }
 
 /// Returns the stored rooms that match `filter`. Fails if there are none.
-pub async fn stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec<Subject>> {
-    let stored = matching_rooms(client, filter).await?;
+pub async fn require_stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec<Subject>> {
+    let stored = list_matching_stored_rooms(client, filter).await?;
     if stored.is_empty() {
         let why = format!(
             "{filter}: found no room that matches this filter and stores messages; a consumer needs at least one such \
@@ -249,10 +250,11 @@ pub async fn stored_rooms(client: &Client, filter: &SubjectFilter) -> Result<Vec
     Ok(stored)
 }
 
-/// Fails unless a filter has a room that stores messages, or a consumer that waits for such rooms.
+/// Fails unless `rooms` matches a stored room, or the caller has a filter consumer that will apply to such rooms once
+/// they exist. Nothing is checked if the client acts on another user's consumers.
 pub async fn check_rooms(client: &Client, rooms: &SubjectFilter) -> Result<()> {
     if related_filter_consumers(client, rooms).await?.is_empty() && client.consumers_of().is_none() {
-        stored_rooms(client, rooms).await?;
+        require_stored_rooms(client, rooms).await?;
     }
     Ok(())
 }
@@ -266,7 +268,7 @@ fn sequence_with_filter_error(sequence: u64, rooms: &SubjectFilter) -> Failure {
 
 /// Converts the user's message references to sequence numbers. A position is validated in its room, so it cannot be
 /// combined with a wildcard filter.
-async fn resolve(client: &Client, rooms: &SubjectFilter, messages: &[MessageRef]) -> Result<Vec<u64>> {
+async fn resolve_sequences(client: &Client, rooms: &SubjectFilter, messages: &[MessageRef]) -> Result<Vec<u64>> {
     let mut sequences = Vec::with_capacity(messages.len());
     for &message in messages {
         sequences.push(match (rooms.as_subject(), message) {

@@ -6,7 +6,7 @@ use unibus_proto::limits::PRODUCER_LIFETIME;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Blob, DeadMessage, Header, RoomPolicy};
 
-use super::dead::{chosen_messages, consumer_arguments, letters, missing_content_error, reason};
+use super::dead::{consumer_arguments, letters, missing_content_error, reason, select_dead_letters};
 use crate::base::exit::{Failure, Result};
 use crate::operations::origin::OriginHeaders;
 use crate::session::{During, bus, publisher_on};
@@ -61,10 +61,10 @@ impl<'a> DeadLetterMover<'a> {
         let mut moved = 0;
         let mut empty = Vec::new();
         let partly = |failure: Failure, moved| if moved > 0 { failure.partly() } else { failure };
-        for dead in &chosen_messages(&letters, &named, sequences, &step).await? {
+        for dead in &select_dead_letters(&letters, &named, sequences, &step).await? {
             let one = async {
                 let Some(found) = letters.read(dead.sequence).await.during("read it")? else { return Ok(false) };
-                match self.copy(found, subject, name, dead).await {
+                match self.publish_dead_letter(found, subject, name, dead).await {
                     // The message names a file whose first parts have expired.
                     Err(failure) if failure.code == ErrorCode::OutOfRange.as_str() => return Ok(false),
                     copied => copied?,
@@ -89,7 +89,7 @@ impl<'a> DeadLetterMover<'a> {
     /// Publishes a dead letter to the destination room. The idempotency key includes the time of the failure, so a
     /// command that is repeated within a day publishes nothing twice, but a message that fails again can be moved
     /// again. If that time is unknown, no key is used, because a duplicate is better than a loss.
-    async fn copy(
+    async fn publish_dead_letter(
         &mut self,
         found: DeadLetter,
         subject: &Subject,

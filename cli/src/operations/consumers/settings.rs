@@ -11,8 +11,8 @@ use unibus_proto::v1::{Consumer, ConsumerSettings, Rate};
 
 use super::control::explain_skipped_jobs;
 use super::{
-    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find_in_rooms, matching_rooms, owner_flag,
-    position_with_filter_error, stored_rooms, try_for_whole_filter,
+    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find_in_rooms, list_matching_stored_rooms, owner_flag,
+    position_with_filter_error, require_stored_rooms, try_for_whole_filter,
 };
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::StartAt;
@@ -82,17 +82,17 @@ pub async fn put(
 ) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
     input.check()?;
-    check_key(cx, input.key.as_deref().unwrap_or_default());
+    warn_of_suspicious_key(cx, input.key.as_deref().unwrap_or_default());
     if let Some(rate) = input.rate.filter(|rate| rate.count > 0) {
         client.check_consumer_rate(name, rate).await?;
     }
     if let Some(subject) = rooms.as_subject() {
-        return put_in(cx, selection, input, &subject, each).await;
+        return put_in_room(cx, selection, input, &subject, each).await;
     }
     if matches!(input.from, Some(StartAt::Message(MessageRef::Position(_)))) {
         return Err(position_with_filter_error(rooms));
     }
-    let known = find_in_rooms(client, matching_rooms(client, rooms).await?, name).await?;
+    let known = find_in_rooms(client, list_matching_stored_rooms(client, rooms).await?, name).await?;
     let known: BTreeSet<Subject> = known.into_iter().map(|(subject, _)| subject).collect();
     let update = ConsumerUpdate::default().settings(input.settings()).key(input.key.as_deref().unwrap_or_default());
     let update = update.earliest(input.from == Some(StartAt::Earliest));
@@ -101,15 +101,19 @@ pub async fn put(
     let is_put = try_for_whole_filter(client, rooms, client.put_filter_consumer(rooms, name, update)).await;
     let is_put = is_put.during(format!("put consumer {name} of {rooms}"))?;
 
-    let subjects = if is_put { matching_rooms(client, rooms).await? } else { stored_rooms(client, rooms).await? };
+    let subjects = if is_put {
+        list_matching_stored_rooms(client, rooms).await?
+    } else {
+        require_stored_rooms(client, rooms).await?
+    };
     if is_put && !matches!(input.from, Some(StartAt::Message(_))) {
         for (subject, consumer) in find_in_rooms(client, subjects.clone(), name).await? {
             let change = input.change(&consumer, !known.contains(&subject), None);
-            report(cx, input, ChangedConsumer { selection, subject: &subject, change }, each)?;
+            report_changed_consumer(cx, input, ChangedConsumer { selection, subject: &subject, change }, each)?;
         }
     } else {
         for subject in &subjects {
-            put_in(cx, selection, input, subject, each).await?;
+            put_in_room(cx, selection, input, subject, each).await?;
         }
     }
     if subjects.is_empty() {
@@ -125,7 +129,7 @@ pub async fn put(
     Ok(())
 }
 
-async fn put_in(
+async fn put_in_room(
     cx: &Context,
     selection: &ConsumerSelection,
     input: &PutConsumer,
@@ -154,7 +158,7 @@ async fn put_in(
     let starts_late = answer.created && input.from.is_some_and(|from| from != StartAt::Earliest);
     let may_skip = starts_late || answer.moved_from.is_some_and(|from| from < consumer.next_sequence);
     let change = input.change(&consumer, answer.created, answer.moved_from);
-    report(cx, input, ChangedConsumer { selection, subject, change }, each)?;
+    report_changed_consumer(cx, input, ChangedConsumer { selection, subject, change }, each)?;
     if may_skip {
         explain_skipped_jobs(cx, subject).await;
     }
@@ -164,7 +168,12 @@ async fn put_in(
     Ok(())
 }
 
-fn report(cx: &Context, input: &PutConsumer, changed: ChangedConsumer<'_>, each: OnRoomChanged<'_>) -> Result<()> {
+fn report_changed_consumer(
+    cx: &Context,
+    input: &PutConsumer,
+    changed: ChangedConsumer<'_>,
+    each: OnRoomChanged<'_>,
+) -> Result<()> {
     let ChangedConsumer { subject, change, selection: ConsumerSelection { name, .. } } = changed;
     each(changed)?;
     if input.from.is_some() && matches!(change, Change::Put { created: false, moved_from: None, .. }) {
@@ -178,7 +187,7 @@ fn report(cx: &Context, input: &PutConsumer, changed: ChangedConsumer<'_>, each:
 
 /// Warns if the value of `--key` looks like `NAME:VALUE`. This is not an error, because a header's name may contain a
 /// colon.
-fn check_key(cx: &Context, key: &str) {
+fn warn_of_suspicious_key(cx: &Context, key: &str) {
     if let Some((header, _)) = key.split_once(':') {
         cx.notify(format!(
             "warning: --key takes only the name of a header, so messages are kept in order only if they have a header named \

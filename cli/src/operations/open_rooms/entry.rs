@@ -33,13 +33,14 @@ impl Entry {
             false => format!("id: {place}\ndata: "),
         };
         let begin = event.len();
-        event.push_str(&describe_at(message, position, refusal).to_string());
+        event.push_str(&describe_with_position(message, position, refusal).to_string());
         let json = begin..event.len();
         event.push_str("\n\n");
         Self { place, position, event: event.into(), json }
     }
 
-    /// The [event](Self::event) with the position as its id.
+    /// Returns the message as a [server-sent event](Self::event) whose id is its position instead of its sequence
+    /// number.
     pub fn event_with_position(&self) -> Bytes {
         let Some(position) = self.position else { return self.event.clone() };
         [format!("id: {position}\ndata: ").as_bytes(), &self.event[self.json.start..]].concat().into()
@@ -57,7 +58,7 @@ impl Entry {
 }
 
 /// Renders a message as JSON with [`describe`], and adds its `position`.
-pub fn describe_at(message: &Received, position: Option<Position>, refusal: Option<Refusal>) -> Value {
+pub fn describe_with_position(message: &Received, position: Option<Position>, refusal: Option<Refusal>) -> Value {
     let mut value = describe(message, refusal);
     value["position"] = position.map(|position| position.to_string()).into();
     value
@@ -88,13 +89,13 @@ pub fn describe(message: &Received, refusal: Option<Refusal>) -> Value {
     value
 }
 
-/// The JSON form of a worker's notice.
+/// Renders a worker's notice as JSON. A notice reports, for example, that jobs were unreadable or deleted.
 pub fn describe_notice(notice: &Notice) -> Value {
     let mut value = match notice {
         Notice::SetAside { subject, sequences, .. } => {
             json!({ "kind": "set_aside", "subject": &**subject, "from": sequences.start, "before": sequences.end })
         }
-        Notice::Unverified { message, refusal, .. } => describe_unread("unverified", message, *refusal),
+        Notice::Unverified { message, refusal, .. } => describe_unreadable_message("unverified", message, *refusal),
         Notice::Parked { subject, .. } => json!({ "kind": "parked", "subject": &**subject }),
         Notice::Missed { subject, total, .. } => json!({ "kind": "missed", "subject": &**subject, "total": total }),
         _ => json!({ "kind": "other" }),
@@ -103,15 +104,15 @@ pub fn describe_notice(notice: &Notice) -> Value {
     value
 }
 
-/// The JSON form of a deferred job, with the fields of a notice.
+/// Renders a notice as JSON for a job that cannot be decrypted yet, and is tried again later.
 pub fn describe_deferred(message: &Received, refusal: Refusal) -> Value {
     let Received { subject, sequence, .. } = message;
-    let mut value = describe_unread("deferred", message, refusal);
+    let mut value = describe_unreadable_message("deferred", message, refusal);
     value["message"] = format!("{subject}/{sequence} cannot be decrypted ({refusal}), and is tried again later").into();
     value
 }
 
-fn describe_unread(kind: &str, message: &Received, refusal: Refusal) -> Value {
+fn describe_unreadable_message(kind: &str, message: &Received, refusal: Refusal) -> Value {
     json!({ "kind": kind, "subject": &*message.subject, "sequence": message.sequence.0, "reason": refusal.as_str() })
 }
 

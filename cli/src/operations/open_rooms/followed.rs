@@ -1,13 +1,15 @@
-//! Records the sequences that the followers of a subject have reached. After a restore, or in a new room with the same
-//! subject, new messages get those sequences again. The gate uses this record to recognise a numeric event id from before.
+//! Records how far the live readers of a subject have read. After a restore, or in a new room with the same subject,
+//! sequence numbers are used again. The gate uses this record to recognise an event id that belongs to the old
+//! numbering.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use unibus_proto::id::RoomId;
 
-/// Time for which a numeric event id may still be attributed to an earlier timeline, after a later timeline got its
-/// first follower. Without this limit, readers of the later timeline would be sent back at every reconnect.
+/// Time for which a reconnecting reader's sequence number may still be taken to date from before a restore or a
+/// recreated room. It counts from the first reader of the new numbering. Without this limit, readers of the new
+/// numbering would be sent back at every reconnect.
 const AMBIGUITY_PERIOD: Duration = Duration::from_secs(15 * 60);
 
 /// Identifies one numbering of a subject's messages. A restore of the cluster, or a recreated room, begins a new
@@ -16,24 +18,24 @@ const AMBIGUITY_PERIOD: Duration = Duration::from_secs(15 * 60);
 pub struct Timeline {
     /// The id of the room.
     pub room: RoomId,
-    /// The cluster's history number, which changes with each restore.
+    /// A number that changes each time the cluster is restored.
     pub history: u64,
 }
 
-/// Records how far followers have read in each recent timeline of a subject, oldest first.
+/// Records how far live readers have read in each recent sequence numbering (timeline) of a subject, oldest first.
 #[derive(Default)]
 pub(super) struct FollowedTimelines(VecDeque<TimelineProgress>);
 
 struct TimelineProgress {
     timeline: Timeline,
     since: Instant,
-    /// The highest sequence number that any follower may have reached in this timeline.
+    /// The highest sequence number that any live reader may have reached under this numbering.
     end: u64,
 }
 
 impl FollowedTimelines {
-    /// Records that followers of `timeline` may have reached the sequence number `end`.
-    pub(super) fn note(&mut self, timeline: Timeline, end: u64, now: Instant) {
+    /// Records that live readers may have reached the sequence number `end` in the numbering `timeline`.
+    pub(super) fn record_progress(&mut self, timeline: Timeline, end: u64, now: Instant) {
         self.drop_expired(now);
         match self.0.iter_mut().find(|stretch| stretch.timeline == timeline) {
             Some(stretch) => stretch.end = end,
@@ -41,8 +43,9 @@ impl FollowedTimelines {
         }
     }
 
-    /// The oldest timeline other than the `current` one in which a follower may have reached the sequence `next`.
-    pub(super) fn earlier(&mut self, current: Timeline, next: u64, now: Instant) -> Option<Timeline> {
+    /// Returns the oldest sequence numbering (timeline), other than `current`, in which a live reader may have reached
+    /// the sequence number `next`.
+    pub(super) fn find_earlier_timeline(&mut self, current: Timeline, next: u64, now: Instant) -> Option<Timeline> {
         self.drop_expired(now);
         let found = self.0.iter().find(|stretch| stretch.timeline != current && next <= stretch.end);
         found.map(|stretch| stretch.timeline)
@@ -66,14 +69,14 @@ mod tests {
         let new = Timeline { room, history: 7 };
         let begin = Instant::now();
         let mut followed = FollowedTimelines::default();
-        followed.note(old, 10, begin);
-        assert_eq!(followed.earlier(old, 10, begin), None);
+        followed.record_progress(old, 10, begin);
+        assert_eq!(followed.find_earlier_timeline(old, 10, begin), None);
 
         let later = begin + AMBIGUITY_PERIOD * 9;
-        assert_eq!(followed.earlier(new, 10, later), Some(old));
-        followed.note(new, 20, later);
-        assert_eq!(followed.earlier(new, 10, later + AMBIGUITY_PERIOD), Some(old));
-        assert_eq!(followed.earlier(new, 11, later + AMBIGUITY_PERIOD), None);
-        assert_eq!(followed.earlier(new, 10, later + AMBIGUITY_PERIOD * 2), None);
+        assert_eq!(followed.find_earlier_timeline(new, 10, later), Some(old));
+        followed.record_progress(new, 20, later);
+        assert_eq!(followed.find_earlier_timeline(new, 10, later + AMBIGUITY_PERIOD), Some(old));
+        assert_eq!(followed.find_earlier_timeline(new, 11, later + AMBIGUITY_PERIOD), None);
+        assert_eq!(followed.find_earlier_timeline(new, 10, later + AMBIGUITY_PERIOD * 2), None);
     }
 }

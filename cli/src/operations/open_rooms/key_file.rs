@@ -14,21 +14,21 @@ use redb::{Database, DatabaseError, Error};
 const CACHE_BYTES: usize = 8 << 20;
 
 /// A database that is closed when its disk fails, and opened again at its next use.
-pub struct KeyFile {
+pub struct ReopeningDatabase {
     path: PathBuf,
     database: RwLock<Option<Database>>,
 }
 
-impl KeyFile {
+impl ReopeningDatabase {
     /// Opens the file, or creates it. Fails if another gate has it open.
     pub fn open(path: &Path) -> Result<Self, DatabaseError> {
-        Ok(Self { path: path.into(), database: Some(open(path)?).into() })
+        Ok(Self { path: path.into(), database: Some(open_database(path)?).into() })
     }
 
     /// Calls `transaction` with the open database. Any database transaction must end before that closure returns. An
     /// error is returned as text for the user.
     pub fn run<T>(&self, transaction: impl FnOnce(&Database) -> Result<T, Error>) -> Result<T, String> {
-        let database = self.opened().map_err(|error| error.to_string())?;
+        let database = self.lock_open_database().map_err(|error| error.to_string())?;
         let result = transaction(database.as_ref().expect("it is open"));
         drop(database);
 
@@ -41,7 +41,7 @@ impl KeyFile {
         })
     }
 
-    fn opened(&self) -> Result<RwLockReadGuard<'_, Option<Database>>, DatabaseError> {
+    fn lock_open_database(&self) -> Result<RwLockReadGuard<'_, Option<Database>>, DatabaseError> {
         let database = self.database.read();
         if database.is_some() {
             return Ok(database);
@@ -50,13 +50,13 @@ impl KeyFile {
 
         let mut database = self.database.write();
         if database.is_none() {
-            *database = Some(open(&self.path)?);
+            *database = Some(open_database(&self.path)?);
         }
         Ok(RwLockWriteGuard::downgrade(database))
     }
 }
 
-fn open(path: &Path) -> Result<Database, DatabaseError> {
+fn open_database(path: &Path) -> Result<Database, DatabaseError> {
     if let Some(dir) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }

@@ -18,7 +18,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 
-use super::key_file::KeyFile;
+use super::key_file::ReopeningDatabase;
 use super::writer::Published;
 use crate::base::exit::{Failure, Result};
 
@@ -27,7 +27,7 @@ const DAY_MS: u64 = 24 * 3_600_000;
 /// The gate's database of the idempotency keys that were used in the last day.
 #[derive(Clone)]
 pub struct IdempotencyKeys {
-    file: Arc<KeyFile>,
+    file: Arc<ReopeningDatabase>,
     /// The writes that wait for the next transaction, so that concurrent requests share one fsync.
     waiting: Arc<Mutex<Vec<PendingWrite>>>,
 }
@@ -45,31 +45,32 @@ pub struct KeyRecord {
     /// The sequence number of the first message under this key. It is 0 until the messages are known to be stored.
     pub first: u64,
     /// The sequence number of the last message under this key. Until the messages are known to be stored, it is 0 or
-    /// [`SENT_WITH_ID`].
+    /// [`PENDING_WITH_MESSAGE_ID`].
     pub last: u64,
     /// The time at which the first message was stored, or else at which the key was recorded, in milliseconds since the
     /// Unix epoch.
     pub time_ms: u64,
-    /// Digest of the messages, or 0 for a file and in an encrypted room.
+    /// A hash of the messages' headers and bodies. It is 0 for a file, and in an encrypted room.
     pub digest: u64,
 }
 
 /// The value of [`KeyRecord::last`] while a publish is pending whose key is sent as a message id, and not as a producer
 /// name.
-pub const SENT_WITH_ID: u64 = 1;
+pub const PENDING_WITH_MESSAGE_ID: u64 = 1;
 
 /// The hash under which the database stores an idempotency key of a room.
 pub type KeyId = u128;
 
-/// Hashes the idempotency key `name` with its room and that room's `history`, so that a restore invalidates the key.
-pub fn key_id(room: RoomId, history: u64, name: &str) -> KeyId {
+/// Hashes the idempotency key `name` with its room and with `history`, a number that changes at each restore of the
+/// cluster. A restore therefore invalidates the key.
+pub fn hash_idempotency_key(room: RoomId, history: u64, name: &str) -> KeyId {
     let history = if history == 0 { Vec::new() } else { history.to_be_bytes().into() };
     let hash = sha256(&[&room.0[..], &history, name.as_bytes()].concat());
     KeyId::from_be_bytes(*hash.first_chunk().expect("a hash is longer"))
 }
 
 /// Returns a nonzero hash of the headers and bodies of `messages`.
-pub fn digest(messages: &[Message]) -> u64 {
+pub fn digest_messages(messages: &[Message]) -> u64 {
     let mut hash = Context::new(&SHA256);
     let mut add = |part: &[u8]| {
         hash.update(&(part.len() as u64).to_be_bytes());
@@ -108,7 +109,7 @@ impl KeyRecord {
 }
 
 /// Returns the definition of the table that holds the idempotency keys of one day.
-fn table(day: &str) -> TableDefinition<'_, KeyId, (u64, u64, u64, u64)> {
+fn table_for_day(day: &str) -> TableDefinition<'_, KeyId, (u64, u64, u64, u64)> {
     TableDefinition::new(day)
 }
 
@@ -120,43 +121,43 @@ fn database_error(error: impl std::fmt::Display) -> Failure {
 impl IdempotencyKeys {
     /// Opens the file, or creates it. Fails if another gate has it open.
     pub fn open(path: &Path) -> std::result::Result<Self, DatabaseError> {
-        Ok(Self { file: Arc::new(KeyFile::open(path)?), waiting: Arc::default() })
+        Ok(Self { file: Arc::new(ReopeningDatabase::open(path)?), waiting: Arc::default() })
     }
 
     /// Looks up a key that was used within the last day.
     pub fn find(&self, key: KeyId, now_ms: u64) -> Result<Option<KeyRecord>> {
-        let used = self.file.run(|database| read(database, key, now_ms / DAY_MS)).map_err(database_error)?;
+        let used = self.file.run(|database| read_key_record(database, key, now_ms / DAY_MS)).map_err(database_error)?;
         Ok(used.filter(|used| used.time_ms + DAY_MS > now_ms))
     }
 
     /// Records the use of an idempotency key. A pending use is synced to disk before this returns. A completed use is
     /// synced only with a later write, because the room also knows its outcome.
     pub async fn record(&self, key: KeyId, used: KeyRecord, now_ms: u64) -> Result<()> {
-        self.add(key, used, used.first == 0, now_ms).await
+        self.queue_and_write_record(key, used, used.first == 0, now_ms).await
     }
 
     /// Records the use of an idempotency key, and always syncs it to disk before returning.
     pub async fn record_durably(&self, key: KeyId, used: KeyRecord, now_ms: u64) -> Result<()> {
-        self.add(key, used, true, now_ms).await
+        self.queue_and_write_record(key, used, true, now_ms).await
     }
 
-    async fn add(&self, key: KeyId, used: KeyRecord, needs_sync: bool, now_ms: u64) -> Result<()> {
+    async fn queue_and_write_record(&self, key: KeyId, used: KeyRecord, needs_sync: bool, now_ms: u64) -> Result<()> {
         let (written, result) = oneshot::channel();
         self.waiting.lock().push(PendingWrite { key, used, needs_sync, written });
         let keys = self.clone();
-        let writing = tokio::task::spawn_blocking(move || keys.write_waiting(now_ms / DAY_MS));
+        let writing = tokio::task::spawn_blocking(move || keys.flush_pending_writes(now_ms / DAY_MS));
         writing.await.map_err(database_error)?;
         result.await.map_err(database_error)?.map_err(database_error)
     }
 
-    fn write_waiting(&self, day: u64) {
+    fn flush_pending_writes(&self, day: u64) {
         let take_waiting = || std::mem::take(&mut *self.waiting.lock());
         let mut taken = None;
         let result = self.file.run(|database| {
             // This waits for the running transaction, while more notes arrive.
             let change = database.begin_write()?;
             let notes = taken.insert(take_waiting());
-            if notes.is_empty() { Ok(()) } else { write(change, notes, day) }
+            if notes.is_empty() { Ok(()) } else { write_key_records(change, notes, day) }
         });
 
         for note in taken.unwrap_or_else(take_waiting) {
@@ -166,10 +167,10 @@ impl IdempotencyKeys {
 }
 
 /// Looks up the latest record of `key` in today's and yesterday's tables.
-fn read(database: &Database, key: KeyId, today: u64) -> std::result::Result<Option<KeyRecord>, redb::Error> {
+fn read_key_record(database: &Database, key: KeyId, today: u64) -> std::result::Result<Option<KeyRecord>, redb::Error> {
     let read = database.begin_read()?;
     for day in [today, today.saturating_sub(1)] {
-        let found = match read.open_table(table(&day.to_string())) {
+        let found = match read.open_table(table_for_day(&day.to_string())) {
             Err(TableError::TableDoesNotExist(_)) => None,
             opened => opened?.get(key)?,
         };
@@ -181,7 +182,11 @@ fn read(database: &Database, key: KeyId, today: u64) -> std::result::Result<Opti
     Ok(None)
 }
 
-fn write(mut change: WriteTransaction, notes: &[PendingWrite], day: u64) -> std::result::Result<(), redb::Error> {
+fn write_key_records(
+    mut change: WriteTransaction,
+    notes: &[PendingWrite],
+    day: u64,
+) -> std::result::Result<(), redb::Error> {
     let needs_sync = notes.iter().any(|note| note.needs_sync);
     if !needs_sync {
         change.set_durability(Durability::None)?;
@@ -193,7 +198,7 @@ fn write(mut change: WriteTransaction, notes: &[PendingWrite], day: u64) -> std:
     for table in over {
         change.delete_table(table)?;
     }
-    let mut today = change.open_table(table(&day.to_string()))?;
+    let mut today = change.open_table(table_for_day(&day.to_string()))?;
     for PendingWrite { key, used, .. } in notes {
         today.insert(key, (used.first, used.last, used.time_ms, used.digest))?;
     }
@@ -282,11 +287,11 @@ mod tests {
 
     #[test]
     fn a_digest_covers_headers_and_body() {
-        let of = |message: Message| digest(&[message]);
+        let of = |message: Message| digest_messages(&[message]);
         let one = of(Message::new("a").header("b", "c"));
         assert_eq!(one, of(Message::new("a").header("b", "c")));
         assert_ne!(one, of(Message::new("a").header("bc", "")));
         assert_ne!(one, of(Message::new("ab").header("b", "c")));
-        assert_ne!(digest(&["a".into(), "b".into()]), digest(&["ab".into()]));
+        assert_ne!(digest_messages(&["a".into(), "b".into()]), digest_messages(&["ab".into()]));
     }
 }

@@ -12,7 +12,7 @@ use unibus_proto::code::Outcome;
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::v1::Header;
 
-use super::keys::{IdempotencyKeys, KeyId, KeyRecord, SENT_WITH_ID, digest, key_id};
+use super::keys::{IdempotencyKeys, KeyId, KeyRecord, PENDING_WITH_MESSAGE_ID, digest_messages, hash_idempotency_key};
 use super::room::Room;
 use super::writer::Published;
 use crate::base::exit::{Failure, Happened, Result};
@@ -23,7 +23,7 @@ use crate::session::During;
 /// at least a minute.
 const KEY_MEMORY_MARGIN_MS: u64 = 30_000;
 
-/// An idempotency key.
+/// A key that the caller chooses so that a repeated publish is stored only once.
 pub struct IdempotencyKey {
     pub name: String,
     /// A second name under which the room also recognises the message. It is empty if there is none.
@@ -91,7 +91,7 @@ impl Room {
         }
         let publisher = self.writer(ttl).await?.0;
         // The hash of a short secret would betray it.
-        let digest = if publisher.is_encrypted() { 0 } else { digest(&messages) };
+        let digest = if publisher.is_encrypted() { 0 } else { digest_messages(&messages) };
         let compare = |published: Published| published.with_comparison(&publisher, key, &messages).boxed();
         let send = |kept| {
             let sent = self.send_once(key, kept, messages.clone(), ttl);
@@ -188,12 +188,12 @@ impl Room {
     ) -> Result<(KeyId, Option<RecordedKey>)> {
         loop {
             let history = self.history.load(Ordering::Relaxed);
-            let id = key_id(self.id, history, key);
+            let id = hash_idempotency_key(self.id, history, key);
             let Some(used) = keys.find(id, now_ms)? else { return Ok((id, None)) };
             let room = self.bus.room_by_id(self.id).await.during(format!("publish to {}", self.subject))?;
             if room.history == history {
                 let age_ms = now_ms.saturating_sub(used.time_ms);
-                let is_remembered_by_nodes = if used.last == SENT_WITH_ID {
+                let is_remembered_by_nodes = if used.last == PENDING_WITH_MESSAGE_ID {
                     age_ms + KEY_MEMORY_MARGIN_MS < room.ids_reach_ms
                 } else {
                     age_ms <= KEY_MEMORY_MARGIN_MS
@@ -242,7 +242,8 @@ impl Room {
         }
 
         // A repeated request keeps the note of the first: that one may have stored the message.
-        let begun = KeyRecord { first: 0, last: if has_id { SENT_WITH_ID } else { 0 }, time_ms: begun_ms, digest };
+        let begun =
+            KeyRecord { first: 0, last: if has_id { PENDING_WITH_MESSAGE_ID } else { 0 }, time_ms: begun_ms, digest };
         if noted.is_none() {
             keys.record(id, begun, begun_ms).await?;
         }

@@ -18,8 +18,8 @@ use super::followed::FollowedTimelines;
 use super::keys::{IdempotencyKeys, TokenBucket};
 use super::once::IdempotencyKey;
 use super::state::OpenState;
-use super::tail::Tail;
-use super::writer::{Published, Writers};
+use super::tail::SharedSubscription;
+use super::writer::{Published, PublisherCache};
 use crate::base::exit::{Failure, Result};
 use crate::session::During;
 
@@ -59,19 +59,19 @@ pub struct Room {
     pub id: RoomId,
     pub(super) patience: Duration,
     reader: Reader,
-    pub(super) writers: Mutex<Writers>,
+    pub(super) writers: Mutex<PublisherCache>,
     /// The cached workers of earlier requests, by consumer name. They have already loaded the room's keys and members.
     pub workers: Mutex<BTreeMap<ConsumerName, Jobs>>,
     /// The gate's database of idempotency keys. `None` if only the nodes remember those keys.
     pub(super) keys: Option<IdempotencyKeys>,
     pub(super) producer_name_budget: TokenBucket,
     pub(super) recorded_id_budget: TokenBucket,
-    /// The room's history number at its last lookup. The number changes when the cluster is restored.
+    /// A number that changes each time the cluster is restored, as of the room's last lookup.
     pub(super) history: AtomicU64,
-    /// How far followers have read under this subject. The record is shared with earlier rooms that had the same
+    /// How far live readers have read under this subject. The record is shared with earlier rooms that had the same
     /// subject.
     pub(super) followed: Arc<Mutex<FollowedTimelines>>,
-    pub(super) tail: tokio::sync::Mutex<Weak<Tail>>,
+    pub(super) tail: tokio::sync::Mutex<Weak<SharedSubscription>>,
     /// True if any lookup has found the room to be encrypted.
     pub(super) is_encrypted: AtomicBool,
     pub(super) state: Mutex<Option<OpenState>>,
@@ -98,21 +98,22 @@ impl Rooms {
 
     /// Returns the open room with this subject. The lookup may be up to a second old.
     pub async fn get(&self, subject: &Subject) -> Result<Arc<Room>> {
-        self.get_within(subject, LOOKUP_LIFETIME).await
+        self.get_with_max_lookup_age(subject, LOOKUP_LIFETIME).await
     }
 
     /// Returns the open room with this subject, after a fresh lookup in the cluster.
     pub async fn get_fresh(&self, subject: &Subject) -> Result<Arc<Room>> {
-        self.get_within(subject, Duration::ZERO).await
+        self.get_with_max_lookup_age(subject, Duration::ZERO).await
     }
 
     /// Returns the open room with this subject, however old its lookup is. Use it only for [`Room::publish`], which
     /// detects a recreated room by itself.
     pub async fn get_to_publish(&self, subject: &Subject) -> Result<Arc<Room>> {
-        self.get_within(subject, Duration::MAX).await
+        self.get_with_max_lookup_age(subject, Duration::MAX).await
     }
 
-    /// Publishes under an idempotency key to the room that currently has this subject. The keys of a removed room with the
+    /// Publishes under an idempotency key to the room that currently has this subject. The keys of a removed room with
+    /// the
     /// same subject do not count.
     pub async fn publish_once(
         &self,
@@ -133,7 +134,7 @@ impl Rooms {
         if current.id == room.id { published } else { current.publish_once(key, messages, ttl).await }
     }
 
-    async fn get_within(&self, subject: &Subject, lookup_lifetime: Duration) -> Result<Arc<Room>> {
+    async fn get_with_max_lookup_age(&self, subject: &Subject, lookup_lifetime: Duration) -> Result<Arc<Room>> {
         if let Some(open) = self.open.lock().values_mut().find(|open| open.room.subject == *subject)
             && open.looked_up.elapsed() < lookup_lifetime
         {
@@ -184,13 +185,14 @@ impl Rooms {
 }
 
 impl Room {
-    /// Returns the cluster's history number at the room's last lookup. Entries that are read afterwards belong to that
-    /// history or to a later one.
+    /// Returns the number that identifies the cluster's latest restore (its history number), as of the room's last
+    /// lookup. Entries that are read afterwards date from that restore or a later one.
     pub fn known_history(&self) -> u64 {
         self.history.load(Ordering::Relaxed)
     }
 
-    /// The position of a sequence in the [known history](Self::known_history).
+    /// Converts a sequence number to a position, which also names this room and the cluster's [latest known
+    /// restore](Self::known_history).
     pub fn position(&self, sequence: u64) -> Position {
         Position::new(self.id, self.known_history(), Sequence(sequence))
     }

@@ -44,7 +44,7 @@ impl Rooms {
     {
         let room = self.get(subject).await?;
         match async { call(room.state().await?).await }.await {
-            Err(error) if is_outdated(&error) => *room.state.lock() = None,
+            Err(error) if is_stale_handle_error(&error) => *room.state.lock() = None,
             called => return Ok(called),
         }
         let room = self.get_fresh(subject).await?;
@@ -57,7 +57,7 @@ impl Rooms {
     }
 }
 
-fn is_outdated(error: &StateError) -> bool {
+fn is_stale_handle_error(error: &StateError) -> bool {
     let outdated = [ErrorCode::RoomClosed, ErrorCode::RoomNotFound, ErrorCode::EpochStale, ErrorCode::NotEncrypted];
     matches!(error, StateError::Failed(error) if error.outcome == Outcome::None && outdated.contains(&error.code))
 }

@@ -17,29 +17,29 @@ use super::room::{Page, Room};
 use crate::base::exit::{Failure, Result};
 use crate::session::During;
 
-/// Maximum number of a room's newest messages that are buffered for its followers.
+/// Maximum number of a room's newest messages that are buffered for its live readers.
 const BUFFERED_MESSAGES_MAX: usize = 1_024;
 const BUFFERED_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of buffered messages that a follower gets at a time.
+/// Maximum number of buffered messages that a live reader gets at a time.
 const BATCH_SIZE: usize = 64;
-/// Number of stored messages that all followers of a room together read at a time, in equal shares. Each page costs
+/// Number of stored messages that all live readers of a room together fetch at a time, in equal shares. Each page costs
 /// round trips to a node.
 const STORED_READ_BUDGET: usize = 1_024;
-/// Maximum number of messages in a burst that are buffered before the followers are notified.
+/// Maximum number of messages in a burst that are buffered before the live readers are notified.
 const NOTIFY_BATCH_SIZE: usize = 256;
 /// Pause before a subscription or a read is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The subscription that a room's followers share, with a buffer of its newest messages.
-pub struct Tail {
-    ring: Arc<Mutex<Ring>>,
+/// The one subscription that all live readers of a room share, with a buffer of its newest messages.
+pub struct SharedSubscription {
+    ring: Arc<Mutex<RecentMessages>>,
     changed: watch::Receiver<()>,
     task: AbortHandle,
 }
 
 /// A bounded buffer of a room's newest messages. It has every message whose sequence number is in `from..next`.
 #[derive(Default)]
-struct Ring {
+struct RecentMessages {
     entries: VecDeque<Arc<Entry>>,
     bytes: usize,
     from: u64,
@@ -51,14 +51,14 @@ struct Ring {
 }
 
 /// The result of looking up a follower's position in the buffer of newest messages.
-enum RingLookup {
+enum BufferLookup {
     Entries(Vec<Arc<Entry>>),
     /// The follower has fallen behind the buffer, which now begins at this sequence number.
     Behind(u64),
     Nothing,
 }
 
-impl Ring {
+impl RecentMessages {
     fn push(&mut self, entry: Entry) {
         self.bytes += entry.size();
         self.next = self.next.max(entry.place + 1);
@@ -70,64 +70,69 @@ impl Ring {
         }
     }
 
-    fn after(&self, next: u64) -> Result<RingLookup> {
+    fn after(&self, next: u64) -> Result<BufferLookup> {
         if next < self.from {
-            return Ok(RingLookup::Behind(self.from));
+            return Ok(BufferLookup::Behind(self.from));
         }
         let begin = self.entries.partition_point(|entry| entry.place < next);
         let entries: Vec<_> = self.entries.range(begin..).take(BATCH_SIZE).cloned().collect();
         match &self.ended {
-            _ if !entries.is_empty() => Ok(RingLookup::Entries(entries)),
+            _ if !entries.is_empty() => Ok(BufferLookup::Entries(entries)),
             Some(failure) => Err(failure.clone()),
-            None => Ok(RingLookup::Nothing),
+            None => Ok(BufferLookup::Nothing),
         }
     }
 }
 
-impl Drop for Tail {
+impl Drop for SharedSubscription {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-fn locked(ring: &Mutex<Ring>) -> MutexGuard<'_, Ring> {
+fn lock_ring(ring: &Mutex<RecentMessages>) -> MutexGuard<'_, RecentMessages> {
     ring.lock()
 }
 
 impl Room {
     /// Returns the room's shared subscription, and starts it if needed. It ends when its last holder drops it.
-    async fn shared_tail(self: &Arc<Self>) -> Result<Arc<Tail>> {
+    async fn shared_tail(self: &Arc<Self>) -> Result<Arc<SharedSubscription>> {
         let mut shared = self.tail.lock().await;
-        if let Some(tail) = shared.upgrade().filter(|tail| locked(&tail.ring).ended.is_none()) {
+        if let Some(tail) = shared.upgrade().filter(|tail| lock_ring(&tail.ring).ended.is_none()) {
             return Ok(tail);
         }
         let step = format!("follow {}", self.subject);
         let messages = self.bus.subscribe(self.subject.as_str()).await.during(&step)?;
         let next = messages.position(self.id).map_or(1, |next| next.0);
-        self.note_followed(&messages, next);
-        let ring = Arc::new(Mutex::new(Ring { from: next, next, ..Ring::default() }));
+        self.record_follower_progress(&messages, next);
+        let ring = Arc::new(Mutex::new(RecentMessages { from: next, next, ..RecentMessages::default() }));
         let (change, changed) = watch::channel(());
         let (room, kept) = (self.clone(), ring.clone());
         let task = tokio::spawn(async move {
             let failure = room.fill_ring(messages, &kept, || change.send_replace(())).await;
-            locked(&kept).ended = Some(failure.during(step));
+            lock_ring(&kept).ended = Some(failure.during(step));
             change.send_replace(());
         });
-        let tail = Arc::new(Tail { ring, changed, task: task.abort_handle() });
+        let tail = Arc::new(SharedSubscription { ring, changed, task: task.abort_handle() });
         *shared = Arc::downgrade(&tail);
         Ok(tail)
     }
 
-    /// Fills `ring` from the subscription `messages`, and calls `tell` to notify the followers. Returns the reason why
-    /// the subscription ended.
-    async fn fill_ring(&self, mut messages: Messages, ring: &Mutex<Ring>, notify_followers: impl Fn()) -> Failure {
+    /// Fills the buffer `ring` from the subscription `messages`, and calls `notify_followers` to wake the live readers.
+    /// Returns the reason why the subscription ended.
+    async fn fill_ring(
+        &self,
+        mut messages: Messages,
+        ring: &Mutex<RecentMessages>,
+        notify_followers: impl Fn(),
+    ) -> Failure {
         let mut unnotified = 0;
         loop {
             match messages.next_item().await {
                 Some(Ok((Item::Message(message), refusal))) => {
-                    let place = if message.ephemeral { locked(ring).next } else { message.sequence.0 };
+                    let place = if message.ephemeral { lock_ring(ring).next } else { message.sequence.0 };
                     let entry = Entry::new(place, messages.last_position(), &message, refusal);
-                    locked(ring).push(entry);
+                    lock_ring(ring).push(entry);
                 }
                 Some(Ok(_)) => {}
                 // The next call tries the same message again.
@@ -136,7 +141,7 @@ impl Room {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Some(Err(error)) => {
-                    locked(ring).cut = error.cut().map(|cut| cut.0);
+                    lock_ring(ring).cut = error.cut().map(|cut| cut.0);
                     return error.into();
                 }
                 None => return Failure::of_code(ErrorCode::Draining, "the subscription has ended"),
@@ -150,32 +155,33 @@ impl Room {
                 && let Some(next) = messages.position(self.id)
             {
                 // Other entries take a sequence as well.
-                let mut ring = locked(ring);
+                let mut ring = lock_ring(ring);
                 ring.next = ring.next.max(next.0);
-                self.note_followed(&messages, ring.next);
+                self.record_follower_progress(&messages, ring.next);
             }
             unnotified = 0;
             notify_followers();
         }
     }
 
-    fn note_followed(&self, messages: &Messages, next: u64) {
+    fn record_follower_progress(&self, messages: &Messages, next: u64) {
         if let Some(history) = messages.history().filter(|_| self.is_stored) {
-            self.followed.lock().note(Timeline { room: self.id, history }, next, Instant::now());
+            self.followed.lock().record_progress(Timeline { room: self.id, history }, next, Instant::now());
         }
     }
 
-    /// An earlier timeline of the subject in which a follower may have reached the sequence `next`.
+    /// Returns the subject's sequence numbering from before a restore or a recreated room, if a live reader may have
+    /// reached the sequence number `next` in it.
     pub fn earlier_timeline_at(&self, next: u64) -> Option<Timeline> {
         let current = Timeline { room: self.id, history: self.known_history() };
-        self.followed.lock().earlier(current, next, Instant::now())
+        self.followed.lock().find_earlier_timeline(current, next, Instant::now())
     }
 
     /// Returns a follower that reads the room from the position `from`, or only new messages if that is `None`. With
     /// `skips_deleted`, it is not an error if retention deletes that position before the first message is read.
     pub async fn follow(self: &Arc<Self>, from: Option<Position>, skips_deleted: bool) -> Result<Follower> {
         let tail = self.shared_tail().await?;
-        let next = from.filter(|_| self.is_stored).unwrap_or_else(|| self.position(locked(&tail.ring).next));
+        let next = from.filter(|_| self.is_stored).unwrap_or_else(|| self.position(lock_ring(&tail.ring).next));
         let changed = tail.changed.clone();
         Ok(Follower { room: self.clone(), changed, tail, next, skips_deleted, reading: JoinSet::new() })
     }
@@ -184,7 +190,7 @@ impl Room {
 /// A live reader of a room. It has its own position, and shares the room's subscription with the other followers.
 pub struct Follower {
     room: Arc<Room>,
-    tail: Arc<Tail>,
+    tail: Arc<SharedSubscription>,
     changed: watch::Receiver<()>,
     /// The position of the next message to return. In an ephemeral room, its sequence is the counter [`Entry::place`].
     next: Position,
@@ -200,17 +206,17 @@ impl Follower {
     pub async fn next(&mut self) -> Result<Vec<Arc<Entry>>> {
         loop {
             self.changed.borrow_and_update();
-            let found = locked(&self.tail.ring).after(self.next.sequence.0)?;
+            let found = lock_ring(&self.tail.ring).after(self.next.sequence.0)?;
             match found {
-                RingLookup::Entries(entries) => {
+                BufferLookup::Entries(entries) => {
                     if let Some(last) = entries.last() {
                         self.next = last.position.unwrap_or(self.next).at(Sequence(last.place + 1));
                     }
                     self.skips_deleted = false;
                     return Ok(entries);
                 }
-                RingLookup::Behind(_) if self.room.is_stored => {
-                    let Page { entries, next } = self.stored_page().await?;
+                BufferLookup::Behind(_) if self.room.is_stored => {
+                    let Page { entries, next } = self.read_stored_page().await?;
                     if next.sequence <= self.next.sequence {
                         // The subscription has not learnt of a restore yet.
                         tokio::time::sleep(RETRY_PAUSE).await;
@@ -222,15 +228,15 @@ impl Follower {
                     }
                 }
                 // Missed messages are not stored.
-                RingLookup::Behind(from) => self.next.sequence = Sequence(from),
-                RingLookup::Nothing => drop(self.changed.changed().await),
+                BufferLookup::Behind(from) => self.next.sequence = Sequence(from),
+                BufferLookup::Nothing => drop(self.changed.changed().await),
             }
         }
     }
 
     /// Reads the page of stored messages at the follower's position. The read runs in a task, so it makes progress even
     /// if the caller keeps cancelling its wait.
-    async fn stored_page(&mut self) -> Result<Page> {
+    async fn read_stored_page(&mut self) -> Result<Page> {
         if self.reading.is_empty() {
             let room = self.room.clone();
             let start = match self.skips_deleted {
@@ -245,13 +251,14 @@ impl Follower {
         read.map_err(|error| Failure::of_code(ErrorCode::Internal, format!("read {}: {error}", self.room.subject)))?
     }
 
-    /// The position at which this follower must continue, if a restore has lost entries that it has passed.
+    /// Returns the position to which this reader must go back, if a restore of the cluster has lost entries that it has
+    /// already read.
     pub fn cut(&self) -> Option<Position> {
-        let cut = Sequence(locked(&self.tail.ring).cut?);
+        let cut = Sequence(lock_ring(&self.tail.ring).cut?);
         (self.room.is_stored && cut < self.next.sequence).then(|| self.next.at(cut))
     }
 
-    /// The position of the next entry.
+    /// Returns the position of the next message that this reader will get.
     pub fn position(&self) -> Position {
         self.next
     }

@@ -11,14 +11,14 @@ use super::room::Room;
 use crate::base::exit::{Failure, Result};
 use crate::session::publisher_on;
 
-/// Publishers that a room keeps open; beyond that, the one that was used longest ago is closed.
+/// Maximum number of publishers that a room keeps open. Beyond that, the least recently used one is closed.
 const WRITERS_MAX: usize = 8;
 
 /// The open publishers of a room, one for each message time to live. The most recently used one is last.
 #[derive(Default)]
-pub(super) struct Writers(Vec<(Option<Duration>, Arc<RoomPublisher>)>);
+pub(super) struct PublisherCache(Vec<(Option<Duration>, Arc<RoomPublisher>)>);
 
-impl Writers {
+impl PublisherCache {
     /// Returns the cached publisher for `ttl`. If there is none, `new` is cached and returned.
     fn get(&mut self, ttl: Option<Duration>, new: Option<Arc<RoomPublisher>>) -> Option<Arc<RoomPublisher>> {
         let known = self.0.iter().position(|(known, _)| *known == ttl).map(|at| self.0.remove(at).1);
@@ -66,7 +66,7 @@ struct BatchOutcome {
 }
 
 /// Publishes messages in order, and waits for all answers.
-async fn send(publisher: &RoomPublisher, messages: Vec<Message>) -> BatchOutcome {
+async fn publish_batch(publisher: &RoomPublisher, messages: Vec<Message>) -> BatchOutcome {
     let failed = |error| BatchOutcome { acks: Vec::new(), error: Some(error) };
     // Concurrent calls of `send` share the work of encrypting.
     let messages = match <[Message; 1]>::try_from(messages) {
@@ -98,7 +98,7 @@ impl Room {
         let begun = Instant::now();
         loop {
             let (writer, is_new) = self.writer(ttl).await?;
-            let BatchOutcome { acks, error } = send(&writer, messages.clone()).await;
+            let BatchOutcome { acks, error } = publish_batch(&writer, messages.clone()).await;
             let Some(error) = error else { return Ok(Published::of(&acks).expect("there is a message")) };
             self.writers.lock().forget(&writer);
             // A publisher that failed with another request's message sends nothing more, so a new one is used.

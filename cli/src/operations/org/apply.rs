@@ -33,11 +33,12 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
         Change::Reinstate { user } => client.reinstate_user(&parse_validated(user)?).await.map(drop),
         Change::Revoke { user } => client.revoke_user(&parse_validated(user)?).await.map(drop),
         Change::Grant { to, filter, rights } => {
-            client.add_grant(&parse_validated(to)?, &parse_validated(filter)?, &rights_of(rights)).await.map(drop)
+            client.add_grant(&parse_validated(to)?, &parse_validated(filter)?, &to_api_rights(rights)).await.map(drop)
         }
-        Change::Withdraw { from, filter, rights } => {
-            client.remove_grant(&parse_validated(from)?, &parse_validated(filter)?, &rights_of(rights)).await.map(drop)
-        }
+        Change::Withdraw { from, filter, rights } => client
+            .remove_grant(&parse_validated(from)?, &parse_validated(filter)?, &to_api_rights(rights))
+            .await
+            .map(drop),
         Change::RoomQuota { filter, size } => {
             client.set_quota(QuotaChange::room(&parse_validated(filter)?, *size)).await
         }
@@ -81,7 +82,7 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
                 let added = Box::pin(bus.ensure_member(subject.as_str(), user.as_str(), (*role).into())).await;
                 return added.and_then(|added| added.history).map(drop).during(step);
             }
-            let added = member::admit(client, &subject, &user, (*role).into()).await?;
+            let added = member::add_with_history(client, &subject, &user, (*role).into()).await?;
             return added.history.map(drop).during(member::sharing_step(&subject, &user));
         }
         Change::SetMember { subject, user, role } => {
@@ -128,7 +129,7 @@ fn parse_validated<T: FromStr<Err: fmt::Display>>(text: &str) -> Result<T> {
     text.parse().map_err(|error| Failure::local(format!("{error}")))
 }
 
-fn rights_of(rights: &[GrantedRight]) -> Vec<Right> {
+fn to_api_rights(rights: &[GrantedRight]) -> Vec<Right> {
     rights.iter().map(|right| (*right).into()).collect()
 }
 

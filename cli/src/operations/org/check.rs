@@ -24,33 +24,33 @@ use crate::base::time::exact_duration;
 type CheckResult = Result<(), String>;
 
 /// Validates a whole organisation file.
-pub fn org(org: &Org) -> CheckResult {
+pub fn validate_org(org: &Org) -> CheckResult {
     for (handle, settings) in entries(&org.users) {
-        user(handle, settings).map_err(|why| format!("users: {why}"))?;
+        validate_user(handle, settings).map_err(|why| format!("users: {why}"))?;
     }
     for (principal, filters) in entries(&org.grants) {
-        grants(principal, filters).map_err(|why| format!("grants.{principal:?}: {why}"))?;
+        validate_grants(principal, filters).map_err(|why| format!("grants.{principal:?}: {why}"))?;
     }
     org.quotas.check().map_err(|why| format!("quotas.room_bytes: {why}"))?;
-    for placed in filters::all(org) {
-        over_filter(placed).map_err(|why| format!("consumers.{:?}: {why}", placed.filter))?;
+    for placed in filters::all_filter_consumers(org) {
+        validate_filter_consumer(placed).map_err(|why| format!("consumers.{:?}: {why}", placed.filter))?;
     }
-    check_count("consumers over filters", filters::all(org).count(), FILTERS_PER_USER_MAX)?;
+    check_count("consumers over filters", filters::all_filter_consumers(org).count(), FILTERS_PER_USER_MAX)?;
     for (subject, settings) in entries(&org.rooms) {
-        name::<Subject>(subject).map_err(|why| format!("rooms: {why}"))?;
-        room(settings)
-            .and_then(|()| fits_filters(org, subject, settings))
+        parse_name::<Subject>(subject).map_err(|why| format!("rooms: {why}"))?;
+        validate_room(settings)
+            .and_then(|()| check_start_against_filters(org, subject, settings))
             .map_err(|why| format!("rooms.{subject:?}: {why}"))?;
     }
     Ok(())
 }
 
-fn name<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
+fn parse_name<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
     text.parse::<T>().map_err(|error| error.to_string())
 }
 
-fn user(handle: &str, user: &User) -> CheckResult {
-    name::<Handle>(handle)?;
+fn validate_user(handle: &str, user: &User) -> CheckResult {
+    parse_name::<Handle>(handle)?;
     if handle == LOCAL_ACTOR {
         return Err(format!("the handle {handle:?} is reserved; choose another"));
     }
@@ -63,10 +63,10 @@ fn user(handle: &str, user: &User) -> CheckResult {
     Ok(())
 }
 
-fn grants(principal: &str, filters: &BTreeMap<String, BTreeSet<GrantedRight>>) -> CheckResult {
-    let is_user = matches!(name(principal)?, Principal::User(_));
+fn validate_grants(principal: &str, filters: &BTreeMap<String, BTreeSet<GrantedRight>>) -> CheckResult {
+    let is_user = matches!(parse_name(principal)?, Principal::User(_));
     for (filter, rights) in filters {
-        name::<SubjectFilter>(filter)?;
+        parse_name::<SubjectFilter>(filter)?;
         if rights.contains(&GrantedRight::Backup) && !(is_user && filter == ">") {
             return Err(format!("found `backup` on {filter:?}, expected it only for a single user and on \">\""));
         }
@@ -77,19 +77,19 @@ fn grants(principal: &str, filters: &BTreeMap<String, BTreeSet<GrantedRight>>) -
     check_count("grants", filters.values().filter(|rights| !rights.is_empty()).count(), GRANTS_PER_PRINCIPAL_MAX)
 }
 
-fn over_filter(placed: ScopedConsumer<'_>) -> CheckResult {
-    name::<SubjectFilter>(placed.filter)?;
-    name::<ConsumerName>(placed.name)?;
-    consumer(placed.consumer).map_err(|why| format!("consumer {}: {why}", placed.name))
+fn validate_filter_consumer(placed: ScopedConsumer<'_>) -> CheckResult {
+    parse_name::<SubjectFilter>(placed.filter)?;
+    parse_name::<ConsumerName>(placed.name)?;
+    validate_consumer(placed.consumer).map_err(|why| format!("consumer {}: {why}", placed.name))
 }
 
 /// Checks that a room's consumer does not ask for an earlier start than the filter that creates it.
-fn fits_filters(org: &Org, subject: &str, room: &Room) -> CheckResult {
+fn check_start_against_filters(org: &Org, subject: &str, room: &Room) -> CheckResult {
     let is_later = |given: &ScopedConsumer<'_>| {
         let wants_earliest = get(&room.consumers, given.name).is_some_and(|own| own.from_earliest);
         wants_earliest && !given.consumer.from_earliest && filters::covers(given.filter, subject)
     };
-    filters::all(org).find(is_later).map_or(Ok(()), |ScopedConsumer { filter, name, .. }| {
+    filters::all_filter_consumers(org).find(is_later).map_or(Ok(()), |ScopedConsumer { filter, name, .. }| {
         Err(format!(
             "consumer {name}: found `from_earliest` only here, but the filter {filter} creates this consumer and decides \
              where it begins; move the setting to [consumers.{filter:?}.{name:?}]"
@@ -97,22 +97,22 @@ fn fits_filters(org: &Org, subject: &str, room: &Room) -> CheckResult {
     })
 }
 
-fn room(room: &Room) -> CheckResult {
+fn validate_room(room: &Room) -> CheckResult {
     for (user, _) in entries(&room.members) {
-        name::<Handle>(user)?;
+        parse_name::<Handle>(user)?;
     }
     for (consumer_name, settings) in entries(&room.consumers) {
-        name::<ConsumerName>(consumer_name)?;
-        consumer(settings).map_err(|why| format!("consumer {consumer_name}: {why}"))?;
+        parse_name::<ConsumerName>(consumer_name)?;
+        validate_consumer(settings).map_err(|why| format!("consumer {consumer_name}: {why}"))?;
     }
     entries(&room.schedules).try_for_each(|(name, schedule)| schedule.check(name))?;
     check_count("consumers", entries(&room.consumers).count(), CONSUMERS_PER_USER_MAX)?;
-    fits_kind(room, room.policy())
+    check_settings_fit_room_kind(room, room.policy())
 }
 
 /// Checks that the settings in `room` are possible for the kind of room that `policy` describes, such as an ephemeral
 /// or a plaintext one.
-pub fn fits_kind(room: &Room, policy: RoomPolicy) -> CheckResult {
+pub fn check_settings_fit_room_kind(room: &Room, policy: RoomPolicy) -> CheckResult {
     let given = room.policy();
     let has_consumers = entries(&room.consumers).next().is_some();
     if !policy.persist && (room.is_work() || given.retention.is_some() || given.share_history || has_consumers) {
@@ -138,7 +138,7 @@ pub fn fits_kind(room: &Room, policy: RoomPolicy) -> CheckResult {
     Ok(())
 }
 
-fn consumer(consumer: &Consumer) -> CheckResult {
+fn validate_consumer(consumer: &Consumer) -> CheckResult {
     let number = |number: u64| number.to_string();
     check_range("ack_wait", consumer.ack_wait, ACK_WAIT_MS_MIN..=ACK_WAIT_MS_MAX, exact_duration)?;
     check_range("retry", consumer.retry, 1..=RETRY_MS_MAX, exact_duration)?;

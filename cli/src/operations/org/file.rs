@@ -293,7 +293,7 @@ impl Org {
     /// Parses and validates the text of an organisation file.
     pub fn parse(written: &str) -> Result<Self, String> {
         let org = from_toml(written)?;
-        super::check::org(&org)?;
+        super::check::validate_org(&org)?;
         Ok(org)
     }
 }

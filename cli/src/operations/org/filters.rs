@@ -19,27 +19,27 @@ pub struct ScopedConsumer<'a> {
 }
 
 /// Iterates over all filter consumers, ordered by filter and name.
-pub fn all(org: &Org) -> impl Iterator<Item = ScopedConsumer<'_>> {
+pub fn all_filter_consumers(org: &Org) -> impl Iterator<Item = ScopedConsumer<'_>> {
     entries(&org.consumers)
         .flat_map(|(filter, named)| named.iter().map(move |(name, consumer)| ScopedConsumer { filter, name, consumer }))
 }
 
 /// Returns all filter consumers, with each filter before the narrower ones whose settings it would overwrite.
 pub fn widest_first(org: &Org) -> Vec<ScopedConsumer<'_>> {
-    let mut found: Vec<_> = all(org).collect();
-    found.sort_by_cached_key(|one| all(org).filter(|other| covers(other.filter, one.filter)).count());
+    let mut found: Vec<_> = all_filter_consumers(org).collect();
+    found.sort_by_cached_key(|one| all_filter_consumers(org).filter(|other| covers(other.filter, one.filter)).count());
     found
 }
 
 /// Iterates over all consumers named `name`, both filter consumers and those of single rooms.
-pub fn of_name<'a>(org: &'a Org, name: &'a str) -> impl Iterator<Item = ScopedConsumer<'a>> {
+pub fn consumers_named<'a>(org: &'a Org, name: &'a str) -> impl Iterator<Item = ScopedConsumer<'a>> {
     let in_rooms = entries(&org.rooms)
         .filter_map(move |(filter, room)| Some(ScopedConsumer { filter, name, consumer: get(&room.consumers, name)? }));
-    all(org).filter(move |found| found.name == name).chain(in_rooms)
+    all_filter_consumers(org).filter(move |found| found.name == name).chain(in_rooms)
 }
 
-/// The consumer over exactly this filter.
-pub fn find<'a>(org: &'a Org, filter: &str, name: &str) -> Option<&'a Consumer> {
+/// Returns the filter consumer `name` whose filter is exactly `filter`, if there is one.
+pub fn find_filter_consumer<'a>(org: &'a Org, filter: &str, name: &str) -> Option<&'a Consumer> {
     get(&org.consumers, filter)?.get(name)
 }
 
@@ -63,9 +63,9 @@ pub fn overlap(one: &str, other: &str) -> bool {
 
 /// Returns the consumers that filter consumers create in the room `subject`, by name. If several filters match, the
 /// narrowest one provides the settings.
-pub fn inherited_by(org: &Org, subject: &str) -> BTreeMap<String, Consumer> {
+pub fn consumers_inherited_by(org: &Org, subject: &str) -> BTreeMap<String, Consumer> {
     let mut narrowest = BTreeMap::new();
-    for found in all(org).filter(|found| covers(found.filter, subject)) {
+    for found in all_filter_consumers(org).filter(|found| covers(found.filter, subject)) {
         let best = narrowest.entry(found.name).or_insert(found);
         if covers(best.filter, found.filter) {
             *best = found;
@@ -76,8 +76,8 @@ pub fn inherited_by(org: &Org, subject: &str) -> BTreeMap<String, Consumer> {
 
 /// Creates or updates a filter consumer in the model `state`, together with all consumers of the same name that its
 /// filter covers.
-pub fn put(state: &mut Org, ScopedConsumer { filter, name, consumer }: ScopedConsumer<'_>) {
-    let is_new = find(state, filter, name).is_none();
+pub fn put_filter_consumer(state: &mut Org, ScopedConsumer { filter, name, consumer }: ScopedConsumer<'_>) {
+    let is_new = find_filter_consumer(state, filter, name).is_none();
     let filters = state.consumers.get_or_insert_default();
     filters.entry(filter.into()).or_default().entry(name.into()).or_insert_with(|| consumer.clone());
     for (_, named) in filters.iter_mut().filter(|(other, _)| covers(filter, other)) {
@@ -90,7 +90,7 @@ pub fn put(state: &mut Org, ScopedConsumer { filter, name, consumer }: ScopedCon
         let named = room.consumers.get_or_insert_default();
         match named.get_mut(name) {
             Some(known) => known.update(consumer),
-            None if is_given => named.extend(inherited_by(state, subject).remove_entry(name)),
+            None if is_given => named.extend(consumers_inherited_by(state, subject).remove_entry(name)),
             None => {}
         }
     }
@@ -99,10 +99,10 @@ pub fn put(state: &mut Org, ScopedConsumer { filter, name, consumer }: ScopedCon
 
 /// Removes each room's consumer that equals the one that a filter consumer creates, so that an export has each setting
 /// once.
-pub fn omit_inherited(org: &mut Org) {
+pub fn omit_inherited_consumers(org: &mut Org) {
     let mut rooms = org.rooms.take();
     for (subject, room) in rooms.iter_mut().flatten() {
-        let given = inherited_by(org, subject);
+        let given = consumers_inherited_by(org, subject);
         let is_given = |name: &str, own: &Consumer| {
             given.get(name).is_some_and(|given| {
                 given.key == own.key && given.settings() == own.settings() && given.rate == own.rate
@@ -114,9 +114,10 @@ pub fn omit_inherited(org: &mut Org) {
     omit_unlimited_rates(org);
 }
 
-/// Leaves out `rate = "none"`, unless it may override the rate of a filter.
+/// Removes the setting `rate = "none"` from an export's consumers, except where it may override the rate of a filter
+/// consumer.
 fn omit_unlimited_rates(org: &mut Org) {
-    let limited = all(org).filter(|found| found.consumer.rate.is_some_and(|rate| rate.count > 0));
+    let limited = all_filter_consumers(org).filter(|found| found.consumer.rate.is_some_and(|rate| rate.count > 0));
     let limited: BTreeSet<String> = limited.map(|found| found.name.into()).collect();
     let in_rooms = org.rooms.iter_mut().flatten().filter_map(|(_, room)| room.consumers.as_mut());
     for (name, consumer) in org.consumers.iter_mut().flat_map(BTreeMap::values_mut).chain(in_rooms).flatten() {

@@ -10,41 +10,41 @@ use super::filters;
 
 /// Returns a warning for each field that has no effect, except in schedules. `written` is the file as raw TOML, and
 /// `wanted` is the same file after parsing.
-pub fn fields(written: &Table, wanted: &Org, present: &Org, root: Option<Root>) -> Vec<String> {
+pub fn list_ignored_fields(written: &Table, wanted: &Org, present: &Org, root: Option<Root>) -> Vec<String> {
     let root = entries(&present.users).find(|(_, user)| root.is_some_and(|root| root.0 == sha256(&user.key)));
     let root = root.map(|(name, _)| name.as_str());
-    let mut found = of_users(wanted, present, root);
+    let mut found = ignored_user_fields(wanted, present, root);
 
-    for (filter, named) in children(written.get("consumers")) {
-        for (name, table) in children(Some(named)) {
+    for (filter, named) in table_entries(written.get("consumers")) {
+        for (name, table) in table_entries(Some(named)) {
             let place = format!("consumer {name} over {filter}");
-            let known = filters::find(present, filter, name);
-            found.extend(of_consumer(&place, table, known));
-            if known.is_some_and(|known| differs(table, "from_earliest", known.from_earliest)) {
-                found.push(fixed_at_creation(&place, "from_earliest"));
+            let known = filters::find_filter_consumer(present, filter, name);
+            found.extend(ignored_consumer_fields(&place, table, known));
+            if known.is_some_and(|known| sets_opposite_value(table, "from_earliest", known.from_earliest)) {
+                found.push(immutable_field_warning(&place, "from_earliest"));
             }
         }
     }
 
-    for (subject, room) in children(written.get("rooms")) {
+    for (subject, room) in table_entries(written.get("rooms")) {
         let known = get(&present.rooms, subject);
         // The cluster's value is read only for a room that lacks the root and could have it.
         let comparable = known.filter(|known| {
             let lacks_root = root.is_none_or(|root| get(&known.members, root).is_none());
             known.private || (lacks_root && subject.parse().is_ok_and(|it| known.settings().takes_spare_admin(&it)))
         });
-        if comparable.is_some_and(|known| differs(room, "private", known.private)) {
-            found.push(fixed_at_creation(&format!("room {subject}"), "private"));
+        if comparable.is_some_and(|known| sets_opposite_value(room, "private", known.private)) {
+            found.push(immutable_field_warning(&format!("room {subject}"), "private"));
         }
-        for (name, table) in children(room.get("consumers")) {
+        for (name, table) in table_entries(room.get("consumers")) {
             let known = known.and_then(|room| get(&room.consumers, name));
-            found.extend(of_consumer(&format!("consumer {name} of room {subject}"), table, known));
+            found.extend(ignored_consumer_fields(&format!("consumer {name} of room {subject}"), table, known));
         }
     }
     found
 }
 
-fn of_users(wanted: &Org, present: &Org, root: Option<&str>) -> Vec<String> {
+fn ignored_user_fields(wanted: &Org, present: &Org, root: Option<&str>) -> Vec<String> {
     let warnings = entries(&wanted.users).filter_map(|(name, user)| {
         let what = match get(&present.users, name) {
             None if user.revoked => "the table has no effect, because a revoked user is not added",
@@ -61,7 +61,7 @@ fn of_users(wanted: &Org, present: &Org, root: Option<&str>) -> Vec<String> {
     warnings.collect()
 }
 
-fn of_consumer(place: &str, table: &Value, known: Option<&Consumer>) -> Vec<String> {
+fn ignored_consumer_fields(place: &str, table: &Value, known: Option<&Consumer>) -> Vec<String> {
     let mut found = Vec::new();
     for field in ["ack_wait", "retry", "deliveries_max", "unacked_max"] {
         if let Some(value) = table.get(field).filter(|it| it.as_integer() == Some(0) || it.as_str() == Some("none")) {
@@ -72,20 +72,20 @@ fn of_consumer(place: &str, table: &Value, known: Option<&Consumer>) -> Vec<Stri
         }
     }
     if table.get("key").and_then(Value::as_str) == Some("") && known.is_some_and(|known| !known.key.is_empty()) {
-        found.push(fixed_at_creation(place, "key"));
+        found.push(immutable_field_warning(place, "key"));
     }
     found
 }
 
-fn children(table: Option<&Value>) -> impl Iterator<Item = (&String, &Value)> {
+fn table_entries(table: Option<&Value>) -> impl Iterator<Item = (&String, &Value)> {
     table.and_then(Value::as_table).into_iter().flatten()
 }
 
 /// Returns whether `table` sets the boolean `field` to the opposite of its `present` value.
-fn differs(table: &Value, field: &str, present: bool) -> bool {
+fn sets_opposite_value(table: &Value, field: &str, present: bool) -> bool {
     table.get(field).and_then(Value::as_bool) == Some(!present)
 }
 
-fn fixed_at_creation(place: &str, field: &str) -> String {
+fn immutable_field_warning(place: &str, field: &str) -> String {
     format!("{place}: `{field}` has no effect, because it was set otherwise at creation and cannot be changed; omit it")
 }

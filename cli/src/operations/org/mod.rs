@@ -38,7 +38,7 @@ pub struct ExportOptions {
     pub with_bodies: bool,
 }
 
-/// The state of a cluster, as one user sees it.
+/// The result of `export`: the cluster's users, grants, quotas and rooms, as far as the exporting user can see them.
 pub struct Exported {
     /// The exported users, grants, quotas, consumers and rooms.
     pub org: Org,
@@ -54,13 +54,13 @@ impl Exported {
     }
 }
 
-/// Reads the state of the cluster.
+/// Reads the cluster's users, grants, quotas, rooms and consumers in the form of an organisation file.
 pub async fn export(cx: &Context, ExportOptions { all_settings, with_bodies }: ExportOptions) -> Result<Exported> {
-    let (mut org, _) = read::present(cx, None).await?;
+    let (mut org, _) = read::read_present_state(cx, None).await?;
     root::warn_of_uncertified(cx).await;
     if !all_settings {
         org.rooms.iter_mut().flatten().for_each(|(_, room)| room.omit_defaults());
-        filters::omit_inherited(&mut org);
+        filters::omit_inherited_consumers(&mut org);
     }
     if !with_bodies {
         schedules::omit_secret_bodies(&mut org);
@@ -126,8 +126,8 @@ pub struct ApplyInput {
 pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&str) -> Result<()>) -> Result<Applied> {
     let client = &cx.client;
     let OrgFile { name, org: mut wanted, written, reinstate } = input.wanted;
-    let (present, origins) = read::present(cx, Some(&wanted)).await?;
-    read::check_users(&present, &wanted).map_err(|why| {
+    let (present, origins) = read::read_present_state(cx, Some(&wanted)).await?;
+    read::refuse_unknown_users(&present, &wanted).map_err(|why| {
         Failure::local(format!("{name}: {why}; nothing was changed")).remedy("add them to [users], with their keys")
     })?;
 
@@ -136,7 +136,7 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
             cx.notify(warning);
         }
     }
-    let ignored = ignored::fields(&written, &wanted, &present, client.root());
+    let ignored = ignored::list_ignored_fields(&written, &wanted, &present, client.root());
     let me = client.identity().handle.as_str();
     let contradictions = root::keep_root_user(client, &present, &mut wanted).await?;
     let mut plan = Plan::of(&present, &wanted, &input.remove, &reinstate, me);
@@ -180,7 +180,7 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
         done.push(change.to_string());
     }
     if !input.dry_run {
-        Box::pin(root::complete_rooms(cx, &present, &wanted)).await?;
+        Box::pin(root::add_missing_spare_admins(cx, &present, &wanted)).await?;
     }
     root::warn_of_uncertified(cx).await;
     Ok(Applied { done, plan, id, dry_run: input.dry_run })
@@ -192,7 +192,7 @@ pub struct Applied {
     pub done: Vec<String>,
     /// All differences between the file and the cluster, including those that were not resolved.
     pub plan: Plan,
-    /// The id of the planned changes.
+    /// A hash of the planned changes, which `apply --plan` takes to make exactly those changes.
     pub id: String,
     dry_run: bool,
 }

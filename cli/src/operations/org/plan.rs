@@ -67,7 +67,7 @@ pub enum Change {
 /// remain.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// The changes to make, ordered so that each comes after those that it depends on.
+    /// The changes to make, in a workable order: for example, a user is added before becoming a room's member.
     pub changes: Vec<Change>,
     /// The differences that `apply` cannot resolve, each with the reason or with the command that a person must run.
     pub unresolved: Vec<String>,
@@ -80,34 +80,42 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Compares the `present` state, as `me` sees it, with the `wanted` one. Only removals of the kinds in `removes` are
-    /// planned, and only the revoked users in `reinstates` get their access back.
-    pub fn of(present: &Org, wanted: &Org, removes: &[Removal], reinstates: &[Handle], me: &str) -> Self {
-        let mut plan = Differ { plan: Self::default(), removals: Vec::new(), removes, reinstates, me };
-        plan.users(&present.users, &wanted.users);
-        plan.grants(&present.grants, &wanted.grants);
+    /// Compares the `present` state, as `me` sees it, with the `wanted` one. Only removals of the kinds in
+    /// `allowed_removals` are
+    /// planned, and only the revoked users in `users_to_reinstate` get their access back.
+    pub fn of(
+        present: &Org,
+        wanted: &Org,
+        allowed_removals: &[Removal],
+        users_to_reinstate: &[Handle],
+        me: &str,
+    ) -> Self {
+        let mut plan =
+            PlanBuilder { plan: Self::default(), removals: Vec::new(), allowed_removals, users_to_reinstate, me };
+        plan.plan_users(&present.users, &wanted.users);
+        plan.plan_grants(&present.grants, &wanted.grants);
         plan.plan.changes.extend(wanted.quotas.changes_to(&present.quotas));
         // Filters come before rooms, whose tables may override the settings that a filter gives them.
         let mut present = present.clone();
-        plan.filters(&mut present, wanted);
-        plan.rooms(&present, wanted);
+        plan.plan_filter_consumers(&mut present, wanted);
+        plan.plan_rooms(&present, wanted);
         // Dependent things were added last, and go first.
         plan.plan.changes.extend(plan.removals.into_iter().rev());
         plan.plan
     }
 }
 
-struct Differ<'a> {
+struct PlanBuilder<'a> {
     plan: Plan,
     removals: Vec<Change>,
-    removes: &'a [Removal],
-    reinstates: &'a [Handle],
+    allowed_removals: &'a [Removal],
+    users_to_reinstate: &'a [Handle],
     me: &'a str,
 }
 
-impl Differ<'_> {
-    fn remove(&mut self, kind: Removal, what: String, change: Change) {
-        if self.removes.contains(&kind) {
+impl PlanBuilder<'_> {
+    fn plan_removal(&mut self, kind: Removal, what: String, change: Change) {
+        if self.allowed_removals.contains(&kind) {
             self.removals.push(change);
         } else {
             self.plan.kept.push((kind, what));
@@ -118,7 +126,7 @@ impl Differ<'_> {
     /// requested, its `path` is recorded for a note.
     fn has_table<T>(&mut self, wanted: &Table<T>, kind: Removal, path: &str) -> bool {
         if wanted.is_none()
-            && self.removes.contains(&kind)
+            && self.allowed_removals.contains(&kind)
             && self.plan.missing_tables.last().is_none_or(|last| last != path)
         {
             self.plan.missing_tables.push(path.into());
@@ -126,7 +134,7 @@ impl Differ<'_> {
         wanted.is_some()
     }
 
-    fn users(&mut self, present: &Table<User>, wanted: &Table<User>) {
+    fn plan_users(&mut self, present: &Table<User>, wanted: &Table<User>) {
         for (user, User { key, role, revoked }) in entries(wanted) {
             let user = user.clone();
             let Some(known) = get(present, &user) else {
@@ -150,12 +158,12 @@ impl Differ<'_> {
                 ));
             } else {
                 if *revoked && !known.revoked {
-                    self.remove(Removal::Users, format!("access of user {user}"), Change::Revoke { user });
+                    self.plan_removal(Removal::Users, format!("access of user {user}"), Change::Revoke { user });
                     continue;
                 }
                 if known.revoked && !*revoked {
                     // The file may be older than the revocation, and the key stolen.
-                    if !self.reinstates.iter().any(|named| named.as_str() == user) {
+                    if !self.users_to_reinstate.iter().any(|named| named.as_str() == user) {
                         self.plan.unresolved.push(format!(
                             "user {user} was revoked and stays revoked, although the file lists the user as active; \
                              either write `revoked = true` in the file, or restore the user's access with --reinstate \
@@ -170,45 +178,49 @@ impl Differ<'_> {
                 }
             }
         }
-        for (user, known) in unlisted(present, wanted) {
+        for (user, known) in objects_missing_from_file(present, wanted) {
             if !known.revoked && user != self.me && self.has_table(wanted, Removal::Users, "users") {
-                self.remove(Removal::Users, format!("access of user {user}"), Change::Revoke { user: user.clone() });
+                self.plan_removal(
+                    Removal::Users,
+                    format!("access of user {user}"),
+                    Change::Revoke { user: user.clone() },
+                );
             }
         }
     }
 
-    fn grants(&mut self, present: &Option<Grants>, wanted: &Option<Grants>) {
+    fn plan_grants(&mut self, present: &Option<Grants>, wanted: &Option<Grants>) {
         for (to, filter, rights) in grant_difference(wanted, present) {
             self.plan.changes.push(Change::Grant { to, filter, rights });
         }
         for (from, filter, rights) in grant_difference(present, wanted) {
             if self.has_table(wanted, Removal::Grants, "grants") {
                 let what = format!("a grant to {from} on {filter}");
-                self.remove(Removal::Grants, what, Change::Withdraw { from, filter, rights });
+                self.plan_removal(Removal::Grants, what, Change::Withdraw { from, filter, rights });
             }
         }
     }
 
     /// Plans the changes to filter consumers, and updates `present` with the effect that creating or changing them will
     /// have on the rooms.
-    fn filters(&mut self, present: &mut Org, wanted: &Org) {
+    fn plan_filter_consumers(&mut self, present: &mut Org, wanted: &Org) {
         for placed in filters::widest_first(wanted) {
-            self.put_filter(present, placed);
+            self.plan_filter_put(present, placed);
         }
-        for ScopedConsumer { filter, name, .. } in filters::all(present) {
-            let is_listed = filters::find(wanted, filter, name).is_some();
+        for ScopedConsumer { filter, name, .. } in filters::all_filter_consumers(present) {
+            let is_listed = filters::find_filter_consumer(wanted, filter, name).is_some();
             if !is_listed && self.has_table(&wanted.consumers, Removal::Consumers, "consumers") {
-                self.remove_filter(wanted, filter, name);
+                self.plan_filter_removal(wanted, filter, name);
             }
         }
     }
 
-    fn put_filter(&mut self, present: &mut Org, ScopedConsumer { filter, name, consumer }: ScopedConsumer<'_>) {
-        let known = filters::find(present, filter, name);
+    fn plan_filter_put(&mut self, present: &mut Org, ScopedConsumer { filter, name, consumer }: ScopedConsumer<'_>) {
+        let known = filters::find_filter_consumer(present, filter, name);
         let is_new = known.is_none();
         let other_key = match known {
             Some(known) => Some(ScopedConsumer { filter, name, consumer: known }).filter(|_| known.key != consumer.key),
-            None => filters::of_name(present, name)
+            None => filters::consumers_named(present, name)
                 .find(|other| filters::covers(filter, other.filter) && other.consumer.key != consumer.key),
         };
         if let Some(other) = other_key.filter(|_| !consumer.key.is_empty()) {
@@ -224,13 +236,13 @@ impl Differ<'_> {
         let Some(consumer) = known.map_or_else(|| Some(consumer.clone()), |known| consumer.changes_to(known)) else {
             return;
         };
-        filters::put(present, ScopedConsumer { filter, name, consumer: &consumer });
+        filters::put_filter_consumer(present, ScopedConsumer { filter, name, consumer: &consumer });
         self.plan.changes.push(Change::PutFilter { filter: filter.into(), name: name.into(), consumer, is_new });
     }
 
-    fn remove_filter(&mut self, wanted: &Org, filter: &str, name: &str) {
-        let listed = filters::of_name(wanted, name).find(|other| filters::overlap(filter, other.filter));
-        if let Some(listed) = listed.filter(|_| self.removes.contains(&Removal::Consumers)) {
+    fn plan_filter_removal(&mut self, wanted: &Org, filter: &str, name: &str) {
+        let listed = filters::consumers_named(wanted, name).find(|other| filters::overlap(filter, other.filter));
+        if let Some(listed) = listed.filter(|_| self.allowed_removals.contains(&Removal::Consumers)) {
             self.plan.unresolved.push(format!(
                 "consumer {name} over {filter} stays, because removing it would also delete the position of consumer \
                  {name} in {}, which the file lists; either list both, or give up the position with: unibusctl consumer \
@@ -240,41 +252,45 @@ impl Differ<'_> {
             return;
         }
         let change = Change::RemoveFilter { filter: filter.into(), name: name.into() };
-        self.remove(Removal::Consumers, format!("consumer {name} over {filter}"), change);
+        self.plan_removal(Removal::Consumers, format!("consumer {name} over {filter}"), change);
     }
 
-    fn rooms(&mut self, present: &Org, wanted: &Org) {
+    fn plan_rooms(&mut self, present: &Org, wanted: &Org) {
         for (subject, room) in entries(&wanted.rooms) {
             match get(&present.rooms, subject) {
                 Some(known) => {
-                    if let Err(why) = check::fits_kind(room, known.policy()) {
+                    if let Err(why) = check::check_settings_fit_room_kind(room, known.policy()) {
                         self.plan.unresolved.push(format!("room {subject}: {why}, or make another room instead"));
-                        self.members(subject, &known.members, &room.members);
+                        self.plan_members(subject, &known.members, &room.members);
                         continue;
                     }
-                    self.policy(subject, known, room);
-                    self.members(subject, &known.members, &room.members);
-                    self.consumers(subject, &known.consumers, &room.consumers, wanted);
-                    self.schedules(subject, &known.schedules, &room.schedules);
+                    self.plan_room_policy(subject, known, room);
+                    self.plan_members(subject, &known.members, &room.members);
+                    self.plan_consumers(subject, &known.consumers, &room.consumers, wanted);
+                    self.plan_schedules(subject, &known.schedules, &room.schedules);
                 }
                 None => {
                     self.plan.changes.push(Change::CreateRoom { subject: subject.clone(), room: room.clone() });
                     let creator = Some([(self.me.to_owned(), MemberRole::Admin)].into());
-                    self.members(subject, &creator, &room.members);
-                    let given = room.policy().persist.then(|| filters::inherited_by(present, subject));
-                    self.consumers(subject, &given, &room.consumers, wanted);
-                    self.schedules(subject, &None, &room.schedules);
+                    self.plan_members(subject, &creator, &room.members);
+                    let given = room.policy().persist.then(|| filters::consumers_inherited_by(present, subject));
+                    self.plan_consumers(subject, &given, &room.consumers, wanted);
+                    self.plan_schedules(subject, &None, &room.schedules);
                 }
             }
         }
-        for (subject, _) in unlisted(&present.rooms, &wanted.rooms) {
+        for (subject, _) in objects_missing_from_file(&present.rooms, &wanted.rooms) {
             if self.has_table(&wanted.rooms, Removal::Rooms, "rooms") {
-                self.remove(Removal::Rooms, format!("room {subject}"), Change::RemoveRoom { subject: subject.clone() });
+                self.plan_removal(
+                    Removal::Rooms,
+                    format!("room {subject}"),
+                    Change::RemoveRoom { subject: subject.clone() },
+                );
             }
         }
     }
 
-    fn policy(&mut self, subject: &str, known: &Room, wanted: &Room) {
+    fn plan_room_policy(&mut self, subject: &str, known: &Room, wanted: &Room) {
         let before = known.policy();
         let after = wanted.settings_over(before).policy;
         if (before.encrypt, before.persist) != (after.encrypt, after.persist) {
@@ -317,7 +333,7 @@ impl Differ<'_> {
         let result = format!("{}{history}{keys}{guests}", describe_retention(&after, is_work));
         let change = Change::UpdateRoom { subject: subject.into(), room: wanted.clone(), result };
         match drops {
-            true => self.remove(
+            true => self.plan_removal(
                 Removal::Messages,
                 format!("the earlier settings of room {subject}, because the new retention would delete messages"),
                 change,
@@ -326,7 +342,7 @@ impl Differ<'_> {
         }
     }
 
-    fn members(&mut self, subject: &str, known: &Table<MemberRole>, wanted: &Table<MemberRole>) {
+    fn plan_members(&mut self, subject: &str, known: &Table<MemberRole>, wanted: &Table<MemberRole>) {
         for (user, role) in entries(wanted) {
             let (subject, user, role) = (subject.to_owned(), user.clone(), *role);
             match get(known, &user) {
@@ -342,15 +358,15 @@ impl Differ<'_> {
                 Some(_) => self.plan.changes.push(Change::SetMember { subject, user, role }),
             }
         }
-        for (user, _) in unlisted(known, wanted) {
+        for (user, _) in objects_missing_from_file(known, wanted) {
             if user != self.me && self.has_table(wanted, Removal::Members, &format!("rooms.{subject:?}.members")) {
                 let change = Change::RemoveMember { subject: subject.into(), user: user.clone() };
-                self.remove(Removal::Members, format!("member {user} of room {subject}"), change);
+                self.plan_removal(Removal::Members, format!("member {user} of room {subject}"), change);
             }
         }
     }
 
-    fn consumers(&mut self, subject: &str, known: &Table<Consumer>, wanted: &Table<Consumer>, file: &Org) {
+    fn plan_consumers(&mut self, subject: &str, known: &Table<Consumer>, wanted: &Table<Consumer>, file: &Org) {
         for (name, consumer) in entries(wanted) {
             let present = get(known, name);
             if let Some(present) = present.filter(|present| !consumer.key.is_empty() && consumer.key != present.key) {
@@ -368,16 +384,16 @@ impl Differ<'_> {
                 });
             }
         }
-        let by_filter = filters::inherited_by(file, subject);
-        for (name, _) in unlisted(known, wanted).filter(|(name, _)| !by_filter.contains_key(*name)) {
+        let by_filter = filters::consumers_inherited_by(file, subject);
+        for (name, _) in objects_missing_from_file(known, wanted).filter(|(name, _)| !by_filter.contains_key(*name)) {
             if self.has_table(wanted, Removal::Consumers, &format!("rooms.{subject:?}.consumers")) {
                 let change = Change::RemoveConsumer { subject: subject.into(), name: name.clone() };
-                self.remove(Removal::Consumers, format!("consumer {name} of room {subject}"), change);
+                self.plan_removal(Removal::Consumers, format!("consumer {name} of room {subject}"), change);
             }
         }
     }
 
-    fn schedules(&mut self, subject: &str, known: &Table<Schedule>, wanted: &Table<Schedule>) {
+    fn plan_schedules(&mut self, subject: &str, known: &Table<Schedule>, wanted: &Table<Schedule>) {
         for (name, schedule) in entries(wanted) {
             let present = get(known, name);
             self.plan.notes.extend(schedule.notes(present, &format!("schedule {name:?} of room {subject}")));
@@ -392,17 +408,20 @@ impl Differ<'_> {
                 Err(why) => self.plan.unresolved.push(format!("schedule {name:?} of room {subject}: {why}")),
             }
         }
-        for (name, _) in unlisted(known, wanted) {
+        for (name, _) in objects_missing_from_file(known, wanted) {
             if self.has_table(wanted, Removal::Schedules, &format!("rooms.{subject:?}.schedules")) {
                 let change = Change::RemoveSchedule { subject: subject.into(), name: name.clone() };
-                self.remove(Removal::Schedules, format!("schedule {name:?} of room {subject}"), change);
+                self.plan_removal(Removal::Schedules, format!("schedule {name:?} of room {subject}"), change);
             }
         }
     }
 }
 
-/// The objects of the cluster that the file does not list.
-fn unlisted<'a, T>(present: &'a Table<T>, wanted: &'a Table<T>) -> impl Iterator<Item = (&'a String, &'a T)> {
+/// Iterates over the objects that exist in the cluster (`present`) but are not listed in the file (`wanted`).
+fn objects_missing_from_file<'a, T>(
+    present: &'a Table<T>,
+    wanted: &'a Table<T>,
+) -> impl Iterator<Item = (&'a String, &'a T)> {
     entries(present).filter(|(name, _)| get(wanted, name).is_none())
 }
 

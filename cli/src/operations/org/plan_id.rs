@@ -1,4 +1,4 @@
-//! The id with which `apply --plan` recognises the changes of a dry run.
+//! Computes the plan id, a hash with which `apply --plan` checks that it would make the same changes as a dry run.
 
 use std::collections::BTreeMap;
 
@@ -14,20 +14,20 @@ use crate::base::output::hex;
 /// which the organisation file cannot do.
 #[derive(Default)]
 pub struct ObjectIdentities {
-    /// The id and the history of each room, by subject.
+    /// Each room's id, and the number that changes when the cluster is restored, by subject.
     rooms: BTreeMap<String, (String, u64)>,
     /// The time at which each consumer was created, by its subject or filter and its name.
     consumers: BTreeMap<(String, String), u64>,
 }
 
 impl ObjectIdentities {
-    /// Records a room with its consumers.
+    /// Records the id of `room` and the creation time of each of its `consumers`.
     pub fn add_room(&mut self, room: &Room, consumers: &[Consumer]) {
         self.rooms.insert(room.subject.clone(), (hex(&room.room_id), room.history));
         self.consumers.extend(consumers.iter().map(|it| ((room.subject.clone(), it.name.clone()), it.created_ms)));
     }
 
-    /// Records a consumer over a filter.
+    /// Records the creation time of a filter consumer.
     pub fn add_filter(&mut self, consumer: &FilterConsumer) {
         self.consumers.insert((consumer.filter.clone(), consumer.name.clone()), consumer.created_ms);
     }
@@ -35,11 +35,12 @@ impl ObjectIdentities {
     /// Returns the plan id, a hash of the `changes` and of the objects that they affect. The cluster's id is included
     /// as a salt, so that somebody who sees the plan id cannot use it to guess the bodies of schedules.
     pub fn id_of(&self, changes: &[Change], present: &Org, cluster: ClusterId) -> String {
-        let changes: Vec<_> = changes.iter().map(|change| (change, self.object_of(change, present))).collect();
+        let changes: Vec<_> =
+            changes.iter().map(|change| (change, self.describe_affected_object(change, present))).collect();
         hex(&sha256(format!("{:?}", (cluster.0, changes)).as_bytes())[..8])
     }
 
-    fn object_of(&self, change: &Change, present: &Org) -> String {
+    fn describe_affected_object(&self, change: &Change, present: &Org) -> String {
         let key_of = |user: &str| get(&present.users, user).map(|user| user.key);
         let created = |rooms: &str, name: &str| self.consumers.get(&(rooms.into(), name.into()));
         match change {

@@ -21,18 +21,18 @@ use crate::session::{During, sealer};
 /// Maximum number of rooms that are read concurrently.
 const CONCURRENT_ROOM_READS: usize = 16;
 
-/// Reads users, grants, consumers over filters and rooms. With a `wanted` state, members and consumers are read only in the
-/// rooms that its plan depends on.
-pub async fn present(cx: &Context, wanted: Option<&Org>) -> Result<(Org, ObjectIdentities)> {
+/// Reads the cluster's users, grants, filter consumers and rooms. If a `wanted` state is given, members and consumers
+/// are read only in the rooms for which planning its changes needs them.
+pub async fn read_present_state(cx: &Context, wanted: Option<&Org>) -> Result<(Org, ObjectIdentities)> {
     let client = &cx.client;
     let users = client.list_users().await.during("list users")?;
-    let users = users.iter().map(|user| Ok((user.handle.clone(), user_of(user)?))).collect::<Result<_>>()?;
+    let users = users.iter().map(|user| Ok((user.handle.clone(), convert_user(user)?))).collect::<Result<_>>()?;
     let found = client.list_grants(None).await.during("list grants")?;
-    let mut grants = grants_of(&found);
+    let mut grants = convert_grants(&found);
     for role in [UserRole::Admin, UserRole::Member] {
         // A file that does not name a role must not take away the role's default right to create rooms.
         if wanted.is_none_or(|wanted| get(&wanted.grants, &Principal::Role(role).to_string()).is_some()) {
-            add_role(client, role, &mut grants).await?;
+            add_role_grants(client, role, &mut grants).await?;
         }
     }
 
@@ -51,8 +51,8 @@ pub async fn present(cx: &Context, wanted: Option<&Org>) -> Result<(Org, ObjectI
     // A new consumer with a key is refused if one of its rooms has a consumer of that name with another key.
     let new_with_key: Vec<_> = wanted
         .into_iter()
-        .flat_map(filters::all)
-        .filter(|it| !it.consumer.key.is_empty() && filters::find(&org, it.filter, it.name).is_none())
+        .flat_map(filters::all_filter_consumers)
+        .filter(|it| !it.consumer.key.is_empty() && filters::find_filter_consumer(&org, it.filter, it.name).is_none())
         .collect();
 
     let rooms = client.list_rooms(None).await.during("list rooms")?;
@@ -64,9 +64,9 @@ pub async fn present(cx: &Context, wanted: Option<&Org>) -> Result<(Org, ObjectI
             || new_with_key.iter().any(|it| filters::covers(it.filter, &room.subject));
         let is_listed = wanted.is_some_and(|it| get(&it.rooms, &room.subject).is_some_and(|it| it.schedules.is_some()));
         async move {
-            let (mut found, consumers) = Box::pin(room_of(cx, &room, is_read, wanted)).await?;
+            let (mut found, consumers) = Box::pin(read_room(cx, &room, is_read, wanted)).await?;
             if is_read {
-                found.schedules = schedules_of(cx, &room, is_listed).await?;
+                found.schedules = read_schedules(cx, &room, is_listed).await?;
             }
             Ok::<_, Failure>((room, found, consumers))
         }
@@ -81,21 +81,21 @@ pub async fn present(cx: &Context, wanted: Option<&Org>) -> Result<(Org, ObjectI
 
 /// Adds the grants of the admin role, which decide whether the user may create rooms.
 pub async fn with_admin_grants(client: &Client, mut present: Org) -> Result<Org> {
-    add_role(client, UserRole::Admin, present.grants.get_or_insert_default()).await?;
+    add_role_grants(client, UserRole::Admin, present.grants.get_or_insert_default()).await?;
     Ok(present)
 }
 
 /// Adds the grants of `role` to `grants`, with an empty table if it has none. They are fetched separately, because the
 /// list of all grants omits a role's default grants until somebody changes them.
-async fn add_role(client: &Client, role: UserRole, grants: &mut Grants) -> Result<()> {
+async fn add_role_grants(client: &Client, role: UserRole, grants: &mut Grants) -> Result<()> {
     let role = Principal::Role(role);
     let found = client.list_grants(Some(&role)).await.during("list grants")?;
     grants.entry(role.to_string()).or_default();
-    grants.extend(grants_of(&found));
+    grants.extend(convert_grants(&found));
     Ok(())
 }
 
-fn grants_of(found: &[v1::PrincipalGrants]) -> Grants {
+fn convert_grants(found: &[v1::PrincipalGrants]) -> Grants {
     let mut grants = Grants::new();
     for (principal, grant) in found.iter().flat_map(|of| of.grants.iter().map(|grant| (&of.principal, grant))) {
         let rights = grants.entry(principal.clone()).or_default().entry(grant.filter.clone()).or_default();
@@ -104,7 +104,7 @@ fn grants_of(found: &[v1::PrincipalGrants]) -> Grants {
     grants
 }
 
-fn user_of(user: &v1::User) -> Result<User> {
+fn convert_user(user: &v1::User) -> Result<User> {
     let key = user.user_key[..].try_into();
     let key = key.map_err(|_| {
         Failure::local(format!("user {}: found a key of {} bytes, expected 32", user.handle, user.user_key.len()))
@@ -114,7 +114,7 @@ fn user_of(user: &v1::User) -> Result<User> {
 
 /// Reads a room in the form of the organisation file, and also returns its consumers as the nodes list them. Members
 /// and consumers are read only if `is_read` is true.
-async fn room_of(
+async fn read_room(
     cx: &Context,
     room: &v1::Room,
     is_read: bool,
@@ -162,9 +162,9 @@ async fn read_verified_room(client: &Client, subject: &Subject) -> Result<Room> 
 
 /// Reads the repeating schedules of a room. If this device cannot verify the room, it warns and returns `None`, unless
 /// `is_listed` says that the file lists schedules for the room.
-async fn schedules_of(cx: &Context, room: &v1::Room, is_listed: bool) -> Result<Table<Schedule>> {
+async fn read_schedules(cx: &Context, room: &v1::Room, is_listed: bool) -> Result<Table<Schedule>> {
     let client = &cx.client;
-    match Box::pin(schedules::present(client, room)).await {
+    match Box::pin(schedules::read_repeating_schedules(client, room)).await {
         Err(failure) if !is_listed && !matches!(failure.exit, Exit::Unavailable | Exit::Unknown) => {
             cx.notify(format!("warning: left out the schedules of room {}: {}", room.subject, failure.message));
             Ok(None)
@@ -174,7 +174,7 @@ async fn schedules_of(cx: &Context, room: &v1::Room, is_listed: bool) -> Result<
 }
 
 /// Refuses members and grantees that are neither in the file nor in the cluster.
-pub fn check_users(present: &Org, wanted: &Org) -> std::result::Result<(), String> {
+pub fn refuse_unknown_users(present: &Org, wanted: &Org) -> std::result::Result<(), String> {
     let is_known =
         |user: &str| user.starts_with('@') || get(&wanted.users, user).or(get(&present.users, user)).is_some();
     let grantees = entries(&wanted.grants).map(|(user, _)| (user, "[grants]".to_owned()));

@@ -35,15 +35,15 @@ impl<'a> DryRun<'a> {
                 self.state.users.get_or_insert_default().insert(user.clone(), added);
             }
             Change::SetRole { user, role } => {
-                if self.user(user)?.revoked && *role == Role::Admin {
+                if self.find_user_mut(user)?.revoked && *role == Role::Admin {
                     return Err(format!("user {user} is revoked; reinstate the user first"));
                 }
             }
-            Change::Reinstate { user } => self.user(user)?.revoked = false,
-            Change::Revoke { user } => self.user(user)?.revoked = true,
+            Change::Reinstate { user } => self.find_user_mut(user)?.revoked = false,
+            Change::Revoke { user } => self.find_user_mut(user)?.revoked = true,
             Change::Grant { to, filter, rights } => {
                 if !to.starts_with('@') {
-                    self.user(to)?;
+                    self.find_user_mut(to)?;
                 }
                 let filters = self.state.grants.get_or_insert_default().entry(to.clone()).or_default();
                 let count = filters.len() + usize::from(!filters.contains_key(filter));
@@ -53,15 +53,15 @@ impl<'a> DryRun<'a> {
             Change::RoomQuota { filter, size } => self.state.quotas.rehearse(filter, *size)?,
             Change::UserQuota { .. } => {}
             Change::PutFilter { filter, name, consumer, is_new } => {
-                let count = filters::all(&self.state).count() + usize::from(*is_new);
+                let count = filters::all_filter_consumers(&self.state).count() + usize::from(*is_new);
                 check_count("consumers over filters", count, FILTERS_PER_USER_MAX)?;
-                filters::put(&mut self.state, ScopedConsumer { filter, name, consumer });
+                filters::put_filter_consumer(&mut self.state, ScopedConsumer { filter, name, consumer });
             }
             Change::CreateRoom { subject, room } => {
                 room.settings().check(None).map_err(|error| error.message)?;
                 let members = Some([(self.me.to_owned(), MemberRole::Admin)].into());
                 let created = Room { members, consumers: None, ..room.clone() };
-                self.require(Right::Create, subject, &created)?;
+                self.require_right(Right::Create, subject, &created)?;
                 if !room.policy().encrypt
                     && !subject.parse().is_ok_and(|subject| self.policy.allows_plaintext(&subject))
                 {
@@ -70,49 +70,49 @@ impl<'a> DryRun<'a> {
                 self.state.rooms.get_or_insert_default().insert(subject.clone(), created);
             }
             Change::UpdateRoom { subject, room, .. } => {
-                let known = self.room(Right::Manage, subject)?;
+                let known = self.authorized_room_mut(Right::Manage, subject)?;
                 room.settings_over(known.policy()).check(Some(&known.described())).map_err(|error| error.message)?;
                 known.forward_secret = room.forward_secret.or(known.forward_secret);
             }
-            Change::RemoveRoom { subject } => drop(self.room(Right::Manage, subject)?),
+            Change::RemoveRoom { subject } => drop(self.authorized_room_mut(Right::Manage, subject)?),
             Change::AddMember { subject, user, role } | Change::SetMember { subject, user, role } => {
-                self.user(user)?;
+                self.find_user_mut(user)?;
                 self.change_member(subject, user, Some(*role))?;
             }
             Change::RemoveMember { subject, user } => self.change_member(subject, user, None)?,
             Change::PutConsumer { subject, name, consumer, .. } => {
-                let consumers = self.room(Right::Subscribe, subject)?.consumers.get_or_insert_default();
+                let consumers = self.authorized_room_mut(Right::Subscribe, subject)?.consumers.get_or_insert_default();
                 let count = consumers.len() + usize::from(!consumers.contains_key(name));
                 check_count("consumers", count, CONSUMERS_PER_USER_MAX)?;
                 consumers.insert(name.clone(), consumer.clone());
             }
             Change::PutSchedule { subject, .. } => {
-                if self.room(Right::Publish, subject)?.forward_secret == Some(true) {
+                if self.authorized_room_mut(Right::Publish, subject)?.forward_secret == Some(true) {
                     return Err(format!("room {subject} is forward secret; use an encrypted room with keyrings"));
                 }
             }
-            Change::RemoveSchedule { subject, .. } => drop(self.room(Right::Publish, subject)?),
+            Change::RemoveSchedule { subject, .. } => drop(self.authorized_room_mut(Right::Publish, subject)?),
             // Grants are withdrawn after all changes that need them.
             Change::Withdraw { .. } | Change::RemoveFilter { .. } | Change::RemoveConsumer { .. } => {}
         }
         Ok(())
     }
 
-    fn user(&mut self, handle: &str) -> Result<&mut User, String> {
+    fn find_user_mut(&mut self, handle: &str) -> Result<&mut User, String> {
         let user = self.state.users.get_or_insert_default().get_mut(handle);
         user.ok_or_else(|| format!("user {handle} is not in the cluster, and a revoked user is not added"))
     }
 
     /// Returns the room `subject` from the model. Fails unless the user has `right` in that room.
-    fn room(&mut self, right: Right, subject: &str) -> Result<&mut Room, String> {
+    fn authorized_room_mut(&mut self, right: Right, subject: &str) -> Result<&mut Room, String> {
         let room = get(&self.state.rooms, subject).ok_or_else(|| format!("room {subject} cannot be created"))?;
-        self.require(right, subject, room)?;
+        self.require_right(right, subject, room)?;
         Ok(self.state.rooms.get_or_insert_default().entry(subject.into()).or_default())
     }
 
     /// Gives a member a role, or removes the member.
     fn change_member(&mut self, subject: &str, user: &str, role: Option<MemberRole>) -> Result<(), String> {
-        let members = self.room(Right::Manage, subject)?.members.get_or_insert_default();
+        let members = self.authorized_room_mut(Right::Manage, subject)?.members.get_or_insert_default();
         let has_other_admin = || members.iter().any(|(other, role)| other != user && *role == MemberRole::Admin);
         if members.get(user) == Some(&MemberRole::Admin) && role != Some(MemberRole::Admin) && !has_other_admin() {
             return Err(format!("{user} is the last admin of the room; make another member admin first"));
@@ -126,8 +126,8 @@ impl<'a> DryRun<'a> {
         Ok(())
     }
 
-    /// Checks a right of the user with the rule that the nodes use.
-    fn require(&self, right: Right, subject: &str, room: &Room) -> Result<(), String> {
+    /// Fails unless the user who runs `apply` has `right` in the room, by the same rule that the nodes use.
+    fn require_right(&self, right: Right, subject: &str, room: &Room) -> Result<(), String> {
         let target = AccessTarget {
             subject: subject.parse().map_err(|error| format!("{error}"))?,
             encrypted: room.policy().encrypt,

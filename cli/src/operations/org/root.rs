@@ -67,7 +67,7 @@ pub async fn block_root_removals(client: &Client, plan: &mut Plan) -> Result<()>
 }
 
 /// Adds the spare admin to the file's rooms whose creation was interrupted before that step.
-pub async fn complete_rooms(cx: &Context, present: &Org, wanted: &Org) -> Result<()> {
+pub async fn add_missing_spare_admins(cx: &Context, present: &Org, wanted: &Org) -> Result<()> {
     let client = &cx.client;
     let Some(spare) = client.spare_admin().await.during(STEP)? else { return Ok(()) };
     for (subject, room) in entries(&wanted.rooms) {

@@ -88,14 +88,14 @@ impl Schedule {
         if self.body.is_some() && self.body_base64.is_some() {
             return Err(place("found `body` and `body_base64`, expected one of them"));
         }
-        if self.body_base64.is_some() && self.bytes().is_none() {
+        if self.body_base64.is_some() && self.decode_body().is_none() {
             return Err(place("`body_base64` is not base64"));
         }
 
-        let timetable = self.when().map_err(|why| place(&why))?.timetable().clone();
+        let timetable = self.compile_timing().map_err(|why| place(&why))?.timetable().clone();
         let headers = self.headers.iter().cloned().map(|(name, value)| Header { name, value }).collect();
         let terms = StateTerms { timetable: Some(timetable), headers, ..StateTerms::default() };
-        let body = self.bytes().unwrap_or_default().into();
+        let body = self.decode_body().unwrap_or_default().into();
         let request = WriteStateRequest {
             kind: StateKind::Schedule.into(),
             name: name.into(),
@@ -105,7 +105,7 @@ impl Schedule {
         unibus_machine::check_write(&request).map_err(|reject| reject.message)
     }
 
-    fn when(&self) -> std::result::Result<When, String> {
+    fn compile_timing(&self) -> std::result::Result<When, String> {
         match (self.every, &self.cron, &self.zone) {
             (0, Some(expression), _) => When::cron(expression, self.zone(), now_ms()).map_err(|error| error.message),
             (1.., None, None) => Ok(When::every(Duration::from_millis(self.every))),
@@ -117,17 +117,17 @@ impl Schedule {
         self.zone.as_deref().unwrap_or(ZONE_DEFAULT)
     }
 
-    fn bytes(&self) -> Option<Vec<u8>> {
+    fn decode_body(&self) -> Option<Vec<u8>> {
         self.body.clone().map(String::into_bytes).or_else(|| BASE64.decode(self.body_base64.as_ref()?).ok())
     }
 
-    fn has_times_of(&self, known: &Self) -> bool {
+    fn has_same_times_as(&self, known: &Self) -> bool {
         (self.every, &self.cron, self.zone()) == (known.every, &known.cron, known.zone())
     }
 
-    fn has_fields_of(&self, known: &Self) -> bool {
-        let has_body = self.bytes().is_none_or(|body| Some(body) == known.bytes());
-        self.has_times_of(known) && has_body && self.headers == known.headers
+    fn has_same_fields_as(&self, known: &Self) -> bool {
+        let has_body = self.decode_body().is_none_or(|body| Some(body) == known.decode_body());
+        self.has_same_times_as(known) && has_body && self.headers == known.headers
     }
 
     /// Returns the notes and warnings about applying this schedule over `known`, its present state. `what` names the
@@ -137,13 +137,13 @@ impl Schedule {
         if self.suspended {
             return Vec::from_iter(self.ignored_while_suspended(known).map(warning));
         }
-        if let Some(known) = known.filter(|known| self.has_times_of(known)) {
+        if let Some(known) = known.filter(|known| self.has_same_times_as(known)) {
             return Vec::from_iter(known.has_other_zone_rules.then(|| warning(ZONE_RULES_REPLACED)));
         }
 
-        let (Ok(when), Ok(_)) = (self.when(), self.change_from(known)) else { return Vec::new() };
+        let (Ok(when), Ok(_)) = (self.compile_timing(), self.change_from(known)) else { return Vec::new() };
         let mut times = describe_times(&when);
-        if let Some(before) = known.and_then(|known| known.when().ok()) {
+        if let Some(before) = known.and_then(|known| known.compile_timing().ok()) {
             times = format!("{times} instead of {}", describe_times(&before));
         }
         let upcoming = describe_upcoming(&when, when.timetable().next_after(now_ms()));
@@ -161,7 +161,7 @@ impl Schedule {
                 "it keeps firing, because `suspended = true` only makes apply skip its table; to stop it, run \
                  `unibusctl schedule remove ROOM NAME`, and otherwise delete that line"
             }
-            Some(known) if !self.has_fields_of(known) => {
+            Some(known) if !self.has_same_fields_as(known) => {
                 "its changes are skipped, because it has `suspended = true`; to resume it with them, delete that line"
             }
             Some(_) => return None,
@@ -171,34 +171,36 @@ impl Schedule {
     /// Returns the schedule to put, including its body, so that `known` matches this one. Returns `None` if no change
     /// is needed, and an error with the reason if the change is impossible.
     pub fn change_from(&self, known: Option<&Self>) -> std::result::Result<Option<Self>, &'static str> {
-        let is_same = |known: &Self| self.has_fields_of(known) && !known.suspended && !known.has_other_zone_rules;
+        let is_same = |known: &Self| self.has_same_fields_as(known) && !known.suspended && !known.has_other_zone_rules;
         if self.suspended || known.is_some_and(is_same) {
             return Ok(None);
         }
-        if self.bytes().is_some() {
+        if self.decode_body().is_some() {
             return Ok(Some(self.clone()));
         }
         match known {
             None => Err("it is new, and the file has no body for it; add `body`, or use `export --with-bodies`"),
             // Putting it would sign a body that nobody has looked at since its author lost access.
             Some(known) if known.suspended => Err("it is suspended; to resume it, give its `body` in the file"),
-            Some(known) if known.bytes().is_none() => Err("this device cannot read its body; add `body` to the file"),
+            Some(known) if known.decode_body().is_none() => {
+                Err("this device cannot read its body; add `body` to the file")
+            }
             Some(known) => {
                 Ok(Some(Self { body: known.body.clone(), body_base64: known.body_base64.clone(), ..self.clone() }))
             }
         }
     }
 
-    /// Puts the schedule into a room.
+    /// Creates or replaces this schedule under `name` in the room `subject`. `step` begins any error message.
     pub async fn put(&self, client: &Client, subject: &Subject, name: &str, step: &str) -> Result<()> {
-        let when = self.when().map_err(Failure::local)?;
-        let write = state_of(client, subject).await?.schedule(name, when, self.bytes().unwrap_or_default());
+        let when = self.compile_timing().map_err(Failure::local)?;
+        let write = state_of(client, subject).await?.schedule(name, when, self.decode_body().unwrap_or_default());
         self.headers.iter().fold(write, |write, (name, value)| write.header(name, value)).await.map(drop).during(step)
     }
 }
 
 /// The repeating schedules of a room, with the bodies that this device can read.
-pub async fn present(client: &Client, room: &v1::Room) -> Result<BTreeMap<String, Schedule>> {
+pub async fn read_repeating_schedules(client: &Client, room: &v1::Room) -> Result<BTreeMap<String, Schedule>> {
     let subject: Subject = room.subject.parse().map_err(|error| Failure::local(format!("{error}")))?;
     let step = format!("schedules of {subject}");
     if !client.has_state(room, StateKind::Schedule).await.during(&step)? {
@@ -220,5 +222,5 @@ pub fn omit_secret_bodies(org: &mut Org) {
 /// The number of schedules that have no body in the file.
 pub fn count_without_body(org: &Org) -> usize {
     let schedules = org.rooms.iter().flatten().flat_map(|(_, room)| room.schedules.iter().flatten());
-    schedules.filter(|(_, schedule)| schedule.bytes().is_none()).count()
+    schedules.filter(|(_, schedule)| schedule.decode_body().is_none()).count()
 }

@@ -34,7 +34,8 @@ pub fn output_file(name: &Handle, out: Option<&Path>) -> Option<PathBuf> {
     }
 }
 
-/// Reads the keeper of a service; `None` if the file does not exist.
+/// Reads a service's keeper, the second secret that can rotate its credentials. Returns `None` if the file does not
+/// exist.
 pub fn load_keeper(name: &Handle, path: &Path, output: Option<&Path>) -> Result<Option<CredentialBundle>> {
     let absolute = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
     if path == Path::new("-") || output.is_some_and(|output| absolute(output) == absolute(path)) {
@@ -83,7 +84,7 @@ pub fn trust_of(bundle: &CredentialBundle) -> Result<Trust> {
 
 /// Returns the node addresses for a new bundle or invitation. The caller's own addresses come first, because they work
 /// from outside the cluster. Any of those that the cluster does not list and that does not answer is dropped.
-pub async fn addresses(cx: &Context, step: &str) -> Result<Vec<String>> {
+pub async fn collect_node_addresses(cx: &Context, step: &str) -> Result<Vec<String>> {
     let Context { client, credentials, .. } = cx;
     let topology = client.topology().await.during(step)?;
     let listed: Vec<String> = topology.nodes.into_iter().map(|node| node.client_address).collect();
@@ -108,7 +109,7 @@ pub async fn addresses(cx: &Context, step: &str) -> Result<Vec<String>> {
 /// without pins.
 pub async fn build_without_pins(cx: &Context, identity: Identity) -> Result<CredentialBundle> {
     let Context { client, credentials, .. } = cx;
-    let nodes = addresses(cx, "list the nodes").await?;
+    let nodes = collect_node_addresses(cx, "list the nodes").await?;
     let root = client.root().or(identity.root());
     Ok(CredentialBundle::new(identity.with_root(root), credentials.ca().into(), nodes))
 }
@@ -120,7 +121,7 @@ pub async fn renewed(cx: &Context, identity: Identity, earlier: Trust) -> Result
     let name = &bundle.identity.handle;
     let service = client_of(&cx.client, &bundle.identity);
     service.who_am_i().await.during(format!("sign in as {name}"))?;
-    let trust = Box::pin(trust::renewed(&cx.client, service, earlier)).await.map_err(|failure| {
+    let trust = Box::pin(trust::build_renewed(&cx.client, service, earlier)).await.map_err(|failure| {
         if failure.code != ErrorCode::Corrupt.as_str() {
             return failure;
         }

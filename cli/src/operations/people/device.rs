@@ -141,7 +141,7 @@ pub fn kind(bundle: &DeviceBundle) -> String {
 /// The caller's device whose id begins with `prefix`.
 pub async fn own_device(client: &Client, prefix: &str, step: &str) -> Result<DeviceId> {
     let (own, _) = devices(client, &client.identity().handle, step).await?;
-    find(&own, prefix, step)
+    find_device_by_prefix(&own, prefix, step)
 }
 
 /// The result of verifying a user's key through the id of one of their devices.
@@ -225,7 +225,7 @@ pub async fn end(cx: &Context, prefix: &str, reason: DeviceEnd) -> Result<Disabl
 }
 
 /// Returns the id of the one device whose id begins with `prefix`. Fails if there is none, or more than one.
-fn find(devices: &[Device], prefix: &str, step: &str) -> Result<DeviceId> {
+fn find_device_by_prefix(devices: &[Device], prefix: &str, step: &str) -> Result<DeviceId> {
     let mut found = devices.iter().map(|device| device.id).filter(|id| id.to_string().starts_with(prefix));
     let problem = match (found.next(), found.next()) {
         (Some(device), None) => return Ok(device),
@@ -244,9 +244,9 @@ mod tests {
     fn a_device_is_found_by_how_its_id_begins_if_that_is_clear() {
         let device = |first: u8| Device { id: DeviceId([first; 16]), state: "live", bundle: None };
         let devices = [device(0xa1), device(0xa2)];
-        assert_eq!(find(&devices, "a2", "revoke").unwrap(), DeviceId([0xa2; 16]));
+        assert_eq!(find_device_by_prefix(&devices, "a2", "revoke").unwrap(), DeviceId([0xa2; 16]));
         for (prefix, says) in [("a", "several"), ("b", "none of your devices")] {
-            let failure = find(&devices, prefix, "revoke").unwrap_err();
+            let failure = find_device_by_prefix(&devices, prefix, "revoke").unwrap_err();
             assert!(failure.message.contains(says), "{}", failure.message);
         }
     }

@@ -150,7 +150,7 @@ pub async fn check(
     let who = user.map_or("USER", Handle::as_str);
     // The caller may not be able to see the room, and then only the rule can tell.
     let needs_membership = answer.rule.contains("only its members may")
-        || client.room(subject).await.is_ok_and(|room| ignores_grants(&room, right));
+        || client.room(subject).await.is_ok_and(|room| requires_membership(&room, right));
     let next = match needs_membership {
         true => format!("ask an admin of the room to run: unibusctl room member add {subject} {who}"),
         false => format!("ask an admin to run: unibusctl grant add {who} {word} {subject}"),
@@ -159,7 +159,7 @@ pub async fn check(
 }
 
 /// Returns whether `right` in this room requires membership, so that a grant cannot give it.
-fn ignores_grants(room: &Room, right: RightArg) -> bool {
+fn requires_membership(room: &Room, right: RightArg) -> bool {
     let policy = room.policy.unwrap_or_default();
     match right {
         RightArg::Subscribe => policy.encrypt,

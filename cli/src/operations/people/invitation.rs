@@ -56,7 +56,7 @@ pub async fn invite(cx: &Context, input: NewInvitation) -> Result<IssuedInvitati
     let handle = &input.handle;
     let step = format!("invite {handle}");
     let Context { client, credentials, .. } = cx;
-    let nodes = bundle::addresses(cx, &step).await?;
+    let nodes = bundle::collect_node_addresses(cx, &step).await?;
     let token = InvitationToken::generate(handle.clone(), client.cluster_id(), credentials.ca().into(), nodes, fill);
     let rooms = input.rooms.iter().map(|room| (room.subject.clone(), room.role)).collect();
     let mut terms = InvitationTerms::new(rooms, input.expires);

@@ -17,12 +17,12 @@ use crate::base::exit::Exit;
 use crate::operations::Summary;
 use crate::operations::rooms::role_name;
 
-/// A room and a role in it.
+/// A room that a new user should join, with the user's role in it.
 #[derive(Clone, Debug)]
 pub struct Membership {
-    /// The room.
+    /// The subject of the room to join.
     pub subject: Subject,
-    /// The role.
+    /// The role that the user gets in the room.
     pub role: RoomRole,
 }
 

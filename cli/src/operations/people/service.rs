@@ -20,7 +20,7 @@ use crate::operations::rooms::{member, role_name};
 use crate::operations::{Context, Summary};
 use crate::session::{During, bus};
 
-/// A service to create.
+/// The options for creating a service, which is the user of a program.
 pub struct NewService {
     /// The name of the service's user.
     pub name: Handle,
@@ -105,22 +105,26 @@ impl CreatedService<'_> {
 /// Creates a service, or finishes an interrupted creation. If it fails midway and has no output file, it passes the
 /// bundle to `rescue`. The caller must then show the bundle, which has the only copy of the user's keys.
 pub async fn create<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str)) -> Result<CreatedService<'a>> {
-    let created = Box::pin(run_steps(cx, input, rescue)).await;
+    let created = Box::pin(run_creation_steps(cx, input, rescue)).await;
     created.map_err(|failure| failure.during(format!("create the service {}", input.name)))
 }
 
-async fn run_steps<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str)) -> Result<CreatedService<'a>> {
+async fn run_creation_steps<'a>(
+    cx: &Context,
+    input: &'a NewService,
+    rescue: &dyn Fn(&str),
+) -> Result<CreatedService<'a>> {
     let client = &cx.client;
     let output = input.file.as_deref();
-    let deployed = output.map(|path| earlier_bundle(cx, input, path)).transpose()?.flatten();
+    let deployed = output.map(|path| load_earlier_bundle(cx, input, path)).transpose()?.flatten();
     let earlier = match &input.keeper {
-        Some(path) => earlier_keeper(input, path, output, deployed.as_ref())?,
+        Some(path) => load_earlier_keeper(input, path, output, deployed.as_ref())?,
         None => deployed.clone(),
     };
-    let forward_secret = check_rooms(client, &input.rooms).await?;
-    let user_existed = check_user(client, input, earlier.as_ref()).await?;
+    let forward_secret = check_can_add_members(client, &input.rooms).await?;
+    let user_existed = check_user_is_new_or_resumed(client, input, earlier.as_ref()).await?;
     if earlier.as_ref().is_none_or(|bundle| bundle.trust.is_none()) {
-        confirm_pins(cx, input).await?;
+        confirm_unentitled_rooms(cx, input).await?;
     }
 
     // The keys are on disk before the user exists, so that an interruption cannot leave a user without keys.
@@ -128,7 +132,7 @@ async fn run_steps<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str
     let is_new_bundle = earlier.is_none();
     let mut bundle = match earlier {
         Some(bundle) => bundle,
-        None => bundle::build_without_pins(cx, generate(input)).await?,
+        None => bundle::build_without_pins(cx, generate_identity(input)).await?,
     };
     if let Some(path) = file.filter(|_| is_new_bundle) {
         bundle.save(path).map_err(bundle::file_failure)?;
@@ -144,12 +148,12 @@ async fn run_steps<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str
     }
 
     user::pin_key(cx, &bundle.identity.public_card()).await?;
-    let joined = join(client, input, &mut bundle, file).await;
+    let joined = register_and_join_rooms(client, input, &mut bundle, file).await;
     let roles = joined.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
     if input.keeper.is_some() {
         bundle = match deployed {
             Some(deployed) => deployed,
-            None => Box::pin(issue(cx, &bundle, output))
+            None => Box::pin(issue_service_bundle(cx, &bundle, output))
                 .await
                 .map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?,
         };
@@ -159,7 +163,7 @@ async fn run_steps<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str
 }
 
 /// The bundle that an earlier run wrote for this service; `None` if the file does not exist.
-fn earlier_bundle(cx: &Context, input: &NewService, path: &Path) -> Result<Option<CredentialBundle>> {
+fn load_earlier_bundle(cx: &Context, input: &NewService, path: &Path) -> Result<Option<CredentialBundle>> {
     if path.symlink_metadata().is_err() {
         return Ok(None);
     }
@@ -175,9 +179,9 @@ fn earlier_bundle(cx: &Context, input: &NewService, path: &Path) -> Result<Optio
     Err(Failure::local(message).remedy("choose another file with --out, or move the existing file away"))
 }
 
-/// Loads the keeper that an earlier run wrote to `path`, if any. Fails if the `deployed` bundle does not belong to that
-/// keeper.
-fn earlier_keeper(
+/// Loads the service's keeper (the secret that can rotate its credentials) if an earlier run wrote one to `path`. Fails
+/// if the `deployed` bundle does not belong to that keeper.
+fn load_earlier_keeper(
     input: &NewService,
     path: &Path,
     output: Option<&Path>,
@@ -195,7 +199,11 @@ fn earlier_keeper(
 }
 
 /// Uses the `keeper` to issue the bundle that is deployed with the service, and saves it to `output` if that is given.
-async fn issue(cx: &Context, keeper: &CredentialBundle, output: Option<&Path>) -> Result<CredentialBundle> {
+async fn issue_service_bundle(
+    cx: &Context,
+    keeper: &CredentialBundle,
+    output: Option<&Path>,
+) -> Result<CredentialBundle> {
     let identity = bundle::keeper(&cx.client, keeper)?.current().await.during("add the service's device")?;
     let bundle = bundle::renewed(cx, identity, bundle::trust_of(keeper)?).await?;
     output.map_or(Ok(()), |path| bundle.save(path)).map_err(bundle::file_failure)?;
@@ -204,7 +212,7 @@ async fn issue(cx: &Context, keeper: &CredentialBundle, output: Option<&Path>) -
 
 /// Asks the user to confirm each room whose creator is not entitled to create it. Pinning such a room exempts it from
 /// the check against the root of trust.
-async fn confirm_pins(cx: &Context, input: &NewService) -> Result<()> {
+async fn confirm_unentitled_rooms(cx: &Context, input: &NewService) -> Result<()> {
     let client = &cx.client;
     for Membership { subject, .. } in &input.rooms {
         let Some(creator) = trust::unentitled_creator(client, subject).await? else { continue };
@@ -231,7 +239,7 @@ pub fn shares_certificate(ours: &str, theirs: &str) -> bool {
 }
 
 /// Checks that the caller can add a member to each room, before anything is changed. Returns the forward-secret ones.
-async fn check_rooms<'a>(client: &Client, rooms: &'a [Membership]) -> Result<Vec<&'a Subject>> {
+async fn check_can_add_members<'a>(client: &Client, rooms: &'a [Membership]) -> Result<Vec<&'a Subject>> {
     let mut forward_secret = Vec::new();
     for (index, Membership { subject, .. }) in rooms.iter().enumerate() {
         if rooms[..index].iter().any(|earlier| earlier.subject == *subject) {
@@ -254,7 +262,11 @@ async fn check_rooms<'a>(client: &Client, rooms: &'a [Membership]) -> Result<Vec
 }
 
 /// Checks that the name is free or belongs to the bundle of an earlier run, and returns whether the user exists.
-async fn check_user(client: &Client, input: &NewService, earlier: Option<&CredentialBundle>) -> Result<bool> {
+async fn check_user_is_new_or_resumed(
+    client: &Client,
+    input: &NewService,
+    earlier: Option<&CredentialBundle>,
+) -> Result<bool> {
     let name = &input.name;
     let user = match client.user(name).await {
         Err(error) if error.code == ErrorCode::UserNotFound => return Ok(false),
@@ -276,7 +288,7 @@ async fn check_user(client: &Client, input: &NewService, earlier: Option<&Creden
 
 /// Generates the identity that holds the new user's key: a keeper if one was requested, and otherwise the service's own
 /// device.
-fn generate(input: &NewService) -> Identity {
+fn generate_identity(input: &NewService) -> Identity {
     match input.keeper {
         Some(_) => keeper_identity(input.name.clone(), DeviceKind::Service, now_ms(), fill),
         None => Identity::generate(input.name.clone(), DeviceKind::Service, now_ms(), fill),
@@ -285,7 +297,7 @@ fn generate(input: &NewService) -> Identity {
 
 /// Registers the service's device, adds the service to its rooms, and completes the bundle with their trust file.
 /// Returns the service's role in each room.
-async fn join(
+async fn register_and_join_rooms(
     client: &Client,
     input: &NewService,
     bundle: &mut CredentialBundle,
@@ -317,7 +329,7 @@ async fn join(
 
     if bundle.trust.is_none() {
         let rooms = input.rooms.iter().map(|room| room.subject.clone()).collect();
-        bundle.trust = Some(trust::of_new_user(client, service, rooms).await?.to_text());
+        bundle.trust = Some(trust::build_for_new_user(client, service, rooms).await?.to_text());
         if let Some(path) = file {
             bundle.replace(path).map_err(bundle::file_failure)?;
         }

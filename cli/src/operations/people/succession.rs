@@ -1,4 +1,4 @@
-//! Revokes and reinstates users, and lists the rooms that depend on a user.
+//! Revokes and reinstates users, and lists the rooms in which somebody may have to take over from a user.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A user who has lost access.
 pub struct RevokedUser {
-    /// The user.
+    /// The user's record after the revocation.
     pub user: User,
     /// The nodes that have not confirmed the change.
     pub missing: Vec<String>,
@@ -57,11 +57,11 @@ pub async fn revoke(cx: &Context, user: &Handle) -> Result<RevokedUser> {
 
 /// A user who has access again.
 pub struct ReinstatedUser {
-    /// The user.
+    /// The user's record after the reinstatement.
     pub user: User,
     /// The nodes that have not confirmed the change.
     pub missing: Vec<String>,
-    /// The rooms whose missed keys the user was given.
+    /// The rooms in which the user was given the encryption keys that they missed while revoked.
     pub shared: Vec<String>,
     /// The rooms in which a manual step remains, as pairs of subject and a description of that step.
     pub left: Vec<(String, String)>,
@@ -198,7 +198,7 @@ pub fn describe_dependencies(rooms: &[Dependency]) -> String {
     rooms.iter().map(line).collect()
 }
 
-/// The rooms, consumers and schedules that a hand-over has changed.
+/// Summarises the rooms, consumers and schedules that were handed over from one user to another.
 pub fn handover_summary(done: &Handover) -> Summary {
     let rooms = done.rooms.iter().map(|room| format!("room\t{room}"));
     let consumers = done.consumers.iter().map(|(room, name)| format!("consumer\t{room}\t{name}"));
@@ -214,7 +214,7 @@ pub fn handover_summary(done: &Handover) -> Summary {
     })
 }
 
-/// Fails, as partly done, if a hand-over could not complete some rooms.
+/// Fails with the exit code for "partly done" if some rooms could not be handed over to the new user.
 pub fn check_none_left(done: &Handover) -> Result<()> {
     if done.left.is_empty() {
         return Ok(());

@@ -12,7 +12,7 @@ use crate::base::exit::{Failure, Result};
 use crate::operations::Context;
 use crate::session::{During, sealer};
 
-/// The step with which error messages about trust files begin.
+/// The name of the action with which error messages about trust files begin.
 pub const STEP: &str = "export the trust file";
 
 /// Builds the trust file for a user whom `creator` has just added. `user` is a client that is signed in as the new
@@ -21,15 +21,16 @@ pub const STEP: &str = "export the trust file";
 /// The new user's rooms are checked against the pins of `creator`, so that a node cannot show the new identity false
 /// rooms at its first contact. The file pins the named `rooms`. Of the user's other rooms, it pins only those that
 /// `creator` has pinned, because anybody can add a room to the user's list.
-pub async fn of_new_user(creator: &Client, user: Client, rooms: Vec<Subject>) -> Result<Trust> {
-    of_user(creator, user, rooms, &Trust::default()).await
+pub async fn build_for_new_user(creator: &Client, user: Client, rooms: Vec<Subject>) -> Result<Trust> {
+    build_trust_for_user(creator, user, rooms, &Trust::default()).await
 }
 
-/// Builds a trust file like [`of_new_user`], but keeps the rules of the `earlier` trust file and renews its pins.
-pub async fn renewed(author: &Client, user: Client, earlier: Trust) -> Result<Trust> {
+/// Builds a trust file like [`build_for_new_user`], but keeps the rules of the `earlier` trust file and renews its pins
+/// (the member lists and user keys that it remembers).
+pub async fn build_renewed(author: &Client, user: Client, earlier: Trust) -> Result<Trust> {
     let as_before = Unibus::from_client(user.clone()).keys_in_memory().trusting(earlier.clone()).keys();
     let mut trust = as_before.export_trust_of(&earlier.pinned_subjects()).await.during(STEP)?;
-    let added = Box::pin(of_user(author, user, Vec::new(), &earlier)).await?;
+    let added = Box::pin(build_trust_for_user(author, user, Vec::new(), &earlier)).await?;
     trust.keep_rules_of(added.clone());
     trust.keep_pins_of(added);
     Ok(trust)
@@ -48,7 +49,12 @@ pub async fn unentitled_creator(client: &Client, subject: &Subject) -> Result<Op
     Ok((!creation.is_entitled).then_some(creation.creator))
 }
 
-async fn of_user(creator: &Client, user: Client, mut rooms: Vec<Subject>, earlier: &Trust) -> Result<Trust> {
+async fn build_trust_for_user(
+    creator: &Client,
+    user: Client,
+    mut rooms: Vec<Subject>,
+    earlier: &Trust,
+) -> Result<Trust> {
     let listed = user.list_rooms(None).await.during(STEP)?;
     let creator = sealer(creator.clone())?;
     for room in &listed {

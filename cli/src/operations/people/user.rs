@@ -32,7 +32,7 @@ impl From<RoleArg> for UserRole {
 
 /// A user after a change of role.
 pub struct RoleChanged {
-    /// The user.
+    /// The user's record, with the new role.
     pub user: User,
     /// The nodes that have not confirmed the change.
     pub missing: Vec<String>,
@@ -71,7 +71,8 @@ pub fn record(user: &User) -> String {
     format!("{}\t{}\t{}", user.handle, role_name(user.role()), status_name(user.status()))
 }
 
-/// Pins the key that a user has just been given. A failure is only a warning, because the cluster has the key by now.
+/// Makes this device remember (pin) the key that a user has just been given. A failure is only a warning, because the
+/// cluster has the key by now.
 pub async fn pin_key(cx: &Context, card: &PublicCard) -> Result<()> {
     if let Err(error) = sealer(cx.client.clone())?.pin_key(card).await {
         let user = &card.handle;

@@ -69,7 +69,7 @@ impl FailedLines {
         }
     }
 
-    /// The command that continues the run and stores nothing twice.
+    /// Returns the advice on how to continue the failed publish run without storing any message twice.
     pub fn remedy(&self, input: &PublishOptions, again: CommandLine, resume: ResumePoint) -> String {
         let redirection = input.source.redirection();
         let may_be_live = input.lines && input.source == InputSource::Pipe;

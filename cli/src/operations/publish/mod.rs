@@ -1,4 +1,4 @@
-//! Publishes one message or a stream of lines as a run, which another run can continue without duplicates.
+//! Publishes one message or a stream of lines. If such a run fails, a later run can continue it without duplicates.
 //!
 //! The gate and the MCP server share publishers between requests instead: see [`open_rooms`](super::open_rooms).
 
@@ -151,7 +151,7 @@ pub enum InputEnd {
     Input,
     /// The user pressed Ctrl-C.
     Interrupted,
-    /// A message failed; the collector has the reason.
+    /// Publishing a message has failed. The task that collects the acknowledgements returns the reason.
     Refused,
     /// A line is longer than a message may be.
     TooLong { line: u64, bytes: u64 },
@@ -176,7 +176,7 @@ impl PublishRun {
         let tally = Tally { is_repeated, known, ..Tally::default() };
         let tally = Arc::new(Mutex::new(tally));
         let publisher = Arc::new(publisher);
-        let collector = tokio::spawn(collect(receiver, publisher.clone(), tally.clone(), progress));
+        let collector = tokio::spawn(collect_acknowledgements(receiver, publisher.clone(), tally.clone(), progress));
         Ok(Self {
             publisher,
             tally,
@@ -209,14 +209,14 @@ impl PublishRun {
         }
     }
 
-    fn message(&self, body: Vec<u8>) -> Message {
+    fn build_message(&self, body: Vec<u8>) -> Message {
         self.input.headers.iter().fold(Message::new(body), |message, (name, value)| message.header(name, value))
     }
 
     /// Checks that `body`, the last of `count` skipped messages, equals what the earlier run stored. Returns `Some` if
     /// the run must end because the input differs or the check failed.
     pub async fn check_earlier(&self, count: u64, body: Vec<u8>) -> Option<InputEnd> {
-        let compared = self.publisher.check_earlier(count, &self.message(body)).await;
+        let compared = self.publisher.check_earlier(count, &self.build_message(body)).await;
         if compared == Ok(false) && self.publisher.room().policy.is_some_and(|policy| policy.encrypt) {
             self.cx.hint(format!(
                 "warning: cannot check that the input is the same as in the earlier run, whose message {count} is \
@@ -232,7 +232,7 @@ impl PublishRun {
     pub async fn send(&mut self, first: u64, bodies: Vec<Vec<u8>>) -> Option<InputEnd> {
         let sizes: Vec<u64> = bodies.iter().map(|body| body.len() as u64).collect();
         let at = Instant::now();
-        let messages = bodies.into_iter().map(|body| self.message(body));
+        let messages = bodies.into_iter().map(|body| self.build_message(body));
         self.tally.lock().unanswered += sizes.len() as u64;
         let mut comparable = Vec::new().into_iter();
         let submitted = match &self.input.id {
@@ -283,7 +283,7 @@ impl PublishRun {
         let Self { publisher, receipts, mut collector, tally, started, repeat, input, .. } = self;
         drop(receipts);
         let (failure, ended) = tokio::select! {
-            joined = &mut collector => (flatten(joined), ended),
+            joined = &mut collector => (flatten_collector_result(joined), ended),
             () = interrupted() => (None, InputEnd::Interrupted),
         };
         let failure = failure.or_else(|| repeat.short_input_error().filter(|_| matches!(ended, InputEnd::Input)));
@@ -299,18 +299,18 @@ impl PublishRun {
     }
 }
 
-fn flatten(joined: std::result::Result<Option<Failure>, JoinError>) -> Option<Failure> {
+fn flatten_collector_result(joined: std::result::Result<Option<Failure>, JoinError>) -> Option<Failure> {
     joined.unwrap_or_else(|error| Some(Failure::of_code(ErrorCode::Internal, format!("collecting answers: {error}"))))
 }
 
 /// Duplicate messages that wait to be compared with their originals in one batch.
 #[derive(Default)]
-struct Duplicates {
+struct UncomparedDuplicates {
     lines: Vec<u64>,
     sent: Vec<(MessageId, Vec<Message>, Ack)>,
 }
 
-impl Duplicates {
+impl UncomparedDuplicates {
     /// Compares the duplicates with the messages first stored under their ids, and counts the differences in `tally`.
     /// If the comparison fails, all count as not compared.
     async fn compare(self, publisher: &RoomPublisher, tally: &Mutex<Tally>) {
@@ -331,7 +331,7 @@ impl Duplicates {
 
 /// Collects the acknowledgements in order, and returns the first failure. After a failure, no more messages are
 /// accepted, but the results of those in flight are still collected.
-async fn collect(
+async fn collect_acknowledgements(
     mut receipts: mpsc::Receiver<InFlightMessage>,
     publisher: Arc<RoomPublisher>,
     tally: Arc<Mutex<Tally>>,
@@ -339,7 +339,7 @@ async fn collect(
 ) -> Option<Failure> {
     let mut heard = None;
     let mut failure = None;
-    let mut duplicates = Duplicates::default();
+    let mut duplicates = UncomparedDuplicates::default();
     while let Some(InFlightMessage { line, bytes, at, receipt, comparable, counted }) = receipts.recv().await {
         let answer = receipt.await;
         let now = Instant::now();

@@ -14,7 +14,7 @@ use crate::base::output::count;
 /// Counts how many of an earlier run's messages this run has sent again.
 #[derive(Default)]
 pub(super) struct ReplayProgress {
-    earlier: u64,
+    sent_by_earlier_run: u64,
     sent: u64,
 }
 
@@ -23,23 +23,23 @@ impl ReplayProgress {
         if input.producer.is_none() || publisher.room().policy.is_some_and(|policy| policy.encrypt) {
             return Ok(Self::default());
         }
-        Ok(Self { earlier: publisher.answered().await?, sent: 0 })
+        Ok(Self { sent_by_earlier_run: publisher.answered().await?, sent: 0 })
     }
 
     /// Counts a message as sent, and returns whether it is the last one that the earlier run had sent.
     pub fn count_and_is_last(&mut self) -> bool {
         self.sent += 1;
-        self.sent == self.earlier
+        self.sent == self.sent_by_earlier_run
     }
 
     /// Returns an error if the input was so much shorter than the earlier run's that the nodes could not compare any of
     /// it.
     pub fn short_input_error(&self) -> Option<Failure> {
-        (self.sent > 0 && self.sent + PRODUCER_WINDOW <= self.earlier).then(|| {
+        (self.sent > 0 && self.sent + PRODUCER_WINDOW <= self.sent_by_earlier_run).then(|| {
             let message = format!(
                 "the input has {}, expected the {} of the earlier run of this producer; nothing was stored",
                 count(self.sent, "message"),
-                count(self.earlier, "message")
+                count(self.sent_by_earlier_run, "message")
             );
             Failure::of_code(ErrorCode::IdReused, message)
         })

@@ -157,7 +157,7 @@ impl Report {
 
     /// Returns whether a producer name was reused with different input. Such a run cannot be resumed, because lines
     /// that the nodes treated as duplicates may differ too.
-    fn has_other_input(&self, input: &PublishOptions) -> bool {
+    fn is_producer_reused_with_other_input(&self, input: &PublishOptions) -> bool {
         let is_reused = self.refusal().is_some_and(|failure| failure.code == ErrorCode::IdReused.as_str());
         is_reused && input.producer.is_some() && self.tally.stored == 0
     }
@@ -165,13 +165,13 @@ impl Report {
     /// Returns whether there are counts to show, which a failed run may have too.
     pub fn has_result(&self, input: &PublishOptions) -> bool {
         let has_failed = self.refusal().is_some() || matches!(self.ended, InputEnd::TooLong { .. });
-        !has_failed || (self.tally.total() > 0 && !self.has_other_input(input))
+        !has_failed || (self.tally.total() > 0 && !self.is_producer_reused_with_other_input(input))
     }
 
     /// Fails unless the whole input is stored. `again` is the command of this run.
     pub fn verdict(&self, input: &PublishOptions, again: CommandLine) -> Result<()> {
         let failure = match (self.refusal().cloned(), &self.ended) {
-            (Some(failure), _) if self.has_other_input(input) => {
+            (Some(failure), _) if self.is_producer_reused_with_other_input(input) => {
                 failure.remedy("publish different input under another --producer name")
             }
             (Some(failure), _) => self.with_resume_advice(failure, input, again),

@@ -95,7 +95,7 @@ pub async fn remove(cx: &Context, subject: &Subject, force: bool) -> Result<Dele
     );
     cx.confirm_loss(&consequence, subject.as_str())?;
     // By its id: another room may have got the subject meanwhile.
-    let id = id_of(&room, &step)?;
+    let id = parse_room_id(&room, &step)?;
     if force {
         client.free_room(id).await.during(step)?;
     } else {
@@ -137,7 +137,7 @@ pub async fn purge(cx: &Context, subject: &Subject, before: Place) -> Result<Del
     let client = &cx.client;
     let step = format!("purge room {subject}");
     let (room, admins) = usage::find(client, subject).await.during(&step)?;
-    let id = id_of(&room, &step)?;
+    let id = parse_room_id(&room, &step)?;
     let (before, words) = match before {
         Place::Earliest => (PurgeBefore::Sequence(Sequence(room.floor)), "nothing".into()),
         Place::Latest => (PurgeBefore::Sequence(Sequence(room.head + 1)), "everything".into()),
@@ -168,11 +168,11 @@ pub async fn purge(cx: &Context, subject: &Subject, before: Place) -> Result<Del
     Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Entries { room: purged, count } })
 }
 
-/// Erases one message.
+/// Erases one message from a room, so that nobody can read it any more. The nodes then wipe its bytes from their files.
 pub async fn erase(cx: &Context, subject: &Subject, message: MessageRef) -> Result<Deleted> {
     let client = &cx.client;
     let step = format!("erase message {message} of room {subject}");
-    let id = id_of(&client.room(subject).await.during(&step)?, &step)?;
+    let id = parse_room_id(&client.room(subject).await.during(&step)?, &step)?;
     let Sequence(sequence) = client.resolve(id, message).await.during(&step)?;
     let consequence = format!("message {sequence} in {subject} will be erased for every reader");
     cx.confirm_loss(&consequence, subject.as_str())?;
@@ -180,7 +180,7 @@ pub async fn erase(cx: &Context, subject: &Subject, message: MessageRef) -> Resu
     Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Message { sequence, wipe } })
 }
 
-fn id_of(room: &Room, step: &str) -> Result<RoomId> {
+fn parse_room_id(room: &Room, step: &str) -> Result<RoomId> {
     RoomId::from_bytes(&room.room_id).map_err(|error| Failure::local(format!("{step}: {error}")))
 }
 

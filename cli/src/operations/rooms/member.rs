@@ -15,7 +15,7 @@ use crate::operations::state::{abbreviated_names, state_of};
 use crate::operations::{Context, Summary};
 use crate::session::{During, bus};
 
-/// A user in a room.
+/// A room's subject and the handle of a user whose membership in it is changed.
 pub struct Member {
     pub subject: Subject,
     pub user: Handle,
@@ -41,7 +41,7 @@ impl ChangedMember {
              nodes\nnext: unibusctl room member list {subject}"
         ));
         match history {
-            Ok(Some(given)) => summary.hint(describe_given(given, subject, user)),
+            Ok(Some(given)) => summary.hint(describe_shared_history(given, subject, user)),
             _ => summary,
         }
     }
@@ -50,16 +50,21 @@ impl ChangedMember {
 /// Adds a member, and warns of the user's schedules that stay suspended.
 pub async fn add(cx: &Context, member: Member, role: RoomRole) -> Result<ChangedMember> {
     let Member { subject, user } = &member;
-    let done = admit(&cx.client, subject, user, role).await?;
+    let done = add_with_history(&cx.client, subject, user, role).await?;
     let history = done.history.during(sharing_step(subject, user));
     if history.is_ok() {
-        Box::pin(warn_of_suspended(cx, subject, user)).await;
+        Box::pin(warn_of_suspended_schedules(cx, subject, user)).await;
     }
     Ok(ChangedMember { member, role, sequence: done.sequence.0, history })
 }
 
 /// Adds a member, who also gets the keys of earlier messages if the room shares its history.
-pub async fn admit(client: &Client, subject: &Subject, user: &Handle, role: RoomRole) -> Result<AddedMember> {
+pub async fn add_with_history(
+    client: &Client,
+    subject: &Subject,
+    user: &Handle,
+    role: RoomRole,
+) -> Result<AddedMember> {
     let added = bus(client.clone())?.add_member(subject.as_str(), user.as_str(), role).await;
     added.during(format!("add {user} to room {subject}")).map_err(|failure| with_unknown_user_remedy(failure, user))
 }
@@ -69,7 +74,7 @@ pub async fn set_role(cx: &Context, member: Member, role: RoomRole) -> Result<Ch
     let Member { subject, user } = &member;
     let step = format!("make {user} {} of room {subject}", role_name(role));
     let done = cx.client.set_member_role(subject, user, role).await.during(step)?;
-    Box::pin(warn_of_suspended(cx, subject, user)).await;
+    Box::pin(warn_of_suspended_schedules(cx, subject, user)).await;
     Ok(ChangedMember { member, role, sequence: done.sequence, history: Ok(None) })
 }
 
@@ -90,7 +95,7 @@ pub async fn remove(cx: &Context, member: Member) -> Result<ChangedMember> {
     // Users who have removed themselves can no longer list the keys.
     if *user != client.identity().handle {
         Box::pin(warn_of_known_values(cx, subject, user)).await;
-        Box::pin(warn_of_schedules(cx, subject, user)).await;
+        Box::pin(warn_of_stopped_schedules(cx, subject, user)).await;
     }
     Ok(ChangedMember { member, role: RoomRole::Unspecified, sequence: done.sequence, history: Ok(None) })
 }
@@ -130,7 +135,7 @@ impl SharedHistory {
     pub fn summary(&self) -> Summary {
         let Self { given, member: Member { subject, user }, shares_history } = self;
         Summary::line(format!("{user}\t{}", given.keys)).hint(match shares_history {
-            true => describe_given(given, subject, user),
+            true => describe_shared_history(given, subject, user),
             false => format!(
                 "shared {} of the time in which {user} was a member. The room does not share its earlier history \
                  (--share-history is off), and keys that travelled only in letters cannot be shared",
@@ -142,7 +147,7 @@ impl SharedHistory {
 
 /// Warns that a removed member may still know the values of the keys in an encrypted room, and lists those keys.
 async fn warn_of_known_values(cx: &Context, subject: &Subject, user: &Handle) {
-    let keys = match entries(&cx.client, subject, StateKind::Key).await {
+    let keys = match list_state_entries(&cx.client, subject, StateKind::Key).await {
         Ok(keys) if keys.is_empty() => return,
         Ok(keys) => keys,
         Err(failure) => return cx.notify(format!("warning: {}; {user} may know their values", failure.message)),
@@ -156,8 +161,8 @@ async fn warn_of_known_values(cx: &Context, subject: &Subject, user: &Handle) {
 }
 
 /// Warns about the member's schedules that are still suspended after a change of membership.
-async fn warn_of_suspended(cx: &Context, subject: &Subject, user: &Handle) {
-    let mut schedules = entries(&cx.client, subject, StateKind::Schedule).await.unwrap_or_default();
+async fn warn_of_suspended_schedules(cx: &Context, subject: &Subject, user: &Handle) {
+    let mut schedules = list_state_entries(&cx.client, subject, StateKind::Schedule).await.unwrap_or_default();
     schedules.retain(|schedule| schedule.user == user.as_str() && schedule.suspended().is_some());
     if !schedules.is_empty() {
         cx.notify(format!(
@@ -171,8 +176,8 @@ async fn warn_of_suspended(cx: &Context, subject: &Subject, user: &Handle) {
 }
 
 /// Warns that the schedules of a removed member stop firing, and lists them.
-async fn warn_of_schedules(cx: &Context, subject: &Subject, user: &Handle) {
-    let mut schedules = match entries(&cx.client, subject, StateKind::Schedule).await {
+async fn warn_of_stopped_schedules(cx: &Context, subject: &Subject, user: &Handle) {
+    let mut schedules = match list_state_entries(&cx.client, subject, StateKind::Schedule).await {
         Ok(schedules) => schedules,
         Err(failure) => return cx.notify(format!("warning: {}; those of {user} may stop firing", failure.message)),
     };
@@ -190,7 +195,7 @@ async fn warn_of_schedules(cx: &Context, subject: &Subject, user: &Handle) {
 }
 
 /// Lists a room's schedules or keys, depending on `kind`. Keys are listed only if the room is encrypted.
-async fn entries(client: &Client, subject: &Subject, kind: StateKind) -> Result<Vec<Entry>> {
+async fn list_state_entries(client: &Client, subject: &Subject, kind: StateKind) -> Result<Vec<Entry>> {
     let step = format!("list the {}s of {subject}", kind.noun());
     let room = client.room(subject).await.during(&step)?;
     let is_wanted = kind == StateKind::Schedule || room.policy.is_some_and(|policy| policy.encrypt);
@@ -215,7 +220,7 @@ pub fn sharing_step(subject: &Subject, user: &Handle) -> String {
     format!("share {subject} with {user}")
 }
 
-fn describe_given(given: &GivenHistory, subject: &Subject, user: &Handle) -> String {
+fn describe_shared_history(given: &GivenHistory, subject: &Subject, user: &Handle) -> String {
     let GivenHistory { keys, devices, missed } = *given;
     match (keys, devices) {
         (0, _) => "there is no history yet that this device could share".into(),

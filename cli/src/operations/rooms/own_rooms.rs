@@ -17,7 +17,7 @@ const LOOP_RETENTION: RoomRetention = RoomRetention { max_age_ms: 60 * MINUTE_MS
 /// The retention of the rooms of `bench`. It lets `bench replay --room` read a room again for a while.
 const BENCH_RETENTION: RoomRetention = LOOP_RETENTION;
 
-/// The kind of checks that a room is for.
+/// The kind of scratch room that `unibusctl check` uses: encrypted or plaintext, and for one check or a loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckRoom {
     /// True if the checks use an encrypted room.
@@ -34,20 +34,20 @@ impl CheckRoom {
         format!("check.{sealed}{repeated}{device}").parse().expect("words, dots and hexadecimal digits are a subject")
     }
 
-    /// The room's policy.
+    /// Returns the policy with which a scratch room of this kind is created, including its retention limits.
     pub fn policy(self) -> RoomPolicy {
         let retention = Some(if self.is_loop { LOOP_RETENTION } else { CHECK_RETENTION });
         RoomPolicy { encrypt: self.is_encrypted, persist: true, retention, ..RoomPolicy::default() }
     }
 
     fn of(subject: &str) -> Option<Self> {
-        let (rest, is_encrypted) = strip(subject.strip_prefix("check.")?, "sealed.");
-        let (device, is_loop) = strip(rest, "loop.");
+        let (rest, is_encrypted) = strip_optional_prefix(subject.strip_prefix("check.")?, "sealed.");
+        let (device, is_loop) = strip_optional_prefix(rest, "loop.");
         device.parse::<DeviceId>().is_ok().then_some(Self { is_encrypted, is_loop })
     }
 }
 
-fn strip<'a>(text: &'a str, word: &str) -> (&'a str, bool) {
+fn strip_optional_prefix<'a>(text: &'a str, word: &str) -> (&'a str, bool) {
     text.strip_prefix(word).map_or((text, false), |rest| (rest, true))
 }
 
@@ -65,11 +65,11 @@ pub async fn must_encrypt(client: &Client, subjects: &[Subject]) -> Result<bool,
 
 /// Returns whether `subject` has the form of a room that `check` or `bench` creates for itself.
 pub fn is_scratch_room(subject: &str) -> bool {
-    CheckRoom::of(subject).is_some() || is_of_bench(subject)
+    CheckRoom::of(subject).is_some() || is_bench_room(subject)
 }
 
 /// Returns whether a subject is `bench.<time>` or `bench.<time>.<number>`; the time is in hexadecimal milliseconds.
-fn is_of_bench(subject: &str) -> bool {
+fn is_bench_room(subject: &str) -> bool {
     let Some(rest) = subject.strip_prefix("bench.") else { return false };
     let (time, number) = rest.split_once('.').unwrap_or((rest, "0"));
     let is_time = time.len() == 11 && time.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f'));

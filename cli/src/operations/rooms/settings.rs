@@ -63,7 +63,7 @@ impl NewRoom {
     }
 }
 
-/// A room that was created.
+/// The result of `room create`: the new room, the requested settings, and any spare admin that was added.
 pub struct CreatedRoom {
     pub room: Room,
     requested: RoomSettings,
@@ -240,7 +240,7 @@ fn warn_of_lost_jobs(mut summary: Summary, room: &Room) -> Summary {
     summary
 }
 
-/// The policy with the given limits changed.
+/// Returns `policy` with the retention limits that `retain` sets. The other limits are kept.
 fn with_retention(policy: RoomPolicy, retain: RetentionChange) -> RoomPolicy {
     let before = policy.retention.unwrap_or_default();
     let retention = RoomRetention {

@@ -42,7 +42,7 @@ impl StoredKey {
     }
 }
 
-/// Sets the value of a key.
+/// Sets the value of a key if the request's conditions hold, and returns its new revision and expiry time.
 pub async fn put(
     source: StateSource<'_>,
     PutKey { name, value, ttl, conditions }: PutKey,

@@ -32,7 +32,7 @@ impl fmt::Display for LockPlace {
     }
 }
 
-/// Parses `[ROOM/]NAME`.
+/// Parses a lock's address in the form `[ROOM/]NAME`. Without a room, the lock is in the default room `locks`.
 pub fn parse_place(text: &str) -> Result<LockPlace, String> {
     let (room, name) = text.split_once('/').unwrap_or((LOCKS_ROOM, text));
     let subject = room.parse().map_err(|why| format!("the room before the first slash: {why}"))?;

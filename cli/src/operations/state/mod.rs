@@ -73,7 +73,7 @@ pub async fn state_of(client: &Client, subject: &Subject) -> Result<RoomState, F
         Ok(state) => return Ok(state),
         Err(error) => error,
     };
-    key_store::try_continue_without(client, subject, error).await.during(&step)?;
+    key_store::try_continue_without_store(client, subject, error).await.during(&step)?;
     Box::pin(bus.keys_in_memory().state(subject.as_str())).await.during(step)
 }
 
@@ -89,7 +89,7 @@ pub async fn list(source: StateSource<'_>, kind: StateKind, prefix: &str) -> Res
     source.call(step, |state| async move { state.list_of(kind, prefix).await }).await
 }
 
-/// The conditions of a write, which the nodes check in one step with it.
+/// The preconditions of a write to a key or schedule. The nodes check them atomically with the write.
 #[derive(Clone, Debug, Default)]
 pub struct Conditions {
     /// The revision that the entry must have; 0 stands for an absent entry.

@@ -10,7 +10,7 @@ use unibus_proto::input::text::shell_word;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::timetable::Times;
 
-use super::times::{ResolvedTiming, TimingRule, ZONE_DEFAULT, describe_times, describe_upcoming, upcoming};
+use super::times::{ResolvedTiming, TimingRule, ZONE_DEFAULT, describe_times, describe_upcoming, upcoming_times_ms};
 use super::{Conditions, IMPOSSIBLE_REVISION, StateFailure, StateSource, escape_for_display, list, state_of};
 use crate::base::exit::Failure;
 use crate::base::time::{now_ms, rfc3339};
@@ -88,7 +88,7 @@ impl Scheduled {
     pub fn with_times(&self, mut answer: Value) -> Value {
         answer["next"] = self.written.due_ms.map(rfc3339).into();
         if self.written.duplicate.is_none() {
-            answer["upcoming"] = upcoming(&self.when, self.written.due_ms).map(rfc3339).collect();
+            answer["upcoming"] = upcoming_times_ms(&self.when, self.written.due_ms).map(rfc3339).collect();
             answer["warnings"] = self.warnings.clone().into();
         }
         answer
@@ -170,7 +170,8 @@ impl RemovedSchedule {
     /// already published.
     pub fn require_found(self) -> Result<Self, Failure> {
         match self.revision {
-            0 => Err(not_found(&self.subject).during(format!("remove schedule {:?} from {}", self.name, self.subject))),
+            0 => Err(schedule_not_found_error(&self.subject)
+                .during(format!("remove schedule {:?} from {}", self.name, self.subject))),
             _ => Ok(self),
         }
     }
@@ -181,7 +182,7 @@ impl RemovedSchedule {
     }
 }
 
-/// Removes a schedule.
+/// Removes the schedule `name` if `conditions` hold. An absent schedule is not an error.
 pub async fn remove(
     source: StateSource<'_>,
     name: &str,
@@ -193,7 +194,7 @@ pub async fn remove(
     Ok(RemovedSchedule { subject, name: name.into(), revision: written.revision })
 }
 
-fn not_found(subject: &Subject) -> Failure {
+fn schedule_not_found_error(subject: &Subject) -> Failure {
     let why = "it does not exist; a schedule of one message ends when that message is published";
     Failure::named("SCHEDULE_NOT_FOUND", why).remedy(format!("unibusctl schedule list {subject}"))
 }
@@ -203,7 +204,7 @@ fn not_found(subject: &Subject) -> Failure {
 pub async fn resume(cx: &Context, subject: Option<&Subject>, names: &[String]) -> Result<Handover, Failure> {
     let client = &cx.client;
     let mut done = match subject {
-        Some(subject) => Box::pin(resume_in(client, subject, names)).await?,
+        Some(subject) => Box::pin(resume_in_room(client, subject, names)).await?,
         None => Box::pin(bus(client.clone())?.resume_schedules()).await.during("resume schedules")?,
     };
 
@@ -225,12 +226,12 @@ pub async fn resume(cx: &Context, subject: Option<&Subject>, names: &[String]) -
     Ok(done)
 }
 
-async fn resume_in(client: &Client, subject: &Subject, names: &[String]) -> Result<Handover, Failure> {
+async fn resume_in_room(client: &Client, subject: &Subject, names: &[String]) -> Result<Handover, Failure> {
     let state = state_of(client, subject).await?;
     let listed = state.list_of(StateKind::Schedule, "").await;
     let mut schedules = listed.during(format!("list the schedules of {subject}"))?.entries;
     if let Some(name) = names.iter().find(|name| schedules.iter().all(|entry| entry.name != **name)) {
-        return Err(not_found(subject).during(format!("resume schedule {name:?} of {subject}")));
+        return Err(schedule_not_found_error(subject).during(format!("resume schedule {name:?} of {subject}")));
     }
     schedules.retain(|entry| match names {
         [] => entry.user == client.identity().handle.as_str() && entry.suspended().is_some(),

@@ -19,7 +19,7 @@ pub const ZONE_DEFAULT: &str = "UTC";
 /// minutes and requests take time.
 const LATENESS_MAX_MS: u64 = 60_000;
 /// Number of upcoming times of a schedule that are shown. Three are enough to reveal uneven intervals.
-const UPCOMING_COUNT: usize = 3;
+const UPCOMING_TIMES_SHOWN: usize = 3;
 /// Maximum number of characters of a malformed time that an error message quotes.
 const QUOTED_CHARS_MAX: usize = 60;
 
@@ -98,7 +98,7 @@ impl TimingRule {
             Self::At(moment, field) => (moment, field),
         };
         let nodes_ms = client.node_time_ms().await?;
-        let (time_ms, note) = time_to_sign(moment, field, now_ms(), nodes_ms)?;
+        let (time_ms, note) = resolve_with_local_clock(moment, field, now_ms(), nodes_ms)?;
 
         let past = (time_ms + LATENESS_MAX_MS <= nodes_ms).then(|| {
             let message = format!(
@@ -119,7 +119,12 @@ impl TimingRule {
 /// Converts `moment` to milliseconds since the Unix epoch, with an optional note about a clock change. It uses this
 /// machine's clock, because a node must not choose a time that the device signs. That clock may be wrong too, so a time
 /// without a date is refused if the nodes have another date.
-fn time_to_sign(moment: Moment, field: &str, own_ms: u64, nodes_ms: u64) -> Result<(u64, Option<String>), Failure> {
+fn resolve_with_local_clock(
+    moment: Moment,
+    field: &str,
+    own_ms: u64,
+    nodes_ms: u64,
+) -> Result<(u64, Option<String>), Failure> {
     let resolve = |now_ms| {
         moment.resolve(now_ms, Disambiguation::AsCron).map_err(|why| Failure::usage(format!("{field}: {why}")))
     };
@@ -165,18 +170,18 @@ pub fn describe_times(when: &When) -> String {
 }
 
 /// Returns the next three times of a schedule, starting with `first_ms`, in milliseconds since the Unix epoch.
-pub fn upcoming(when: &When, first_ms: Option<u64>) -> impl Iterator<Item = u64> {
-    std::iter::successors(first_ms, |last_ms| when.timetable().next_after(*last_ms)).take(UPCOMING_COUNT)
+pub fn upcoming_times_ms(when: &When, first_ms: Option<u64>) -> impl Iterator<Item = u64> {
+    std::iter::successors(first_ms, |last_ms| when.timetable().next_after(*last_ms)).take(UPCOMING_TIMES_SHOWN)
 }
 
-/// The [`upcoming`] occurrences with their weekdays, in the zone of the schedule.
+/// Formats a schedule's [next times](upcoming_times_ms) with their weekdays, in the schedule's time zone.
 pub fn describe_upcoming(when: &When, first_ms: Option<u64>) -> String {
     let (zone, pattern) = match &when.timetable().times {
         Some(Times::Calendar(calendar)) => (time_zone(&calendar.zone).unwrap_or(TimeZone::UTC), "%a %F %H:%M %Z"),
         _ => (TimeZone::UTC, "%a %F %T %Z"),
     };
-    let in_words = |ms: u64| time::timestamp(ms).to_zoned_datetime(zone.clone()).strftime(pattern).to_string();
-    upcoming(when, first_ms).map(in_words).collect::<Vec<_>>().join(", ")
+    let in_words = |ms: u64| time::timestamp_from_ms(ms).to_zoned_datetime(zone.clone()).strftime(pattern).to_string();
+    upcoming_times_ms(when, first_ms).map(in_words).collect::<Vec<_>>().join(", ")
 }
 
 /// Explains why a message cannot be read yet if the cause is that a schedule published it too early. Returns `None` for
@@ -198,7 +203,8 @@ mod tests {
         let own_ms = 1_797_000_000_000;
         let later_ms = own_ms + 20 * 24 * 3_600_000;
         let today = Moment::DaysAgo(0, jiff::civil::time(9, 0, 0, 0));
-        let signed = |moment, nodes_ms| time_to_sign(moment, "--at", own_ms, nodes_ms).ok().map(|(ms, _)| ms);
+        let signed =
+            |moment, nodes_ms| resolve_with_local_clock(moment, "--at", own_ms, nodes_ms).ok().map(|(ms, _)| ms);
 
         assert_eq!(signed(today, own_ms), Some(today.resolve(own_ms, Disambiguation::AsCron).unwrap().0));
         assert_eq!(signed(today, later_ms), None);
