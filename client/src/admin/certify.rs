@@ -103,7 +103,7 @@ impl<P: Platform> Client<P> {
         let Some(root) = self.root() else { return Ok(()) };
         let user = &self.identity().handle;
         let key = sha256(self.identity().user_key.as_bytes());
-        let answer = self.certificates(root, key).await?;
+        let answer = self.fetch_certificates(root, key).await?;
         check_same_root(root, answer.root.as_ref())?;
 
         let mut remedy = format!(
@@ -111,7 +111,7 @@ impl<P: Platform> Client<P> {
              `unibusctl trust init`"
         );
         for path in &answer.paths {
-            if self.verify_paths(key, slice::from_ref(path))?.is_some_and(|certified| certified.is_admin) {
+            if self.verify_certificate_paths(key, slice::from_ref(path))?.is_some_and(|certified| certified.is_admin) {
                 if path.links.len() < CERTIFICATE_LINKS_MAX {
                     return Ok(());
                 }
@@ -136,7 +136,7 @@ impl<P: Platform> Client<P> {
             return Ok(None);
         }
         self.check_can_certify(step).await?;
-        let fingerprint = self.key_to_sign(user).await?;
+        let fingerprint = self.fetch_signable_fingerprint(user).await?;
         if fingerprint != sha256(&self.user(user).await?.user_key) {
             let message = format!(
                 "{step}: the nodes report another key for {user} than the one that was compared on this device; nothing \

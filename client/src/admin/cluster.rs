@@ -26,7 +26,7 @@ unary!(snapshot_build, ClusterServiceClient, snapshot, v1::SnapshotRequest, v1::
 
 /// Time limit for the retries of a leadership transfer. It is short, because what prevents a transfer rarely goes away
 /// by retrying.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl<P: Platform> Client<P> {
     /// The addresses of the nodes, and the leaders of the groups.
@@ -112,7 +112,7 @@ impl<P: Platform> Client<P> {
                 Box::pin(async move { ClusterServiceClient::new(rpc.channel).transfer_leader(request).await });
             answer
         };
-        self.core.call_within(TRANSFER_TIMEOUT, &target, attempt).await
+        self.core.call_within(LEADER_TRANSFER_TIMEOUT, &target, attempt).await
     }
 
     /// Checks that the replicas of each Raft group have the same state at the same log index.

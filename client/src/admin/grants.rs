@@ -34,7 +34,7 @@ impl<P: Platform> Client<P> {
             _ => None,
         };
         let (request_id, principal) = (self.request_id(), principal.to_string());
-        let request = v1::AddGrantRequest { request_id, principal, grant: Some(grant(filter, rights)) };
+        let request = v1::AddGrantRequest { request_id, principal, grant: Some(build_grant(filter, rights)) };
         let added = self.core.grant_add(&self.core.target(Target::Any), request).await?;
         if let Some(certificate) = certificate {
             self.certify_change(v1::UserCertificate { creates: vec![filter.to_string()], ..certificate }).await?;
@@ -50,7 +50,7 @@ impl<P: Platform> Client<P> {
         rights: &[Right],
     ) -> Result<v1::RemoveGrantResponse, Error> {
         let (request_id, principal) = (self.request_id(), principal.to_string());
-        let request = v1::RemoveGrantRequest { request_id, principal, grant: Some(grant(filter, rights)) };
+        let request = v1::RemoveGrantRequest { request_id, principal, grant: Some(build_grant(filter, rights)) };
         self.core.grant_remove(&self.core.target(Target::Any), request).await
     }
 
@@ -84,6 +84,6 @@ impl<P: Platform> Client<P> {
     }
 }
 
-fn grant(filter: &SubjectFilter, rights: &[Right]) -> Grant {
+fn build_grant(filter: &SubjectFilter, rights: &[Right]) -> Grant {
     Grant { filter: filter.to_string(), rights: rights.iter().map(|&right| right.into()).collect() }
 }

@@ -88,7 +88,7 @@ impl<P: Platform> Client<P> {
         self.core.invitation_create(&self.core.target(Target::Any), request).await.map(drop)
     }
 
-    pub(crate) async fn invitation_of(&self, user: &Handle) -> Result<v1::GetInvitationResponse, Error> {
+    pub(crate) async fn fetch_invitation(&self, user: &Handle) -> Result<v1::GetInvitationResponse, Error> {
         let request = v1::GetInvitationRequest { user: user.to_string() };
         self.core.invitation_get(&self.core.target(Target::Any), request).await
     }
@@ -99,7 +99,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Adds this user to the room of an invitation, unless the user is a member already.
-    pub(crate) async fn add_invited(
+    pub(crate) async fn join_invited_room(
         &self,
         token: &InvitationToken,
         invitation: &RoomInvitation,
@@ -108,7 +108,7 @@ impl<P: Platform> Client<P> {
         let identity = self.identity();
         let mut resigns = 0;
         loop {
-            let heads = self.invitation_of(&identity.handle).await?.heads;
+            let heads = self.fetch_invitation(&identity.handle).await?.heads;
             let head = heads.into_iter().find(|head| head.room_id == invitation.room_id).ok_or_else(|| {
                 let message = format!("the room was removed, or {} is no longer its admin", invitation.actor_user);
                 Error::new(ErrorCode::RoomNotFound, message)

@@ -22,7 +22,7 @@ unary!(
 );
 
 impl<P: Platform> Client<P> {
-    /// The cluster's policy.
+    /// Fetches the cluster's policy, which restricts the rooms that may be created.
     pub async fn policy(&self) -> Result<ClusterPolicy, Error> {
         let answer = self.core.policy_get(&self.core.target(Target::Any), v1::GetPolicyRequest {}).await?;
         Ok(answer.policy.unwrap_or_default())
@@ -59,7 +59,7 @@ impl<P: Platform> Client<P> {
     pub async fn refuses_strangers(&self, address: &str) -> Result<bool, Error> {
         let is_refused = |answer: Result<(), Error>| match answer {
             Ok(()) => Ok(false),
-            Err(error) if is_refusal(error.code) => Ok(true),
+            Err(error) if is_identity_refusal(error.code) => Ok(true),
             Err(error) => Err(error),
         };
         let platform = &self.core.platform;
@@ -86,6 +86,6 @@ impl<P: Platform> Client<P> {
 
 /// Returns whether an error code means that the node refused the caller's identity. `INVALID` counts, because nodes
 /// return it for a device that the user's key has not signed.
-fn is_refusal(code: ErrorCode) -> bool {
+fn is_identity_refusal(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::Unauthenticated | ErrorCode::Forbidden | ErrorCode::DeviceNotFound | ErrorCode::Invalid)
 }

@@ -26,7 +26,8 @@ unary!(user_rekey, UserServiceClient, rekey_user, v1::RekeyUserRequest, v1::Reke
 unary!(user_reinstate, UserServiceClient, reinstate_user, v1::ReinstateUserRequest, v1::ReinstateUserResponse);
 
 impl<P: Platform> Client<P> {
-    /// Adds a user by their public card. If the user exists, their current state is returned.
+    /// Adds a user from their public card, which holds the handle and the public user key. If the user exists, returns
+    /// their current state.
     pub async fn add_user(&self, card: &PublicCard, role: UserRole) -> Result<v1::AddUserResponse, Error> {
         self.check_can_certify(&format!("add user {}", card.handle)).await?;
         let added = self.register_user(card, role).await?;
@@ -119,7 +120,7 @@ impl<P: Platform> Client<P> {
     pub async fn rekey_user(&self, card: &PublicCard) -> Result<v1::RekeyUserResponse, Error> {
         self.check_can_certify(&format!("replace the key of {}", card.handle)).await?;
         let before = self.user(&card.handle).await?;
-        let interrupted = self.interrupted_rekey(card, &before).await?;
+        let interrupted = self.detect_interrupted_rekey(card, &before).await?;
         let earlier = interrupted.unwrap_or_else(|| sha256(&before.user_key));
         let certificate = Box::pin(self.inherited_certificate(card, earlier, before.role())).await?;
 
@@ -133,7 +134,7 @@ impl<P: Platform> Client<P> {
 
     /// Detects an interrupted [`rekey_user`](Self::rekey_user): if the user already has the card's key but no
     /// certificate for it, returns the fingerprint of the previous key.
-    async fn interrupted_rekey(&self, card: &PublicCard, user: &v1::User) -> Result<Option<[u8; 32]>, Error> {
+    async fn detect_interrupted_rekey(&self, card: &PublicCard, user: &v1::User) -> Result<Option<[u8; 32]>, Error> {
         let is_current = self.root().is_some() && user.user_key == card.user_key[..];
         if !is_current || self.certified(&card.handle, sha256(&card.user_key)).await?.is_some() {
             return Ok(None);

@@ -5,7 +5,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::message_signature;
 use unibus_proto::v1::ContentDigest;
 
-use super::keyrings::keyring::derive;
+use super::keyrings::keyring::derive_secret;
 use crate::headers::{TRACEPARENT, TRACESTATE, UNVERIFIED};
 use crate::message::outgoing::Outgoing;
 use crate::transport::platform::Platform;
@@ -52,8 +52,10 @@ pub(crate) enum Digester {
 impl Digester {
     /// Creates the digester for an encrypted room, with a secret key derived from the client's device key.
     pub fn secret<P: Platform>(client: &Client<P>, room: RoomId) -> Self {
-        let key =
-            derive(client.identity().device_key.as_bytes(), &[b"content-digest", &client.cluster_id().0, &room.0]);
+        let key = derive_secret(
+            client.identity().device_key.as_bytes(),
+            &[b"content-digest", &client.cluster_id().0, &room.0],
+        );
         Self::Secret(hmac::Key::new(hmac::HMAC_SHA256, &key[..]))
     }
 

@@ -23,7 +23,7 @@ pub struct Opener<P: Platform = TokioPlatform> {
     /// The error about a whole room, if the last item was refused because of one.
     room_error: Option<Error>,
     /// The error text for each room of a wildcard filter that is refused because its creator lacks a certificate.
-    uncertified: BTreeMap<RoomId, String>,
+    uncertified_room_errors: BTreeMap<RoomId, String>,
     /// True if the messages come from a wildcard filter, so that an error in one room must not end the reading.
     is_wildcard: AtomicBool,
     /// The number of upcoming items that other threads are already decrypting, and the handle of that work.
@@ -38,7 +38,7 @@ impl<P: Platform> Opener<P> {
             plain_rooms: BTreeMap::new(),
             has_opened: false,
             room_error: None,
-            uncertified: BTreeMap::new(),
+            uncertified_room_errors: BTreeMap::new(),
             is_wildcard: AtomicBool::new(false),
             decrypting_ahead: None,
         }
@@ -79,7 +79,7 @@ impl<P: Platform> Opener<P> {
     /// Decrypts many items in advance, on several cores. Each item must still be passed to [`open`](Self::open), which
     /// is then fast.
     pub async fn open_ahead(&self, items: &[Item]) {
-        self.sealer.open_ahead(self.sealed(items)).await;
+        self.sealer.open_ahead(self.messages_to_decrypt(items)).await;
     }
 
     /// Like [`open_ahead`](Self::open_ahead), but waits only for up to `count_max` first items, and returns their
@@ -89,18 +89,19 @@ impl<P: Platform> Opener<P> {
             Some((count, ahead)) => (count.min(items.len()), ahead),
             None => {
                 let count = count_max.min(items.len());
-                (count, self.sealer.begin_ahead(self.sealed(&items[..count])).await)
+                (count, self.sealer.begin_parallel_decryption(self.messages_to_decrypt(&items[..count])).await)
             }
         };
         let rest = &items[count..items.len().min(count + count_max)];
         if !rest.is_empty() {
-            self.decrypting_ahead = Some((rest.len(), self.sealer.begin_ahead(self.sealed(rest)).await));
+            self.decrypting_ahead =
+                Some((rest.len(), self.sealer.begin_parallel_decryption(self.messages_to_decrypt(rest)).await));
         }
-        self.sealer.take_ahead(ahead).await;
+        self.sealer.finish_parallel_decryption(ahead).await;
         count
     }
 
-    fn sealed<'a>(&self, items: &'a [Item]) -> Vec<&'a Received> {
+    fn messages_to_decrypt<'a>(&self, items: &'a [Item]) -> Vec<&'a Received> {
         let sealed = items.iter().filter_map(|item| match item {
             Item::Message(message) if !self.is_plain(message) => Some(message),
             _ => None,
@@ -146,9 +147,9 @@ impl<P: Platform> Opener<P> {
         let opened = self.sealer.open(message.clone()).await;
         match &opened {
             Err(error) if error.has(Reason::NotCertified) => {
-                self.uncertified.insert(message.room_id, error.message.clone())
+                self.uncertified_room_errors.insert(message.room_id, error.message.clone())
             }
-            _ => self.uncertified.remove(&message.room_id),
+            _ => self.uncertified_room_errors.remove(&message.room_id),
         };
         match opened {
             Err(error) => {
@@ -160,7 +161,7 @@ impl<P: Platform> Opener<P> {
 
     /// Returns the error text if the last message of `room` was refused because the room's creator lacks a certificate.
     pub(crate) fn uncertified(&self, room: RoomId) -> Option<&str> {
-        self.uncertified.get(&room).map(String::as_str)
+        self.uncertified_room_errors.get(&room).map(String::as_str)
     }
 
     /// Under a wildcard filter, turns an error about one room into a refusal, so that reading the other rooms

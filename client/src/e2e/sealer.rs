@@ -40,22 +40,25 @@ pub struct Sealer<P: Platform> {
     pub(super) state: Arc<Mutex<SealerState>>,
 }
 
-/// The part of a sealer that its [forks](Sealer::fork) share.
+/// The state that a sealer shares with its [forks](Sealer::fork), the sealers of this program's other readers and
+/// publishers.
 pub(super) struct SharedByForks {
     pub(super) keys: KeyStore,
     pub(super) trust: Trust,
     pub(super) store: OnceLock<Store>,
     /// The stored keyring with which this device writes in each room.
-    pub(super) writers: parking_lot::Mutex<BTreeMap<RoomId, Arc<WritingKeyring>>>,
+    pub(super) writing_keyrings: parking_lot::Mutex<BTreeMap<RoomId, Arc<WritingKeyring>>>,
     /// The verified creation events of the rooms whose creators this program has [accepted](Sealer::check_creator).
-    pub(super) creations: parking_lot::Mutex<BTreeMap<RoomId, RoomCreation>>,
-    pub(super) guests: parking_lot::Mutex<GuestCache>,
-    /// The newest history of the cluster in which this program has read a roster.
+    pub(super) accepted_creations: parking_lot::Mutex<BTreeMap<RoomId, RoomCreation>>,
+    pub(super) certified_guest_cache: parking_lot::Mutex<GuestCache>,
+    /// The newest history number under which this program has read a roster. Each restore of the cluster begins a new
+    /// history.
     pub(super) history: AtomicU64,
     /// The number of times that this program has saved a roster's hashes in the store.
-    pub(super) saved_rosters: AtomicU64,
-    /// The watchers of [`Sealer::uncompared_keys`].
-    pub(super) uncompared: EventBroadcaster<Handle>,
+    pub(super) roster_save_count: AtomicU64,
+    /// Tells the watchers of [`Sealer::uncompared_keys`] about each user for whom this device begins to encrypt under
+    /// an unverified new key.
+    pub(super) uncompared_key_events: EventBroadcaster<Handle>,
 }
 
 /// The use for which a room is looked up, which determines the checks and the keys that are needed.
@@ -80,16 +83,17 @@ pub(super) struct SealerState {
     pub(super) signed: SignedRooms,
     /// The verified rosters, which agree with everything that this device has seen before.
     pub(super) rosters: BTreeMap<RoomId, Roster>,
-    /// The [anchor](Roster::anchor) of each room's roster when this program last compared the roster with the key
-    /// store.
-    pub(super) anchors: BTreeMap<RoomId, [u8; 32]>,
-    /// The audience that was fetched with the lookup of a room. It is kept until the first publish needs it.
+    /// The [anchor](Roster::anchor) of each room's roster (the hash of its newest event that may have taken a right
+    /// away) when this program last compared the roster with the key store.
+    pub(super) compared_anchors: BTreeMap<RoomId, [u8; 32]>,
+    /// The verified readers that were fetched with the lookup of a room. They are kept until the first publish needs
+    /// them.
     pub(super) audience: Option<Audience>,
     pub(super) reader_checks: BTreeMap<RoomId, ReadersCheck>,
     /// The loaded inbound sessions, by [`session_cache_key`](super::messages::reading::session_cache_key).
     pub(super) inbound_sessions: BTreeMap<Vec<u8>, InboundSession>,
     pub(super) keyring_cache: KeyringCache,
-    pub(super) firings: SeenFirings,
+    pub(super) seen_firings: SeenFirings,
     /// The room in a backup of the cluster, if this sealer decrypts messages from a backup.
     pub(super) backed_up_room: Option<BackedUpRoom>,
     /// For each room, the first and the last sequence of the latest range that was read without a gap.
@@ -153,12 +157,12 @@ impl<P: Platform> Sealer<P> {
             keys,
             trust,
             store: OnceLock::new(),
-            writers: parking_lot::Mutex::default(),
-            creations: parking_lot::Mutex::default(),
-            guests: parking_lot::Mutex::default(),
+            writing_keyrings: parking_lot::Mutex::default(),
+            accepted_creations: parking_lot::Mutex::default(),
+            certified_guest_cache: parking_lot::Mutex::default(),
             history: AtomicU64::new(0),
-            saved_rosters: AtomicU64::new(0),
-            uncompared: EventBroadcaster::default(),
+            roster_save_count: AtomicU64::new(0),
+            uncompared_key_events: EventBroadcaster::default(),
         };
         Self { client, shared: Arc::new(shared), state: Arc::default() }
     }
@@ -170,7 +174,7 @@ impl<P: Platform> Sealer<P> {
         Self { client: self.client.clone(), shared: self.shared.clone(), state: Arc::default() }
     }
 
-    /// The client whose device this is.
+    /// Returns the client of the device for which this sealer encrypts and decrypts.
     pub(crate) fn client(&self) -> &Client<P> {
         &self.client
     }
@@ -225,7 +229,8 @@ impl<P: Platform> Sealer<P> {
         self.resolve_for(subject, &self.client.room(subject).await?, LookupPurpose::Read).await
     }
 
-    /// Like [`resolve`](Self::resolve), for the room that a node has just named for the subject.
+    /// Verifies the room that a node has just named for a subject, as [`resolve`](Self::resolve) does after its lookup.
+    /// Returns the room's id if it is encrypted.
     pub(super) async fn resolve_for(
         &self,
         subject: &Subject,
@@ -237,7 +242,7 @@ impl<P: Platform> Sealer<P> {
         if !state.rosters[&id].uses_keyrings() {
             self.ensure_keys_published(&mut state).await.map_err(|error| name_room_in_error(error, subject))?;
         } else if purpose == LookupPurpose::Read {
-            self.offer_keys_if_first(&mut state).await?;
+            self.publish_one_time_keys_if_first(&mut state).await?;
         }
         Ok(Some(id))
     }
@@ -254,7 +259,7 @@ impl<P: Platform> Sealer<P> {
         let id =
             RoomId::from_bytes(&room.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))?;
         self.check_creator(subject, id, room.policy.unwrap_or_default()).await?;
-        if let Some(Err(error)) = state.rosters.get(&id).map(|roster| self.check_accepted(id, roster)) {
+        if let Some(Err(error)) = state.rosters.get(&id).map(|roster| self.check_accepted_creation(id, roster)) {
             state.drop_roster(id);
             return Err(error);
         }
@@ -273,10 +278,10 @@ impl<P: Platform> Sealer<P> {
         }
         // A publisher loses nothing if it takes a signed room for another kind, so it is spared the look at the store.
         let is_checked = is_signed || purpose != LookupPurpose::Publish;
-        let was_pinned = is_checked && self.check_signed(state, subject, id, is_signed).await?;
+        let was_pinned = is_checked && self.check_signed_room_pin(state, subject, id, is_signed).await?;
         self.check_and_pin_room(state, subject, id, is_encrypted).await?;
         if !is_encrypted && purpose != LookupPurpose::Read {
-            Box::pin(self.check_plaintext(subject, id)).await?;
+            Box::pin(self.check_plaintext_successor(subject, id)).await?;
         }
         if is_signed {
             if !was_pinned {
@@ -297,7 +302,7 @@ impl<P: Platform> Sealer<P> {
         if encrypted.iter().any(|room| !room.keyrings) {
             self.ensure_keys_published(&mut state).await?;
         } else if !encrypted.is_empty() {
-            self.offer_keys_if_first(&mut state).await?;
+            self.publish_one_time_keys_if_first(&mut state).await?;
         }
         Ok(())
     }
@@ -307,8 +312,8 @@ impl<P: Platform> Sealer<P> {
     #[doc(hidden)]
     pub async fn note(&self, change: &RosterChange) -> Result<Option<Refusal>, Error> {
         let mut state = self.state.lock().await;
-        state.note_read(change.room_id, change.sequence.0);
-        if self.is_misbound(&mut state, &change.subject, change.room_id).await? {
+        state.extend_read_range(change.room_id, change.sequence.0);
+        if self.is_pinned_to_other_room(&mut state, &change.subject, change.room_id).await? {
             return Ok(Some(Refusal::Misbound));
         }
         if !state.rooms.contains_key(&*change.subject) && !state.signed.is_verified(&change.subject, change.room_id) {

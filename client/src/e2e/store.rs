@@ -102,7 +102,7 @@ pub(super) struct Store {
     /// The reason why the file cannot be written, or `None` if it can. It is set by the first attempt to write.
     unwritable: OnceLock<Option<Error>>,
     /// The committed changes that are kept in memory because the file cannot be written.
-    memory: Mutex<Changes>,
+    in_memory_changes: Mutex<Changes>,
 }
 
 impl Store {
@@ -112,12 +112,17 @@ impl Store {
         let key = hmac::sign(&device, KEY_DERIVATION_CONTEXT);
         let key = Key::try_from(key.as_ref()).expect("32 bytes");
         let path = dir.join(format!("{}.keys", identity.device_id()));
-        Self { path, cipher: XChaCha20Poly1305::new(&key), unwritable: OnceLock::new(), memory: Mutex::default() }
+        Self {
+            path,
+            cipher: XChaCha20Poly1305::new(&key),
+            unwritable: OnceLock::new(),
+            in_memory_changes: Mutex::default(),
+        }
     }
 
     /// Returns whether the file exists, or any change is kept in memory.
     pub fn exists(&self) -> bool {
-        self.path.exists() || !self.memory.lock().is_empty()
+        self.path.exists() || !self.in_memory_changes.lock().is_empty()
     }
 
     /// Fails unless the file is writable, so that changes outlive the program. Creates the file if needed.
@@ -169,7 +174,7 @@ impl Store {
         read: impl FnOnce(&Records<'_, P>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let file = self.open(platform, Self::open_to_read).await?;
-        read(&self.records(platform, file))
+        read(&self.begin_transaction(platform, file))
     }
 
     /// Reads and changes records, and commits the changes unless `change` fails.
@@ -180,14 +185,20 @@ impl Store {
     ) -> Result<T, Error> {
         let open = if self.unwritable()?.is_none() { Self::open_to_write } else { Self::open_to_read };
         let file = self.open(platform, open).await?;
-        let mut records = self.records(platform, file);
+        let mut records = self.begin_transaction(platform, file);
         let result = change(&mut records)?;
         records.commit()?;
         Ok(result)
     }
 
-    fn records<P: Platform>(&self, platform: &P, file: OpenDatabase) -> Records<'_, P> {
-        Records { store: self, platform: platform.clone(), file, memory: self.memory.lock(), changes: Changes::new() }
+    fn begin_transaction<P: Platform>(&self, platform: &P, file: OpenDatabase) -> Records<'_, P> {
+        Records {
+            store: self,
+            platform: platform.clone(),
+            file,
+            in_memory_changes: self.in_memory_changes.lock(),
+            changes: Changes::new(),
+        }
     }
 
     fn open_to_read(&self) -> Result<OpenDatabase, DatabaseError> {
@@ -244,19 +255,19 @@ pub(super) struct Records<'a, P> {
     store: &'a Store,
     platform: P,
     file: OpenDatabase,
-    memory: MutexGuard<'a, Changes>,
-    /// Uncommitted changes.
+    in_memory_changes: MutexGuard<'a, Changes>,
+    /// The records that this transaction has written or removed, and not committed yet.
     changes: Changes,
 }
 
 impl<P: Platform> Records<'_, P> {
     /// Reads a record, uncommitted changes included.
     pub fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
-        let opened = match self.changes.get(name).or_else(|| self.memory.get(name)) {
+        let opened = match self.changes.get(name).or_else(|| self.in_memory_changes.get(name)) {
             Some(Some(value)) => value.clone(),
             Some(None) => return Ok(None),
             None => match self.read(name)? {
-                Some(sealed) => self.unseal(name, &sealed)?,
+                Some(sealed) => self.decrypt_record(name, &sealed)?,
                 None => return Ok(None),
             },
         };
@@ -268,13 +279,13 @@ impl<P: Platform> Records<'_, P> {
     }
 
     fn read(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
-        let Some(table) = self.table()? else { return Ok(None) };
+        let Some(table) = self.open_records_table()? else { return Ok(None) };
         let found = table.get(name).map_err(|error| store_error(&self.store.path, error))?;
         Ok(found.map(|value| value.value().to_vec()))
     }
 
-    /// The committed records; `None` if nothing was ever committed.
-    fn table(&self) -> Result<Option<ReadOnlyTable<&'static str, &'static [u8]>>, Error> {
+    /// Opens the file's table of committed records. Returns `None` if nothing was ever committed.
+    fn open_records_table(&self) -> Result<Option<ReadOnlyTable<&'static str, &'static [u8]>>, Error> {
         let transaction = match &self.file {
             OpenDatabase::Absent => return Ok(None),
             OpenDatabase::ReadOnly(database) => database.begin_read(),
@@ -288,7 +299,7 @@ impl<P: Platform> Records<'_, P> {
         }
     }
 
-    fn unseal(&self, name: &str, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
+    fn decrypt_record(&self, name: &str, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
         let damaged =
             || store_error(&self.store.path, format!("record {name} was damaged, or is another device's record"));
         let (nonce, msg) = sealed.split_at_checked(NONCE_BYTES).ok_or_else(damaged)?;
@@ -300,15 +311,16 @@ impl<P: Platform> Records<'_, P> {
     /// Names of the committed records that begin with `prefix`.
     pub fn names(&self, prefix: &str) -> Result<Vec<String>, Error> {
         let mut names = self.names_in_file(prefix)?;
-        names.retain(|name| !self.memory.contains_key(name));
-        let in_memory = self.memory.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
+        names.retain(|name| !self.in_memory_changes.contains_key(name));
+        let in_memory =
+            self.in_memory_changes.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
         names.extend(in_memory.filter(|(_, value)| value.is_some()).map(|(name, _)| name.clone()));
         names.sort_unstable();
         Ok(names)
     }
 
     fn names_in_file(&self, prefix: &str) -> Result<Vec<String>, Error> {
-        let Some(table) = self.table()? else { return Ok(Vec::new()) };
+        let Some(table) = self.open_records_table()? else { return Ok(Vec::new()) };
         let mut names = Vec::new();
         for row in table.range(prefix..).map_err(|error| store_error(&self.store.path, error))? {
             let name = row.map_err(|error| store_error(&self.store.path, error))?.0.value().to_owned();
@@ -337,9 +349,9 @@ impl<P: Platform> Records<'_, P> {
             return Ok(());
         }
         let OpenDatabase::Writable(database) = &self.file else {
-            self.memory.append(&mut self.changes);
+            self.in_memory_changes.append(&mut self.changes);
             if matches!(self.file, OpenDatabase::Absent) {
-                self.memory.retain(|_, value| value.is_some());
+                self.in_memory_changes.retain(|_, value| value.is_some());
             }
             return Ok(());
         };

@@ -9,7 +9,7 @@ use unibus_proto::reason::phrase::UNKNOWN_AUTHORITY;
 use crate::error::Situation;
 
 /// The description of a node's certificate that is expired or not yet valid by this machine's clock.
-const WRONG_TIME_TEXT: &str = "its certificate is expired or not yet valid by this machine's clock";
+const CERTIFICATE_TIME_ERROR_TEXT: &str = "its certificate is expired or not yet valid by this machine's clock";
 
 const NO_TLS_TEXT: &str = "the server at this address does not speak TLS; is it the client port of a node?";
 
@@ -28,7 +28,7 @@ pub(crate) fn describe_cause(error: &(dyn Error + 'static)) -> String {
     match deepest.as_str() {
         text if text.contains("UnknownIssuer") || text.contains("BadSignature") => UNKNOWN_AUTHORITY.into(),
         text if text.contains("certificate expired") || text.contains("certificate not valid yet") => {
-            WRONG_TIME_TEXT.into()
+            CERTIFICATE_TIME_ERROR_TEXT.into()
         }
         text if text.contains("InvalidContentType") => NO_TLS_TEXT.into(),
         text if text.contains("deadline has elapsed") => "no answer in time".into(),
@@ -40,7 +40,7 @@ pub(crate) fn describe_cause(error: &(dyn Error + 'static)) -> String {
 /// Returns the [`Situation`] for a description that [`describe_cause`] has returned.
 pub(crate) fn situation_of_cause(cause: &str) -> Situation {
     match cause {
-        WRONG_TIME_TEXT => Situation::WrongTime,
+        CERTIFICATE_TIME_ERROR_TEXT => Situation::WrongTime,
         UNKNOWN_AUTHORITY | NO_TLS_TEXT => Situation::OtherServer,
         _ => Situation::Plain,
     }

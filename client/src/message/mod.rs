@@ -45,17 +45,20 @@ impl Message {
     /// Trace headers do not count, because they are [dropped](Self::drop_oversized_trace) if they do not fit.
     pub(crate) fn check(&self) -> Result<(), Error> {
         if self.body.len() > BODY_BYTES_MAX {
-            return invalid(format!("the body has {} bytes, but the limit is {BODY_BYTES_MAX}", self.body.len()));
+            return fail_as_invalid(format!(
+                "the body has {} bytes, but the limit is {BODY_BYTES_MAX}",
+                self.body.len()
+            ));
         }
-        check_headers(self.headers.iter().filter(|header| !is_trace(header)))?;
+        check_headers(self.headers.iter().filter(|header| !is_trace_header(header)))?;
         self.reply_position().map(drop)
     }
 
     /// Removes the trace headers if the message's headers exceed a limit. Returns whether it removed them.
     pub(crate) fn drop_oversized_trace(&mut self) -> bool {
-        let is_oversized = self.headers.iter().any(is_trace) && check_headers(self.headers.iter()).is_err();
+        let is_oversized = self.headers.iter().any(is_trace_header) && check_headers(self.headers.iter()).is_err();
         if is_oversized {
-            self.headers.retain(|header| !is_trace(header));
+            self.headers.retain(|header| !is_trace_header(header));
         }
         is_oversized
     }
@@ -72,32 +75,32 @@ impl Message {
     }
 }
 
-fn invalid(message: String) -> Result<(), Error> {
+fn fail_as_invalid(message: String) -> Result<(), Error> {
     Err(Error::new(ErrorCode::Invalid, format!("publish: {message}")))
 }
 
-fn is_trace(header: &Header) -> bool {
+fn is_trace_header(header: &Header) -> bool {
     header.name == headers::TRACEPARENT || header.name == headers::TRACESTATE
 }
 
 fn check_headers<'a>(headers: impl Iterator<Item = &'a Header> + Clone) -> Result<(), Error> {
     let count = headers.clone().count();
     if count > HEADERS_MAX {
-        return invalid(format!("the message has {count} headers, but the limit is {HEADERS_MAX}"));
+        return fail_as_invalid(format!("the message has {count} headers, but the limit is {HEADERS_MAX}"));
     }
     let bytes: usize = headers.clone().map(|header| header.name.len() + header.value.len()).sum();
     if bytes > HEADERS_BYTES_MAX {
-        return invalid(format!("the headers have {bytes} bytes, but the limit is {HEADERS_BYTES_MAX}"));
+        return fail_as_invalid(format!("the headers have {bytes} bytes, but the limit is {HEADERS_BYTES_MAX}"));
     }
     for Header { name, value } in headers {
         if name.is_empty() || name.len() > HEADER_NAME_BYTES_MAX || name.chars().any(char::is_control) {
             let shown: String = name.chars().take(40).collect();
-            return invalid(format!(
+            return fail_as_invalid(format!(
                 "header name {shown:?}: expected 1 to {HEADER_NAME_BYTES_MAX} bytes without control characters"
             ));
         }
         if value.len() > HEADER_VALUE_BYTES_MAX {
-            return invalid(format!(
+            return fail_as_invalid(format!(
                 "the value of header {name:?} has {} bytes, but the limit is {HEADER_VALUE_BYTES_MAX}",
                 value.len()
             ));

@@ -19,14 +19,16 @@ use crate::{Error, ErrorCode, Received};
 pub struct Position {
     /// The room of the message.
     pub room_id: RoomId,
-    /// Identifies the cluster's history when the message was read. Each restore of the cluster begins a new history.
+    /// The cluster's history number when the message was read. Each restore of the cluster begins a new history, in
+    /// which lost sequences are used again.
     pub history: u64,
-    /// The sequence of the message in that history.
+    /// The message's sequence number in its room, at the time when the message was read.
     pub sequence: Sequence,
 }
 
 impl Position {
-    /// The position of a sequence that was read while the room reported this [history](v1::Room::history).
+    /// Creates the position of `sequence` in a room. `history` is the [number](v1::Room::history) that the room
+    /// reported when the sequence was read; each restore of the cluster changes it.
     #[doc(hidden)]
     pub fn new(room_id: RoomId, history: u64, sequence: Sequence) -> Self {
         Self { room_id, history, sequence }

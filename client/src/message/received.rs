@@ -10,7 +10,7 @@ use unibus_proto::v1::{Header, RosterEntry, RosterEvent};
 use crate::Error;
 use crate::error::refusal::Refusal;
 
-/// An element of a subscription.
+/// One item that a subscription delivers: a message, a change of the room, or the notice that it has caught up.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "messages are the common case")]
 pub enum Item {
@@ -46,7 +46,7 @@ pub struct Received {
     pub number: u64,
     /// The headers, which are never encrypted.
     pub headers: Vec<Header>,
-    /// The body.
+    /// The message's payload.
     pub body: Bytes,
 }
 

@@ -79,7 +79,7 @@ impl<P: Platform> Client<P> {
     /// only for advice.
     #[doc(hidden)]
     pub async fn is_former_root(&self, fingerprint: [u8; 32]) -> Result<bool, Error> {
-        let answer = self.certificates(Root(fingerprint), fingerprint).await?;
+        let answer = self.fetch_certificates(Root(fingerprint), fingerprint).await?;
         Ok(!answer.paths.is_empty() && answer.root.is_some_and(|root| root.fingerprint != fingerprint[..]))
     }
 
@@ -88,9 +88,9 @@ impl<P: Platform> Client<P> {
     #[doc(hidden)]
     pub async fn root_certificate(&self) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
-        let answer = self.certificates(root, root.0).await?;
+        let answer = self.fetch_certificates(root, root.0).await?;
         check_same_root(root, answer.root.as_ref())?;
-        let certified = self.verify_paths(root.0, &answer.paths)?;
+        let certified = self.verify_certificate_paths(root.0, &answer.paths)?;
         certified
             .map(Some)
             .ok_or_else(|| node_lie_error(format!("a node reports the root {root}, but not its certificate")))
@@ -102,13 +102,13 @@ impl<P: Platform> Client<P> {
     #[doc(hidden)]
     pub async fn certified(&self, user: &Handle, fingerprint: [u8; 32]) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
-        let paths = self.certificates(root, fingerprint).await?.paths;
-        Ok(self.verify_paths(fingerprint, &paths)?.filter(|certified| certified.user == *user))
+        let paths = self.fetch_certificates(root, fingerprint).await?.paths;
+        Ok(self.verify_certificate_paths(fingerprint, &paths)?.filter(|certified| certified.user == *user))
     }
 
     /// Returns the fingerprint of the key that the nodes report for a user. If this client has a root, fails with
     /// `FORBIDDEN` unless that key is certified.
-    pub(crate) async fn reported_key(&self, user: &Handle) -> Result<[u8; 32], Error> {
+    pub(crate) async fn fetch_reported_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
         let fingerprint = sha256(&self.device_list(user).await?.user_key);
         if self.root().is_none() || self.certified(user, fingerprint).await?.is_some() {
             return Ok(fingerprint);
@@ -122,13 +122,13 @@ impl<P: Platform> Client<P> {
 
     /// Returns the fingerprint of the user's key that this client may put into a signed event. If the client has a
     /// root, the key must be certified, or have been verified on this device.
-    pub(crate) async fn key_to_sign(&self, user: &Handle) -> Result<[u8; 32], Error> {
+    pub(crate) async fn fetch_signable_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
         if let Some(pins) = self.pins.as_ref().filter(|_| self.root().is_some())
             && let Some(fingerprint) = pins.key_of(user).await?
         {
             return Ok(fingerprint);
         }
-        self.reported_key(user).await
+        self.fetch_reported_fingerprint(user).await
     }
 
     /// Creates the `FORBIDDEN` error for a missing certificate, with `message` as its text. If the real cause is that
@@ -146,16 +146,16 @@ impl<P: Platform> Client<P> {
     /// nodes answer only callers who may see the room.
     #[doc(hidden)]
     pub async fn room_creation(&self, subject: &Subject, id: RoomId) -> Result<RoomCreation, Error> {
-        self.verified_creation(subject, Some(id)).await
+        self.fetch_verified_creation(subject, Some(id)).await
     }
 
     /// Like [`room_creation`](Self::room_creation), for whichever room the nodes report under a subject.
     #[doc(hidden)]
     pub async fn creation_of(&self, subject: &Subject) -> Result<RoomCreation, Error> {
-        self.verified_creation(subject, None).await
+        self.fetch_verified_creation(subject, None).await
     }
 
-    async fn verified_creation(&self, subject: &Subject, id: Option<RoomId>) -> Result<RoomCreation, Error> {
+    async fn fetch_verified_creation(&self, subject: &Subject, id: Option<RoomId>) -> Result<RoomCreation, Error> {
         let answer = self.get_room_creation(id.map_or_else(|| subject.into(), RoomKey::from)).await?;
         let first = answer.creation.unwrap_or_default();
         let signed = first.event.unwrap_or_default();
@@ -170,7 +170,7 @@ impl<P: Platform> Client<P> {
         let hash = signed.payload_hash();
         let paths = answer.creator.unwrap_or_default().paths;
         let is_for_room = first_certificate(&paths).is_some_and(|first| first.key_fingerprint == hash[..]);
-        let certified = self.verify_paths(if is_for_room { hash } else { creation.fingerprint }, &paths)?;
+        let certified = self.verify_certificate_paths(if is_for_room { hash } else { creation.fingerprint }, &paths)?;
         let certified = certified.filter(|certified| certified.user == creation.creator);
         Ok(RoomCreation {
             creator: creation.creator,
@@ -201,7 +201,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Fetches the certificates that lead from the key with fingerprint `key` to `root`, without verifying them.
-    pub(crate) async fn certificates(&self, root: Root, key: [u8; 32]) -> Result<GetCertificatesResponse, Error> {
+    pub(crate) async fn fetch_certificates(&self, root: Root, key: [u8; 32]) -> Result<GetCertificatesResponse, Error> {
         let request = v1::GetCertificatesRequest { root: root_bytes(Some(root)), key_fingerprint: key.to_vec().into() };
         self.get_certificates(request).await
     }
@@ -218,7 +218,11 @@ impl<P: Platform> Client<P> {
 
     /// Verifies certificate paths from `key` to this client's root, and returns the rights that they give. Returns
     /// `None` if there is no path, or the client has no root.
-    pub(crate) fn verify_paths(&self, key: [u8; 32], paths: &[CertificatePath]) -> Result<Option<Certified>, Error> {
+    pub(crate) fn verify_certificate_paths(
+        &self,
+        key: [u8; 32],
+        paths: &[CertificatePath],
+    ) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
         match verify_certificates(self.cluster_id(), &root.0, &key, paths) {
             Ok(certified) => Ok(Some(certified)),

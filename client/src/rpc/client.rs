@@ -1,4 +1,4 @@
-//! The client handle.
+//! The type [`Client`], a cloneable handle through which a signed-in device calls the cluster.
 
 use std::sync::Arc;
 

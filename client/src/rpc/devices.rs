@@ -46,7 +46,7 @@ impl<P: Platform> Client<P> {
         list: Signed,
         bundles: Vec<Signed>,
     ) -> Result<v1::PublishDeviceListResponse, Error> {
-        *self.list_version() = None;
+        *self.lock_cached_list_version() = None;
         let request = v1::PublishDeviceListRequest { request_id: self.request_id(), device_list: Some(list), bundles };
         self.core.devices_publish(&self.core.target(Target::Any), request).await
     }
@@ -55,16 +55,17 @@ impl<P: Platform> Client<P> {
     /// may be a few seconds old. The signing device is active in it.
     pub(crate) async fn own_list_version(&self) -> Result<u64, Error> {
         let now = self.core.platform.now();
-        let known = self.list_version().filter(|(read, _)| now.saturating_sub(*read) < LIST_VERSION_CACHE_TIME);
+        let known =
+            self.lock_cached_list_version().filter(|(read, _)| now.saturating_sub(*read) < LIST_VERSION_CACHE_TIME);
         if let Some((_, version)) = known {
             return Ok(version);
         }
         let version = self.read_list_version().await?;
-        *self.list_version() = Some((now, version));
+        *self.lock_cached_list_version() = Some((now, version));
         Ok(version)
     }
 
-    fn list_version(&self) -> MutexGuard<'_, Option<(Duration, u64)>> {
+    fn lock_cached_list_version(&self) -> MutexGuard<'_, Option<(Duration, u64)>> {
         self.core.list_version.lock()
     }
 
@@ -83,7 +84,7 @@ impl<P: Platform> Client<P> {
                 true
             }
         };
-        self.change_devices(vec![bundle], |list, _| add(list)).await
+        self.change_own_device_list(vec![bundle], |list, _| add(list)).await
     }
 
     /// Retires or revokes one of the caller's devices permanently. Needs the user key. A retired device can be revoked
@@ -112,7 +113,7 @@ impl<P: Platform> Client<P> {
                 }
             }
         };
-        self.change_devices(Vec::new(), end).await
+        self.change_own_device_list(Vec::new(), end).await
     }
 
     /// Returns the user's private signing key. Fails with `FORBIDDEN` if this device does not have it.
@@ -132,7 +133,7 @@ impl<P: Platform> Client<P> {
     /// Applies `change` to the caller's newest device list, then signs and publishes the result with the bundles in
     /// `fresh`. Retries if a concurrent change came first. `change` also gets the bundles of the active devices, and
     /// returns whether it changed anything.
-    async fn change_devices(
+    async fn change_own_device_list(
         &self,
         fresh: Vec<Signed>,
         change: impl Fn(&mut DeviceList, &[Signed]) -> bool,

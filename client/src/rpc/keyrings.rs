@@ -21,25 +21,29 @@ impl<P: Platform> Client<P> {
         self.core.audience_get(&self.core.target(Target::Any), request).await
     }
 
-    /// Stores a keyring of this device with its wraps.
+    /// Stores a keyring of this device on the nodes, with its wraps: the copies of its secret that are encrypted for
+    /// each reader.
     #[doc(hidden)]
     pub async fn put_keyring(&self, request: v1::PutKeyringRequest) -> Result<(), Error> {
         self.core.keyring_put(&self.core.target(Target::Any), request).await.map(drop)
     }
 
-    /// Fetches a keyring with its wraps for this device, and the ticket of one session. Nothing is verified.
+    /// Fetches a keyring, its wraps (encrypted copies of its secret) for this device, and the ticket (encrypted key) of
+    /// one session. Nothing is verified.
     #[doc(hidden)]
     pub async fn keyring(&self, request: v1::GetKeyringRequest) -> Result<v1::GetKeyringResponse, Error> {
         self.core.keyring_get(&self.core.target(Target::Any), request).await
     }
 
-    /// Fetches one page of a room's keyrings, with their wraps for this device. Nothing is verified.
+    /// Fetches one page of a room's keyrings, with their wraps (encrypted copies of the secret) for this device.
+    /// Nothing is verified.
     #[doc(hidden)]
     pub async fn keyrings(&self, request: v1::ListKeyringsRequest) -> Result<Vec<v1::StoredKeyring>, Error> {
         Ok(self.core.keyrings_list(&self.core.target(Target::Any), request).await?.keyrings)
     }
 
-    /// Stores wraps that give keyrings to more devices.
+    /// Gives keyrings to more devices, by storing wraps: copies of a keyring's secret that are encrypted for one
+    /// device.
     #[doc(hidden)]
     pub async fn add_wraps(&self, request: v1::AddWrapsRequest) -> Result<(), Error> {
         self.core.wraps_add(&self.core.target(Target::Any), request).await.map(drop)

@@ -94,11 +94,15 @@ impl<P: Platform> Client<P> {
     /// Nothing is verified.
     #[doc(hidden)]
     pub async fn read_backup(&self, after: &[u8]) -> Result<v1::ReadBackupResponse, Error> {
-        self.backup_page(after, false).await
+        self.fetch_backup_page(after, false).await
     }
 
     /// Like [`read_backup`](Self::read_backup), but includes keyrings if `with_keyrings` is set.
-    pub(crate) async fn backup_page(&self, after: &[u8], with_keyrings: bool) -> Result<v1::ReadBackupResponse, Error> {
+    pub(crate) async fn fetch_backup_page(
+        &self,
+        after: &[u8],
+        with_keyrings: bool,
+    ) -> Result<v1::ReadBackupResponse, Error> {
         let request = v1::ReadBackupRequest { after: after.to_vec().into(), with_keyrings };
         self.core.backup_read(&self.core.target(Target::Any), request).await
     }

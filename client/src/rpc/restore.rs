@@ -83,17 +83,17 @@ impl<P: Platform> Client<P> {
     /// began. It then resumes at the saved sequence or at the cut, whichever is lower.
     #[doc(hidden)]
     pub async fn find_cut(&self, room: impl Into<RoomKey>, history: u64) -> Result<Option<Sequence>, Error> {
-        Ok(self.ask_for_cut(room.into(), history).await?.sequence.map(Sequence))
+        Ok(self.fetch_restore_cut(room.into(), history).await?.sequence.map(Sequence))
     }
 
     /// Returns the first lost sequence of the position's room, if a restore has cut the room at or before the position.
     pub(crate) async fn cut_before(&self, position: Position) -> Result<Option<Sequence>, Error> {
-        let found = self.ask_for_cut(position.room_id.into(), position.history).await?;
+        let found = self.fetch_restore_cut(position.room_id.into(), position.history).await?;
         let cut = if found.is_history_unknown { Some(1) } else { found.sequence };
         Ok(cut.map(Sequence).filter(|cut| *cut <= position.sequence))
     }
 
-    async fn ask_for_cut(&self, room: RoomKey, history: u64) -> Result<v1::FindCutResponse, Error> {
+    async fn fetch_restore_cut(&self, room: RoomKey, history: u64) -> Result<v1::FindCutResponse, Error> {
         let request = v1::FindCutRequest { room: Some(room.wire()), history };
         match self.core.find_cut(&self.core.target(Target::Any), request).await {
             Err(error) if error.code == ErrorCode::VersionSkew => Ok(v1::FindCutResponse::default()),
@@ -110,7 +110,7 @@ impl<P: Platform> Client<P> {
     /// Stores the signed notice of a restore, in place of an earlier one. Only for admins of the cluster.
     #[doc(hidden)]
     pub async fn put_restore_notice(&self, notice: v1::RestoreNotice) -> Result<(), Error> {
-        if !self.is_signed(&notice) {
+        if !self.has_authority_signature(&notice) {
             let message = "restore notice: it is not signed by a certificate authority that this client trusts, so devices \
                            would ignore it; sign it with the client authority of this cluster's plan";
             return Err(Error::new(ErrorCode::Invalid, message));
@@ -127,7 +127,7 @@ impl<P: Platform> Client<P> {
     #[doc(hidden)]
     pub async fn hold_consumer(&self, room: RoomId, saved: &v1::SavedConsumer, replaces: bool) -> Result<bool, Error> {
         let consumer = v1::SavedConsumer { jobs: Vec::new(), ..saved.clone() };
-        self.restore_step(room, consumer, if replaces { Step::Replace } else { Step::Hold }).await
+        self.send_consumer_restore_step(room, consumer, if replaces { Step::Replace } else { Step::Hold }).await
     }
 
     /// Sets the position and the jobs of a [paused](Self::hold_consumer) consumer, and lets it run. The sequences in
@@ -138,21 +138,26 @@ impl<P: Platform> Client<P> {
         for jobs in saved.jobs.chunks(BATCH_MESSAGES_MAX) {
             let next_sequence = jobs.last().map_or(0, |last| last.sequence.saturating_add(1)).min(saved.next_sequence);
             let page = v1::SavedConsumer { next_sequence, jobs: jobs.to_vec(), ..bare.clone() };
-            self.restore_step(room, page, Step::Advance).await?;
+            self.send_consumer_restore_step(room, page, Step::Advance).await?;
         }
-        self.restore_step(room, bare, Step::Finish).await.map(drop)
+        self.send_consumer_restore_step(room, bare, Step::Finish).await.map(drop)
     }
 
-    async fn restore_step(&self, room: RoomId, consumer: v1::SavedConsumer, step: Step) -> Result<bool, Error> {
+    async fn send_consumer_restore_step(
+        &self,
+        room: RoomId,
+        consumer: v1::SavedConsumer,
+        step: Step,
+    ) -> Result<bool, Error> {
         let room = Some(RoomKey::from(room).wire());
         let request = v1::RestoreConsumerRequest { room, consumer: Some(consumer), step: step.into() };
         Ok(self.core.restore_consumer(&self.core.target(Target::Any), request).await?.is_held)
     }
 
     /// Returns the notices of restores that carry a valid signature of the cluster's certificate authority for clients.
-    pub(crate) async fn restore_notices(&self) -> Result<Vec<v1::RestoreNotice>, Error> {
+    pub(crate) async fn fetch_verified_restore_notices(&self) -> Result<Vec<v1::RestoreNotice>, Error> {
         let mut notices = self.list_restores().await?.notices;
-        notices.retain(|notice| self.is_signed(notice));
+        notices.retain(|notice| self.has_authority_signature(notice));
         Ok(notices)
     }
 
@@ -171,7 +176,7 @@ impl<P: Platform> Client<P> {
         self.core.read(&self.core.target(Target::Any), attempt).await
     }
 
-    fn is_signed(&self, notice: &v1::RestoreNotice) -> bool {
+    fn has_authority_signature(&self, notice: &v1::RestoreNotice) -> bool {
         let signed = notice.signed_bytes(self.cluster_id());
         notice.signatures.iter().any(|signature| self.core.platform.is_signed_by_authority(&signed, signature))
     }

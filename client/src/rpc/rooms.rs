@@ -84,9 +84,10 @@ pub struct RoomSettings {
     /// Whether the room is a work queue, which deletes each message once every consumer has acknowledged it, and cannot
     /// store files. With `None`, a new room is no work queue, and an existing room stays as it is.
     pub until_acked: Option<bool>,
-    /// Whether the nodes keep the keys of an encrypted room, wrapped for its members, so that a member's identity
-    /// suffices to read it. Otherwise keys travel only in letters, which gives forward secrecy but needs a lasting key
-    /// store. `None`: a new room uses keyrings once every node supports them, and an existing one stays as it is.
+    /// Whether the nodes store the keys of an encrypted room, encrypted for each member, so that a member's identity
+    /// suffices to read it. Otherwise keys travel only in letters from device to device, which gives forward secrecy
+    /// but needs a lasting key store. `None`: a new room uses keyrings once every node supports them, and an existing
+    /// one stays as it is.
     pub keyrings: Option<bool>,
     /// Whether users with a publish grant may write to a room with keyrings as guests, who cannot read it. `None`: a
     /// new room takes no guests, and an existing one stays as it is.
@@ -102,22 +103,24 @@ impl RoomSettings {
         Self { policy, until_acked: None, keyrings: None, guests: None, private: false }
     }
 
-    /// Sets [`until_acked`](Self#structfield.until_acked).
+    /// Sets whether the room is a work queue. See [`until_acked`](Self#structfield.until_acked).
     pub fn until_acked(self, until_acked: bool) -> Self {
         Self { until_acked: Some(until_acked), ..self }
     }
 
-    /// Sets [`keyrings`](Self#structfield.keyrings).
+    /// Sets whether the nodes store the room's keys, encrypted for its members. See
+    /// [`keyrings`](Self#structfield.keyrings).
     pub fn keyrings(self, keyrings: bool) -> Self {
         Self { keyrings: Some(keyrings), ..self }
     }
 
-    /// Sets [`guests`](Self#structfield.guests).
+    /// Sets whether users who are not members may publish as guests. See [`guests`](Self#structfield.guests).
     pub fn guests(self, guests: bool) -> Self {
         Self { guests: Some(guests), ..self }
     }
 
-    /// Sets [`private`](Self#structfield.private).
+    /// Sets whether a new room is created without the spare admin, who could read it. See
+    /// [`private`](Self#structfield.private).
     pub fn private(self, private: bool) -> Self {
         Self { private, ..self }
     }
@@ -207,7 +210,7 @@ impl<P: Platform> Client<P> {
             room_id: id.to_bytes(),
             op: RosterOp::Create.into(),
             subject_user: self.identity().handle.as_str().into(),
-            subject_key_fingerprint: fingerprint(self.identity().user_key.as_bytes()),
+            subject_key_fingerprint: user_key_fingerprint(self.identity().user_key.as_bytes()),
             role: RoomRole::Admin.into(),
             policy: Some(policy),
             until_acked,
@@ -229,7 +232,7 @@ impl<P: Platform> Client<P> {
             pins.record_creation(id, creation, room.history).await?;
         }
         if let Some(spare) = spare {
-            room = Box::pin(self.finish_creation(subject, id, &spare)).await?.unwrap_or(room);
+            room = Box::pin(self.add_spare_admin_to_new_room(subject, id, &spare)).await?.unwrap_or(room);
         }
         let room = v1::Room { room_id: id.to_bytes(), subject: subject.to_string(), ..room };
         Ok(CreatedRoom { room, created: answer.created })
@@ -323,7 +326,7 @@ impl<P: Platform> Client<P> {
         user: &Handle,
         role: RoomRole,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        let fingerprint = Box::pin(self.key_to_sign(user)).await?;
+        let fingerprint = Box::pin(self.fetch_signable_fingerprint(user)).await?;
         self.add_known_member(room, user, role, fingerprint).await
     }
 
@@ -338,8 +341,8 @@ impl<P: Platform> Client<P> {
         fingerprint: [u8; 32],
     ) -> Result<v1::AppendRosterResponse, Error> {
         let subject_key_fingerprint = Bytes::copy_from_slice(&fingerprint);
-        let change = RosterEvent { role: role.into(), subject_key_fingerprint, ..event_about(user) };
-        self.append(room.into(), |_| RosterEvent { op: RosterOp::Add.into(), ..change.clone() }).await
+        let change = RosterEvent { role: role.into(), subject_key_fingerprint, ..roster_event_about(user) };
+        self.append_roster_event(room.into(), |_| RosterEvent { op: RosterOp::Add.into(), ..change.clone() }).await
     }
 
     /// Removes a member, who can no longer read or publish in the room.
@@ -349,7 +352,11 @@ impl<P: Platform> Client<P> {
         room: impl Into<RoomKey>,
         user: &Handle,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        self.append(room.into(), |_| RosterEvent { op: RosterOp::Remove.into(), ..event_about(user) }).await
+        self.append_roster_event(room.into(), |_| RosterEvent {
+            op: RosterOp::Remove.into(),
+            ..roster_event_about(user)
+        })
+        .await
     }
 
     /// Changes a member's role.
@@ -359,22 +366,22 @@ impl<P: Platform> Client<P> {
         user: &Handle,
         role: RoomRole,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        let change = |_| RosterEvent { op: RosterOp::Role.into(), role: role.into(), ..event_about(user) };
-        self.append(room.into(), change).await
+        let change = |_| RosterEvent { op: RosterOp::Role.into(), role: role.into(), ..roster_event_about(user) };
+        self.append_roster_event(room.into(), change).await
     }
 
     /// Removes a room with all its messages. Its readers and publishers fail with `ROOM_CLOSED`, and the subject
     /// becomes free. This device signs the removal, so that members can tell it from a node's false claim.
     #[doc(hidden)]
     pub async fn remove_room(&self, room: impl Into<RoomKey>) -> Result<(), Error> {
-        self.append(room.into(), removal_event).await.map(drop)
+        self.append_roster_event(room.into(), removal_event).await.map(drop)
     }
 
     /// Like [`remove_room`](Self::remove_room), with the id that a lookup of `subject` has returned. It removes neither
     /// a later room with that subject, nor a room with another subject that a node has passed off as this one.
     #[doc(hidden)]
     pub async fn remove_room_with_id(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
-        self.append_to(&id.into(), Some(subject), removal_event).await.map(drop)
+        self.append_event_checking_subject(&id.into(), Some(subject), removal_event).await.map(drop)
     }
 
     /// Deletes a room's entries before a sequence or a time, for all readers. Returns the room's description after the
@@ -391,10 +398,10 @@ impl<P: Platform> Client<P> {
         Ok(answer.room.unwrap_or_default())
     }
 
-    /// Leaves a room.
+    /// Removes the caller from a room's members.
     pub async fn leave_room(&self, room: impl Into<RoomKey>) -> Result<v1::AppendRosterResponse, Error> {
-        let change = |_| RosterEvent { op: RosterOp::Leave.into(), ..event_about(&self.identity().handle) };
-        self.append(room.into(), change).await
+        let change = |_| RosterEvent { op: RosterOp::Leave.into(), ..roster_event_about(&self.identity().handle) };
+        self.append_roster_event(room.into(), change).await
     }
 
     /// Changes a room's policy with `change`, which is called again if a concurrent change came first. A work queue
@@ -450,7 +457,7 @@ impl<P: Platform> Client<P> {
                 ..RosterEvent::default()
             }
         };
-        self.append(room, change).await
+        self.append_roster_event(room, change).await
     }
 
     /// Refuses settings that contradict each other, or that an older node would ignore.
@@ -493,11 +500,11 @@ fn removal_event(_: RoomPolicy) -> RosterEvent {
     RosterEvent { op: RosterOp::Close.into(), ..RosterEvent::default() }
 }
 
-fn event_about(user: &Handle) -> RosterEvent {
+fn roster_event_about(user: &Handle) -> RosterEvent {
     RosterEvent { subject_user: user.as_str().into(), ..RosterEvent::default() }
 }
 
-fn fingerprint(user_key: &[u8]) -> Bytes {
+fn user_key_fingerprint(user_key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&sha256(user_key))
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct RosterChain {
     pub room: RoomId,
     pub subject: Subject,
     pub policy: RoomPolicy,
-    /// Height of the newest event.
+    /// The height of the newest event. Heights number a roster's events from 0.
     pub height: u64,
     /// SHA-256 of the newest event.
     pub head: Bytes,
@@ -39,7 +39,7 @@ pub(crate) struct RosterChain {
     /// Whether the creator chose to add the spare admin. `None` if the creation states no choice.
     pub spare_admin: Option<bool>,
     /// True if this client's root of trust is or was a member of the room.
-    pub had_root: bool,
+    pub root_was_ever_member: bool,
     /// The key fingerprint of each user who joined the room as an admin, by handle. Any earlier root is among them.
     pub admin_keys: BTreeMap<String, Bytes>,
     pub members: Memberships,
@@ -63,7 +63,7 @@ impl RosterChain {
                 head,
                 keyrings: event.keyrings.unwrap_or(false),
                 spare_admin: event.spare_admin,
-                had_root: names_root,
+                root_was_ever_member: names_root,
                 admin_keys: BTreeMap::new(),
                 members: Memberships::default().after(&event),
             }),
@@ -72,7 +72,7 @@ impl RosterChain {
                 height,
                 head,
                 keyrings: event.keyrings.filter(|_| event.op() == RosterOp::Policy).unwrap_or(before.keyrings),
-                had_root: before.had_root || names_root,
+                root_was_ever_member: before.root_was_ever_member || names_root,
                 members: before.members.after(&event),
                 ..before
             }),
@@ -105,7 +105,8 @@ pub(crate) trait Pins: Send + Sync {
     /// milliseconds since the Unix epoch.
     fn latest_creation_ms<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Option<u64>, Error>>;
 
-    /// Remembers an encrypted or signed room that the device has created, in this `history` of the cluster.
+    /// Pins an encrypted or signed room that the device has created. `history` is the cluster's current history number,
+    /// which each restore changes.
     fn record_creation(&self, room: RoomId, creation: RosterEntry, history: u64) -> BoxFuture<'_, Result<(), Error>>;
 }
 
@@ -168,7 +169,7 @@ impl<P: Platform> Client<P> {
 
     /// Signs and appends the roster event that `change` builds from the room's verified policy. Repeats this if a
     /// concurrent change came first.
-    pub(super) async fn append(
+    pub(super) async fn append_roster_event(
         &self,
         key: RoomKey,
         change: impl Fn(RoomPolicy) -> RosterEvent,
@@ -177,24 +178,25 @@ impl<P: Platform> Client<P> {
             RoomKey::Subject(subject) => Some(subject),
             RoomKey::Id(_) => None,
         };
-        self.append_to(&key, subject, change).await
+        self.append_event_checking_subject(&key, subject, change).await
     }
 
-    /// Like [`append`](Self::append), for a room that must have `subject` if one is given.
-    pub(super) async fn append_to(
+    /// Like [`append_roster_event`](Self::append_roster_event), for a room that must have `subject` if one is given.
+    pub(super) async fn append_event_checking_subject(
         &self,
         key: &RoomKey,
         subject: Option<&Subject>,
         change: impl Fn(RoomPolicy) -> RosterEvent,
     ) -> Result<v1::AppendRosterResponse, Error> {
         Ok(self
-            .append_if(key, subject, move |chain: &RosterChain| Some(change(chain.policy)))
+            .append_optional_event(key, subject, move |chain: &RosterChain| Some(change(chain.policy)))
             .await?
             .unwrap_or_default())
     }
 
-    /// Like [`append_to`](Self::append_to), but signs nothing if `change` returns `None`.
-    pub(super) async fn append_if(
+    /// Like [`append_event_checking_subject`](Self::append_event_checking_subject), but signs nothing if `change`
+    /// returns `None`.
+    pub(super) async fn append_optional_event(
         &self,
         key: &RoomKey,
         subject: Option<&Subject>,
@@ -213,7 +215,7 @@ impl<P: Platform> Client<P> {
                 previous_hash: chain.head.clone(),
                 ..event
             };
-            if let Some(answer) = Box::pin(self.try_append(&chain, event)).await? {
+            if let Some(answer) = Box::pin(self.try_append_event(&chain, event)).await? {
                 return Ok(Some(answer));
             }
         }
@@ -222,7 +224,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Signs and sends the next event of a chain. Returns `None` if a concurrent change came first.
-    async fn try_append(
+    async fn try_append_event(
         &self,
         chain: &RosterChain,
         event: RosterEvent,
@@ -237,7 +239,7 @@ impl<P: Platform> Client<P> {
         let request = v1::AppendRosterRequest { event: Some(event.clone()), actor: Some(actor.clone()) };
         let answer = match self.core.append_roster(&self.core.target(Target::Any), request).await {
             // A lost answer may have been a success: then the event at this height is ours.
-            Err(error) if error.code == ErrorCode::SequenceMismatch => self.find_appended(chain, &event).await?,
+            Err(error) if error.code == ErrorCode::SequenceMismatch => self.find_appended_event(chain, &event).await?,
             answer => Some(answer?),
         };
         let Some(answer) = answer else { return Ok(None) };
@@ -249,7 +251,7 @@ impl<P: Platform> Client<P> {
         Ok(Some(answer))
     }
 
-    async fn find_appended(
+    async fn find_appended_event(
         &self,
         chain: &RosterChain,
         event: &Signed,

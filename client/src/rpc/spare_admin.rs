@@ -32,7 +32,7 @@ impl RosterChain {
     /// removed the root does not get it again.
     fn lacks_spare_admin(&self) -> bool {
         let settings = RoomSettings::new(self.policy).keyrings(self.keyrings).private(self.spare_admin == Some(false));
-        !self.had_root && settings.takes_spare_admin(&self.subject)
+        !self.root_was_ever_member && settings.takes_spare_admin(&self.subject)
     }
 
     /// Returns whether the room's creation was interrupted: the creator chose to add the spare admin, but the roster
@@ -65,7 +65,7 @@ impl<P: Platform> Client<P> {
 
     /// Adds the spare admin to a room that this client has just created. Returns the updated room, or `None` if nothing
     /// changed.
-    pub(super) async fn finish_creation(
+    pub(super) async fn add_spare_admin_to_new_room(
         &self,
         subject: &Subject,
         id: RoomId,
@@ -127,7 +127,7 @@ impl<P: Platform> Client<P> {
         for (user, key) in &chain.admin_keys {
             let Ok(key) = <[u8; 32]>::try_from(&key[..]) else { continue };
             // Only a root has a certificate under its own key.
-            if chain.members.has_left(user) && !self.certificates(Root(key), key).await?.paths.is_empty() {
+            if chain.members.has_left(user) && !self.fetch_certificates(Root(key), key).await?.paths.is_empty() {
                 return Ok(false);
             }
         }
@@ -144,7 +144,7 @@ impl<P: Platform> Client<P> {
             returning_key: root_bytes(self.root()),
             ..RosterEvent::default()
         };
-        self.append(subject.into(), |_| removal.clone()).await.map(drop)
+        self.append_roster_event(subject.into(), |_| removal.clone()).await.map(drop)
     }
 
     /// Adds the spare admin if the room lacks it and `is_wanted` agrees. The decision uses the same chain that the
@@ -165,6 +165,6 @@ impl<P: Platform> Client<P> {
                 ..RosterEvent::default()
             })
         };
-        Box::pin(self.append_if(&room, Some(subject), change)).await
+        Box::pin(self.append_optional_event(&room, Some(subject), change)).await
     }
 }

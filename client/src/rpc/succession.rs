@@ -102,7 +102,7 @@ impl Memberships {
     }
 }
 
-fn event(op: RosterOp, user: &Handle, role: RoomRole, key: &[u8]) -> RosterEvent {
+fn membership_event(op: RosterOp, user: &Handle, role: RoomRole, key: &[u8]) -> RosterEvent {
     RosterEvent {
         op: op.into(),
         subject_user: user.to_string(),
@@ -179,11 +179,11 @@ impl<P: Platform> Client<P> {
         let change = |chain: &RosterChain| {
             let role = chain.members.current(from)?.role;
             match chain.members.current(to) {
-                Some(successor) => (successor.role < role).then(|| event(RosterOp::Role, to, role, &key)),
-                None => Some(event(RosterOp::Add, to, role, &key)),
+                Some(successor) => (successor.role < role).then(|| membership_event(RosterOp::Role, to, role, &key)),
+                None => Some(membership_event(RosterOp::Add, to, role, &key)),
             }
         };
-        Ok(self.append_if(&subject.into(), Some(subject), change).await?.is_some())
+        Ok(self.append_optional_event(&subject.into(), Some(subject), change).await?.is_some())
     }
 
     /// Replaces a member's user key in a room, by removing the member and adding them again with `key` and the same
@@ -197,15 +197,15 @@ impl<P: Platform> Client<P> {
     ) -> Result<bool, Error> {
         let remove = |chain: &RosterChain| {
             let earlier = chain.members.current(user).filter(|member| member.key != key[..])?;
-            let removal = event(RosterOp::Remove, user, RoomRole::Unspecified, &earlier.key);
+            let removal = membership_event(RosterOp::Remove, user, RoomRole::Unspecified, &earlier.key);
             Some(RosterEvent { returning_key: Bytes::copy_from_slice(&key), ..removal })
         };
         let add = |chain: &RosterChain| {
             let member = chain.members.0.get(user.as_str()).filter(|member| member.is_returning)?;
-            Some(event(RosterOp::Add, user, member.role, &key))
+            Some(membership_event(RosterOp::Add, user, member.role, &key))
         };
-        self.append_if(&subject.into(), Some(subject), remove).await?;
-        Ok(self.append_if(&subject.into(), Some(subject), add).await?.is_some())
+        self.append_optional_event(&subject.into(), Some(subject), remove).await?;
+        Ok(self.append_optional_event(&subject.into(), Some(subject), add).await?.is_some())
     }
 }
 
@@ -217,9 +217,9 @@ mod tests {
     fn only_a_removal_that_names_the_next_key_keeps_the_role() {
         let bob = "bob".parse().unwrap();
         let members = Memberships::default()
-            .after(&event(RosterOp::Add, &bob, RoomRole::Reader, &[1; 32]))
-            .after(&event(RosterOp::Role, &bob, RoomRole::Admin, &[]));
-        let removal = event(RosterOp::Remove, &bob, RoomRole::Unspecified, &[]);
+            .after(&membership_event(RosterOp::Add, &bob, RoomRole::Reader, &[1; 32]))
+            .after(&membership_event(RosterOp::Role, &bob, RoomRole::Admin, &[]));
+        let removal = membership_event(RosterOp::Remove, &bob, RoomRole::Unspecified, &[]);
 
         assert!(members.clone().after(&removal).0.is_empty());
         let interrupted = members.after(&RosterEvent { returning_key: vec![2; 32].into(), ..removal });

@@ -19,7 +19,7 @@ pub const ADDRESS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 impl<P: Platform> Core<P> {
     /// Starts a task that refreshes the nodes' addresses periodically. The task ends when the token of this
     /// `generation` is replaced, the nodes refuse the credentials, or the client is dropped.
-    pub(super) fn follow_addresses(&self, generation: u64) {
+    pub(super) fn spawn_address_refresh(&self, generation: u64) {
         if self.config.pin.is_some() {
             return;
         }
@@ -51,9 +51,9 @@ impl<P: Platform> Core<P> {
                 Ok(authorization) => authorization,
             };
             let generation = authorization.generation;
-            match self.topology_at(&node, Rpc::new(&node.link.watch(), authorization)).await {
+            match self.fetch_topology_from(&node, Rpc::new(&node.link.watch(), authorization)).await {
                 Ok(found) => {
-                    self.nodes().learn(&GetTopologyResponse { leaders: Vec::new(), ..found });
+                    self.nodes().apply_topology(&GetTopologyResponse { leaders: Vec::new(), ..found });
                     return Ok(());
                 }
                 Err(error) if error.code == ErrorCode::Unauthenticated => self.forget_token(generation).await,
@@ -62,7 +62,7 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    async fn topology_at(&self, node: &Node, rpc: Rpc) -> Result<GetTopologyResponse, Error> {
+    async fn fetch_topology_from(&self, node: &Node, rpc: Rpc) -> Result<GetTopologyResponse, Error> {
         let watch = rpc.watch.clone();
         let answer = watch.until_silent(&self.platform, self.silence_limit(&node.link), request_topology(rpc)).await;
         Ok(answer.ok_or_else(|| silent_node_error(node, "the call"))??.into_inner())

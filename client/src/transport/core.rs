@@ -179,7 +179,9 @@ impl<P: Platform> Core<P> {
     pub fn node<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Node, Error>> {
         Box::pin(async move {
             if matches!(target, Target::Only(name) if !name.contains(':')) && !self.nodes().has_topology() {
-                self.read(&Target::Any, request_topology).await.map(|topology| self.nodes().learn(&topology))?;
+                self.read(&Target::Any, request_topology)
+                    .await
+                    .map(|topology| self.nodes().apply_topology(&topology))?;
             }
             self.nodes().pick(&self.platform, target)
         })
@@ -188,7 +190,7 @@ impl<P: Platform> Core<P> {
     /// Reads the topology from any node.
     pub async fn refresh_topology(&self) -> Result<GetTopologyResponse, Error> {
         let topology = self.read(&self.target(Target::Any), request_topology).await?;
-        self.nodes().learn(&topology);
+        self.nodes().apply_topology(&topology);
         Ok(topology)
     }
 
@@ -304,7 +306,7 @@ impl<P: Platform> Core<P> {
             let begun = self.platform.now();
             let may_hedge = kind == CallKind::Read && !matches!(target, Target::Only(_));
             let ask = |node, watch| -> BoxFuture<'_, _> {
-                Box::pin(async move { self.attempt(&node, watch, kind, deadline, attempt).await })
+                Box::pin(async move { self.run_attempt(&node, watch, kind, deadline, attempt).await })
             };
             let (node, answer) = self.send_hedged(node, READ_HEDGE_DELAY, may_hedge, "the call", ask).await;
             let (generation, error) = match answer {
@@ -346,7 +348,7 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    async fn attempt(
+    async fn run_attempt(
         &self,
         node: &Node,
         watch: CallWatchdog,
@@ -398,7 +400,7 @@ impl<P: Platform> Core<P> {
     pub fn note_silence(&self, address: &str) {
         self.vitals.suspect_outage();
         let mut nodes = self.nodes();
-        nodes.avoid(address, self.platform.now());
+        nodes.avoid_node(address, self.platform.now());
         nodes.drop_silent_links(address, self.config.answer_timeout);
     }
 
@@ -406,7 +408,7 @@ impl<P: Platform> Core<P> {
     /// same error.
     pub fn note_failure(&self, address: &str, error: &Error) {
         if error.code == ErrorCode::Draining {
-            self.nodes().avoid(address, self.platform.now());
+            self.nodes().avoid_node(address, self.platform.now());
         }
         match error.code {
             // Every other node would give the same answer.

@@ -20,8 +20,8 @@ const STALLED_REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
-    failures: u32,
-    sign_ins: u32,
+    consecutive_failures: u32,
+    consecutive_sign_ins: u32,
     /// The address and the error of the node that failed last. Cleared once another node is used.
     last_failure: Option<(String, Error)>,
 }
@@ -31,21 +31,21 @@ impl Failover {
     pub async fn should_sign_in_again<P: Platform>(&mut self, core: &Core<P>, generation: u64, error: &Error) -> bool {
         let anew = error.code == ErrorCode::Unauthenticated && self.may_sign_in();
         if anew {
-            self.sign_ins += 1;
+            self.consecutive_sign_ins += 1;
             core.forget_token(generation).await;
         }
         anew
     }
 
     pub fn may_sign_in(&self) -> bool {
-        self.sign_ins < SIGN_INS_MAX
+        self.consecutive_sign_ins < SIGN_INS_MAX
     }
 
     /// Counts a failure, and returns the pause before the next attempt. The pause grows exponentially, is half random,
     /// and is never shorter than the error's `retry_after`.
     pub fn pause<P: Platform>(&mut self, platform: &P, error: &Error) -> Duration {
-        let ceiling = RETRY_PAUSE_MAX.min(RETRY_PAUSE_MIN * 2u32.pow(self.failures.min(8)));
-        self.failures += 1;
+        let ceiling = RETRY_PAUSE_MAX.min(RETRY_PAUSE_MIN * 2u32.pow(self.consecutive_failures.min(8)));
+        self.consecutive_failures += 1;
         let random = u32::from_le_bytes(random(platform));
         let jittered = ceiling / 2 + ceiling.mul_f64(f64::from(random) / f64::from(u32::MAX) / 2.0);
         jittered.max(error.retry_after.unwrap_or_default())
@@ -72,7 +72,7 @@ impl Failover {
 
     /// Resets the backoff and the count of sign-ins after a success.
     pub fn reset(&mut self) {
-        (self.failures, self.sign_ins) = (0, 0);
+        (self.consecutive_failures, self.consecutive_sign_ins) = (0, 0);
     }
 }
 

@@ -86,7 +86,7 @@ struct KnownNode {
     permit_counter: Arc<()>,
     /// Additional connections, which are opened as needed and closed once no stream uses them.
     overflow: Vec<OverflowConnection>,
-    failures: u32,
+    consecutive_failures: u32,
     backoff_until: Duration,
     /// The node is avoided until this time. Unlike `backoff_until`, a successful call does not reset it.
     avoided_until: Duration,
@@ -100,7 +100,7 @@ impl KnownNode {
 
 /// All nodes that the client knows from its configuration or from the topology, with their connections and health.
 pub(crate) struct NodeDirectory {
-    entries: Vec<KnownNode>,
+    known_nodes: Vec<KnownNode>,
     preferred_index: usize,
     leaders: BTreeMap<GroupId, NodeId>,
     /// The client addresses of the nodes in the last topology. Empty until a topology was received.
@@ -115,24 +115,24 @@ impl NodeDirectory {
     /// that clients spread over the nodes.
     pub fn new(addresses: &[String], spread: u64) -> Self {
         let mut book = Self {
-            entries: Vec::new(),
+            known_nodes: Vec::new(),
             preferred_index: 0,
             leaders: BTreeMap::new(),
             members: Vec::new(),
             round_trip: Duration::ZERO,
         };
         for address in addresses {
-            book.entry(address);
+            book.find_or_add_node(address);
         }
-        book.preferred_index = (spread % book.entries.len().max(1) as u64) as usize;
+        book.preferred_index = (spread % book.known_nodes.len().max(1) as u64) as usize;
         book
     }
 
-    fn entry(&mut self, address: &str) -> &mut KnownNode {
-        let known = self.entries.iter().position(|entry| &*entry.address == address);
+    fn find_or_add_node(&mut self, address: &str) -> &mut KnownNode {
+        let known = self.known_nodes.iter().position(|entry| &*entry.address == address);
         let at = known.unwrap_or_else(|| {
             let address: Arc<str> = address.into();
-            self.entries.push(KnownNode {
+            self.known_nodes.push(KnownNode {
                 label: Arc::new(NodeLabel { address: address.clone(), name: OnceLock::new() }),
                 address,
                 id: None,
@@ -140,13 +140,13 @@ impl NodeDirectory {
                 link: None,
                 permit_counter: Arc::default(),
                 overflow: Vec::new(),
-                failures: 0,
+                consecutive_failures: 0,
                 backoff_until: Duration::ZERO,
                 avoided_until: Duration::ZERO,
             });
-            self.entries.len() - 1
+            self.known_nodes.len() - 1
         });
-        &mut self.entries[at]
+        &mut self.known_nodes[at]
     }
 
     /// Returns whether a node has sent the topology.
@@ -162,29 +162,29 @@ impl NodeDirectory {
     /// Adds addresses to try when none of the others answers.
     pub fn add(&mut self, addresses: &[String]) {
         for address in addresses {
-            self.entry(address);
+            self.find_or_add_node(address);
         }
     }
 
     /// Returns the address of the node that calls currently go to, or `None` if that node has failed its last call or
     /// was not contacted yet.
     pub fn in_use(&self) -> Option<&str> {
-        let entry = self.entries.get(self.preferred_index)?;
-        (entry.failures == 0 && entry.link.is_some()).then_some(&*entry.address)
+        let entry = self.known_nodes.get(self.preferred_index)?;
+        (entry.consecutive_failures == 0 && entry.link.is_some()).then_some(&*entry.address)
     }
 
     /// Updates the nodes' ids, names and addresses, and the groups' leaders, from a topology that a node has sent.
-    pub fn learn(&mut self, topology: &GetTopologyResponse) {
+    pub fn apply_topology(&mut self, topology: &GetTopologyResponse) {
         for node in topology.nodes.iter().filter(|node| !node.client_address.is_empty()) {
             // A node that has healed keeps its name under a new id.
             let is_same = |entry: &&mut KnownNode| {
                 entry.id == Some(NodeId(node.node_id)) || (!node.name.is_empty() && entry.name == node.name)
             };
-            for stale in self.entries.iter_mut().filter(is_same) {
+            for stale in self.known_nodes.iter_mut().filter(is_same) {
                 stale.id = None;
                 stale.name.clear();
             }
-            let entry = self.entry(&node.client_address);
+            let entry = self.find_or_add_node(&node.client_address);
             entry.id = Some(NodeId(node.node_id));
             entry.name = node.name.clone();
             // A node that takes over an address keeps the name that was first known there; the address identifies it.
@@ -214,13 +214,13 @@ impl NodeDirectory {
 
     /// Returns the name and address of the node at `address`, formatted for error messages.
     pub fn label(&self, address: &str) -> String {
-        let entry = self.entries.iter().find(|entry| &*entry.address == address);
+        let entry = self.known_nodes.iter().find(|entry| &*entry.address == address);
         entry.map_or_else(|| address.into(), |entry| entry.label.to_string())
     }
 
     /// Returns the id of the node at `address`, if a topology has named it.
     pub fn id_of(&self, address: &str) -> Option<NodeId> {
-        self.entries.iter().find(|entry| &*entry.address == address).and_then(|entry| entry.id)
+        self.known_nodes.iter().find(|entry| &*entry.address == address).and_then(|entry| entry.id)
     }
 
     /// Picks the node for a call: the one that `target` asks for, or else the one used last, or else the next working
@@ -230,10 +230,10 @@ impl NodeDirectory {
         let works = |entry: &KnownNode| entry.usable_at() <= now;
         let at = match target {
             Target::Only(wanted) => Some(self.index_of_node(wanted)?),
-            Target::Prefer(id) => self.entries.iter().position(|entry| entry.id == Some(*id) && works(entry)),
+            Target::Prefer(id) => self.known_nodes.iter().position(|entry| entry.id == Some(*id) && works(entry)),
             Target::Any => None,
         };
-        let at = match at.or_else(|| self.next_working(now)) {
+        let at = match at.or_else(|| self.next_working_index(now)) {
             Some(at) => at,
             None => return Err(Error::new(ErrorCode::Invalid, "no node is configured; name at least one host:port")),
         };
@@ -245,17 +245,17 @@ impl NodeDirectory {
 
     /// Picks a node for which `is_asked` is false, preferably a working one. Returns `None` if all nodes were asked.
     pub fn pick_unasked<P: Platform>(&mut self, platform: &P, is_asked: impl Fn(&Arc<str>) -> bool) -> Option<Node> {
-        let (now, count) = (platform.now(), self.entries.len());
+        let (now, count) = (platform.now(), self.known_nodes.len());
         let order = (0..count).map(|step| (self.preferred_index + step) % count);
-        let others = order.filter(|&at| !is_asked(&self.entries[at].address));
-        let at = others.min_by_key(|&at| self.entries[at].usable_at().max(now))?;
+        let others = order.filter(|&at| !is_asked(&self.known_nodes[at].address));
+        let at = others.min_by_key(|&at| self.known_nodes[at].usable_at().max(now))?;
         Some(self.connect(platform, at))
     }
 
     /// Reserves a place for a stream or long poll on a connection to `node`. A connection carries a limited number of
     /// requests, and streams must not hold up other calls, so this opens an overflow connection if needed.
     pub fn reserve_stream<P: Platform>(&mut self, platform: &P, node: &Node) -> StreamPermit {
-        let entry = self.entry(&node.address);
+        let entry = self.find_or_add_node(&node.address);
         entry.overflow.retain(|overflow| permits_in_use(&overflow.permit_counter) > 0);
         if permits_in_use(&entry.permit_counter) < MAIN_CONNECTION_STREAMS_MAX {
             return StreamPermit { link: node.link.clone(), _permit_counter: entry.permit_counter.clone() };
@@ -272,7 +272,7 @@ impl NodeDirectory {
     }
 
     fn connect<P: Platform>(&mut self, platform: &P, at: usize) -> Node {
-        let entry = &mut self.entries[at];
+        let entry = &mut self.known_nodes[at];
         entry.overflow.retain(|overflow| permits_in_use(&overflow.permit_counter) > 0);
         let open = || Link::new(platform, &entry.address, entry.label.clone(), self.round_trip);
         let link = entry.link.get_or_insert_with(open).clone();
@@ -280,48 +280,48 @@ impl NodeDirectory {
     }
 
     fn index_of_node(&mut self, wanted: &str) -> Result<usize, Error> {
-        let found = self.entries.iter().position(|entry| entry.name == wanted || &*entry.address == wanted);
+        let found = self.known_nodes.iter().position(|entry| entry.name == wanted || &*entry.address == wanted);
         if let Some(at) = found {
             return Ok(at);
         }
         if wanted.contains(':') {
-            self.entry(wanted);
-            return Ok(self.entries.len() - 1);
+            self.find_or_add_node(wanted);
+            return Ok(self.known_nodes.len() - 1);
         }
-        let known: Vec<_> = self.entries.iter().map(|entry| &*entry.name).filter(|name| !name.is_empty()).collect();
+        let known: Vec<_> = self.known_nodes.iter().map(|entry| &*entry.name).filter(|name| !name.is_empty()).collect();
         let message = format!("no node is named {wanted:?}; the cluster has {}", known.join(", "));
         Err(Error::new(ErrorCode::Invalid, message))
     }
 
-    fn next_working(&self, now: Duration) -> Option<usize> {
-        let count = self.entries.len();
+    fn next_working_index(&self, now: Duration) -> Option<usize> {
+        let count = self.known_nodes.len();
         let order = (0..count).map(|step| (self.preferred_index + step) % count);
-        let working = order.clone().find(|&at| self.entries[at].usable_at() <= now);
-        working.or_else(|| order.min_by_key(|&at| self.entries[at].usable_at()))
+        let working = order.clone().find(|&at| self.known_nodes[at].usable_at() <= now);
+        working.or_else(|| order.min_by_key(|&at| self.known_nodes[at].usable_at()))
     }
 
     /// Records a failure of a node, which is then avoided for a time that grows with each failure in a row.
     pub fn note_failure(&mut self, address: &str, now: Duration) {
-        if let Some(entry) = self.entries.iter_mut().find(|entry| &*entry.address == address) {
-            entry.backoff_until = now + BACKOFF_MAX.min(BACKOFF_MIN * 2u32.pow(entry.failures.min(8)));
-            entry.failures += 1;
+        if let Some(entry) = self.known_nodes.iter_mut().find(|entry| &*entry.address == address) {
+            entry.backoff_until = now + BACKOFF_MAX.min(BACKOFF_MIN * 2u32.pow(entry.consecutive_failures.min(8)));
+            entry.consecutive_failures += 1;
         }
     }
 
     /// Avoids a node for [`BACKOFF_MAX`], even if other calls succeed at that node meanwhile.
-    pub fn avoid(&mut self, address: &str, now: Duration) {
-        self.entry(address).avoided_until = now + BACKOFF_MAX;
+    pub fn avoid_node(&mut self, address: &str, now: Duration) {
+        self.find_or_add_node(address).avoided_until = now + BACKOFF_MAX;
     }
 
     /// Drops the connections to a node that have been silent for `time`, so that new ones are opened. This machine's
     /// own address may have changed.
     pub fn drop_silent_links(&mut self, address: &str, time: Duration) {
-        let entry = self.entry(address);
+        let entry = self.find_or_add_node(address);
         entry.link.take_if(|link| link.has_fallen_silent(time));
         entry.overflow.retain(|overflow| !overflow.link.has_fallen_silent(time));
     }
 
-    /// The round trip to the node of the last sign-in.
+    /// Returns the round-trip time to the node at which the client last signed in.
     pub fn round_trip(&self) -> Duration {
         self.round_trip
     }
@@ -329,15 +329,15 @@ impl NodeDirectory {
     /// Makes the round-trip time of `link` the estimate for all connections that have not measured their own yet.
     pub fn note_round_trip(&mut self, link: &Link) {
         self.round_trip = link.round_trip();
-        for other in self.entries.iter().filter_map(|entry| entry.link.as_ref()) {
+        for other in self.known_nodes.iter().filter_map(|entry| entry.link.as_ref()) {
             other.assume_round_trip(self.round_trip);
         }
     }
 
     /// Records that a call to a node has succeeded, which ends the node's backoff.
     pub fn note_success(&mut self, address: &str) {
-        if let Some(entry) = self.entries.iter_mut().find(|entry| &*entry.address == address) {
-            (entry.failures, entry.backoff_until) = (0, Duration::ZERO);
+        if let Some(entry) = self.known_nodes.iter_mut().find(|entry| &*entry.address == address) {
+            (entry.consecutive_failures, entry.backoff_until) = (0, Duration::ZERO);
         }
     }
 }

@@ -36,7 +36,7 @@ const SIGN_IN_HEDGE_DELAY: Duration = Duration::from_millis(300);
 
 /// If the times in two consecutive challenges differ by more than this many milliseconds, the node's clock was
 /// corrected between them.
-const CLOCK_CORRECTED_MS_MIN: u64 = 2_000;
+const CLOCK_JUMP_THRESHOLD_MS: u64 = 2_000;
 
 /// The sign-in token that a call sends as its `authorization` metadata.
 #[derive(Clone)]
@@ -80,10 +80,10 @@ pub(crate) struct TokenCache {
 impl<P: Platform> Core<P> {
     /// Returns the current token. Signs in at `node` first if there is no token, or if the token is about to expire.
     pub fn authorization<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Authorization, Error>> {
-        Box::pin(self.token(node))
+        Box::pin(self.current_token_or_sign_in(node))
     }
 
-    async fn token(&self, node: &Node) -> Result<Authorization, Error> {
+    async fn current_token_or_sign_in(&self, node: &Node) -> Result<Authorization, Error> {
         let mut slot = self.tokens.current.lock().await;
         let now = self.platform.now();
         let held = slot.1.clone().filter(|current| now < current.ends_at);
@@ -95,10 +95,10 @@ impl<P: Platform> Core<P> {
                 slot.0 += 1;
                 let authorization = Authorization { value, generation: slot.0, renew_at: now + lifetime * 3 / 4 };
                 slot.1 = Some(CurrentToken { authorization: authorization.clone(), ends_at: now + lifetime });
-                self.follow_addresses(slot.0);
+                self.spawn_address_refresh(slot.0);
                 self.nodes().note_round_trip(&issuer.link);
                 match topology {
-                    Some(topology) => self.nodes().learn(&topology),
+                    Some(topology) => self.nodes().apply_topology(&topology),
                     None => self.read_topology(&issuer, &authorization).await,
                 }
                 self.events.emit(ClientEvent::SignedIn { node: issuer.address.to_string() });
@@ -142,7 +142,7 @@ impl<P: Platform> Core<P> {
         let watch = node.link.watch();
         let answer = request_topology(Rpc::new(&watch, authorization.clone()));
         if let Some(Ok(answer)) = watch.until_silent(&self.platform, TOPOLOGY_TIMEOUT, answer).await {
-            self.nodes().learn(answer.get_ref());
+            self.nodes().apply_topology(answer.get_ref());
         }
     }
 
@@ -164,23 +164,23 @@ impl<P: Platform> Core<P> {
 
     async fn sign_in(&self, node: &Node, watch: &CallWatchdog) -> Result<SignInResult, Error> {
         let mut auth = AuthServiceClient::new(watch.channel());
-        let challenge = self.challenge(&mut auth).await?;
-        let mut request = SignInRequest { claims: Some(self.claims(&challenge)?), ..SignInRequest::default() };
+        let challenge = self.request_challenge(&mut auth).await?;
+        let mut request = SignInRequest { claims: Some(self.sign_claims(&challenge)?), ..SignInRequest::default() };
         let mut answer = auth.sign_in(request.clone()).await.map_err(Error::from);
         if answer.as_ref().is_err_and(|error| error.code == ErrorCode::Unauthenticated) {
             // A node that has just started, or whose clock was set, may have learnt the time since the challenge.
-            let newer = self.challenge(&mut auth).await?;
-            if newer.now_ms.abs_diff(challenge.now_ms) > CLOCK_CORRECTED_MS_MIN {
-                request.claims = Some(self.claims(&newer)?);
+            let newer = self.request_challenge(&mut auth).await?;
+            if newer.now_ms.abs_diff(challenge.now_ms) > CLOCK_JUMP_THRESHOLD_MS {
+                request.claims = Some(self.sign_claims(&newer)?);
                 answer = auth.sign_in(request.clone()).await.map_err(Error::from);
             }
         }
-        let first_list = self.identity.device_list(self.cluster_of(&challenge)?);
+        let first_list = self.identity.device_list(self.check_cluster_id(&challenge)?);
         if let (Err(error), Some((list, bundles))) = (&answer, first_list)
             && error.code == ErrorCode::DeviceNotFound
         {
-            let challenge = self.challenge(&mut auth).await?;
-            request = SignInRequest { claims: Some(self.claims(&challenge)?), device_list: Some(list), bundles };
+            let challenge = self.request_challenge(&mut auth).await?;
+            request = SignInRequest { claims: Some(self.sign_claims(&challenge)?), device_list: Some(list), bundles };
             answer = auth.sign_in(request).await.map_err(Error::from);
         }
         let SignInResponse { token, topology } = answer?.into_inner();
@@ -191,7 +191,7 @@ impl<P: Platform> Core<P> {
         Ok(SignInResult { issuer: node.clone(), value: text.parse().expect("base64 is ASCII"), lifetime, topology })
     }
 
-    async fn challenge(&self, auth: &mut AuthServiceClient<Channel>) -> Result<ChallengeResponse, Error> {
+    async fn request_challenge(&self, auth: &mut AuthServiceClient<Channel>) -> Result<ChallengeResponse, Error> {
         let challenge = auth.challenge(ChallengeRequest {}).await?.into_inner();
         self.note_cluster_ms(challenge.now_ms);
         Ok(challenge)
@@ -199,7 +199,7 @@ impl<P: Platform> Core<P> {
 
     /// Returns the cluster id in a challenge. Fails if it differs from the configured id, or from the first one that
     /// this client saw.
-    fn cluster_of(&self, challenge: &ChallengeResponse) -> Result<ClusterId, Error> {
+    fn check_cluster_id(&self, challenge: &ChallengeResponse) -> Result<ClusterId, Error> {
         let invalid = |error| Error::new(ErrorCode::Invalid, format!("challenge: {error}"));
         let found = ClusterId::from_bytes(&challenge.cluster_id).map_err(invalid)?;
         let expected = *self.cluster.get_or_init(|| found);
@@ -210,7 +210,7 @@ impl<P: Platform> Core<P> {
         Err(Error::new(ErrorCode::Invalid, message))
     }
 
-    fn claims(&self, challenge: &ChallengeResponse) -> Result<Signed, Error> {
+    fn sign_claims(&self, challenge: &ChallengeResponse) -> Result<Signed, Error> {
         let lifetime_ms = challenge.token_lifetime_ms_max.min(TOKEN_LIFETIME_MAX.as_millis() as u64);
         let claims = TokenClaims {
             user: self.identity.handle.as_str().into(),
@@ -220,7 +220,7 @@ impl<P: Platform> Core<P> {
             expires_ms: challenge.now_ms.saturating_add(lifetime_ms),
             node_id: challenge.node_id,
         };
-        Ok(Signed::sign(self.cluster_of(challenge)?, &claims, &[&self.identity.device_key]))
+        Ok(Signed::sign(self.check_cluster_id(challenge)?, &claims, &[&self.identity.device_key]))
     }
 }
 

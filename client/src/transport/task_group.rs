@@ -59,7 +59,7 @@ impl TaskGroup {
 
         queue.last_task_id += 1;
         let turn = ReadyTask { task_id: queue.last_task_id, new_future: Some(task) };
-        schedule(queue, turn);
+        enqueue_and_wake_driver(queue, turn);
         if needs_driver {
             drop(current.spawn(Driver { group: self.clone(), members: BTreeMap::new(), has_finished: false }));
         }
@@ -72,7 +72,7 @@ impl hyper::rt::Executor<BoxFuture<'static, ()>> for TaskGroup {
     }
 }
 
-fn schedule(mut queue: MutexGuard<'_, RunQueue>, turn: ReadyTask) {
+fn enqueue_and_wake_driver(mut queue: MutexGuard<'_, RunQueue>, turn: ReadyTask) {
     queue.ready_tasks.push_back(turn);
     let driver_waker = queue.driver_waker.take();
     drop(queue);
@@ -90,7 +90,7 @@ struct MemberWaker {
 impl Wake for MemberWaker {
     fn wake(self: Arc<Self>) {
         if !self.is_queued.swap(true, Ordering::AcqRel) {
-            schedule(self.group.0.lock(), ReadyTask { task_id: self.task_id, new_future: None });
+            enqueue_and_wake_driver(self.group.0.lock(), ReadyTask { task_id: self.task_id, new_future: None });
         }
     }
 }
@@ -104,7 +104,7 @@ struct Driver {
 }
 
 impl Driver {
-    fn run(&mut self, ReadyTask { task_id, new_future }: ReadyTask) {
+    fn poll_task(&mut self, ReadyTask { task_id, new_future }: ReadyTask) {
         if let Some(task) = new_future {
             let waker = MemberWaker { group: self.group.clone(), task_id, is_queued: AtomicBool::new(true) };
             self.members.insert(task_id, (task, Arc::new(waker)));
@@ -133,7 +133,7 @@ impl Future for Driver {
             match queue.ready_tasks.pop_front() {
                 Some(turn) => {
                     drop(queue);
-                    driver.run(turn);
+                    driver.poll_task(turn);
                 }
                 None if driver.members.is_empty() => {
                     queue.runtime = None;

@@ -46,14 +46,14 @@ const FRAME_BYTES_MAX: u32 = 64 << 10;
 /// Must be used within a tokio runtime.
 #[derive(Clone)]
 pub struct TokioPlatform {
-    inner: Arc<Inner>,
+    inner: Arc<SharedResources>,
     /// For a node that has moved: its new address, and the former host name for which its certificate is still issued.
     moved_node: Option<Arc<(String, String)>>,
     /// The group that runs the connections' tasks, and the tasks that only pass messages to and from them.
     io_tasks: TaskGroup,
 }
 
-struct Inner {
+struct SharedResources {
     authority: Option<Certificate>,
     random: SystemRandom,
     started: Instant,
@@ -86,7 +86,7 @@ impl TokioPlatform {
     }
 
     fn with_authority(authority: Option<Certificate>) -> Self {
-        let inner = Inner { authority, random: SystemRandom::new(), started: Instant::now() };
+        let inner = SharedResources { authority, random: SystemRandom::new(), started: Instant::now() };
         Self { inner: Arc::new(inner), moved_node: None, io_tasks: TaskGroup::default() }
     }
 

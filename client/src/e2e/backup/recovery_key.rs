@@ -132,7 +132,7 @@ impl RecoveryKey {
         KeyBackup { user: user.to_string(), version, key_check: self.check_tag(), created_ms }
     }
 
-    fn cipher(&self, session_id: &[u8]) -> XChaCha20Poly1305 {
+    fn cipher_for_session(&self, session_id: &[u8]) -> XChaCha20Poly1305 {
         let mut key = Zeroizing::new([0; 32]);
         let derived = hkdf::Salt::new(hkdf::HKDF_SHA256, KEY_DERIVATION_CONTEXT).extract(&self.0[..]);
         let filled = derived.expand(&[session_id], hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut key[..]));
@@ -150,7 +150,7 @@ impl RecoveryKey {
         self.seal_key(of, session.first_index(), &session.export(), nonce)
     }
 
-    /// Seals the secret of a keyring for the backup.
+    /// Encrypts the secret of a keyring with this recovery key, as an entry of the user's key backup.
     pub(in crate::e2e) fn seal_keyring(
         &self,
         of: BackupSlot<'_>,
@@ -165,7 +165,8 @@ impl RecoveryKey {
     fn seal_key(&self, of: BackupSlot<'_>, first_index: u32, key: &RoomKey, nonce: [u8; NONCE_BYTES]) -> BackedUpKey {
         let plain = Zeroizing::new(key.encode_to_vec());
         let payload = Payload { msg: &plain, aad: &of.associated_data(first_index) };
-        let sealed = self.cipher(of.session_id).encrypt(&XNonce::from(nonce), payload).expect("a key is short");
+        let sealed =
+            self.cipher_for_session(of.session_id).encrypt(&XNonce::from(nonce), payload).expect("a key is short");
         let session_id = Bytes::copy_from_slice(of.session_id);
         BackedUpKey { session_id, first_index, sealed: [&nonce[..], &sealed].concat().into(), is_keyring: false }
     }
@@ -177,7 +178,8 @@ impl RecoveryKey {
         (session_id[..] == key.session_id[..]).then_some(opening)
     }
 
-    /// Like [`open`](Self::open), for the secret of a keyring.
+    /// Decrypts a keyring's secret from the backup. Returns `None` unless it was encrypted with this recovery key for
+    /// this user, backup version and id.
     pub(in crate::e2e) fn open_keyring(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<KeyringSecret> {
         self.open_key(user, version, key)?.key[..].try_into().ok().map(Zeroizing::new)
     }
@@ -186,8 +188,11 @@ impl RecoveryKey {
         let of = BackupSlot { user, version, session_id: &key.session_id };
         let (nonce, msg) = key.sealed.split_at_checked(NONCE_BYTES)?;
         let payload = Payload { msg, aad: &of.associated_data(key.first_index) };
-        let plain =
-            self.cipher(of.session_id).decrypt(&XNonce::try_from(nonce).ok()?, payload).map(Zeroizing::new).ok()?;
+        let plain = self
+            .cipher_for_session(of.session_id)
+            .decrypt(&XNonce::try_from(nonce).ok()?, payload)
+            .map(Zeroizing::new)
+            .ok()?;
         RoomKey::decode(&plain[..]).ok()
     }
 }

@@ -115,8 +115,8 @@ impl<P: Platform> Sealer<P> {
     /// Fetches the user's backup and verifies the user's signature on it. Returns the backup's description, its first
     /// page, and whether it was made under an earlier user key, whose signature is not verified. Such a backup opens
     /// with its recovery key like any other, but nothing is added to it, because somebody else may hold that key.
-    async fn signed_backup(&self) -> Result<Option<(KeyBackup, ReadBackupResponse, bool)>, Error> {
-        let answer = self.client.backup_page(&[], true).await?;
+    async fn fetch_verified_backup(&self) -> Result<Option<(KeyBackup, ReadBackupResponse, bool)>, Error> {
+        let answer = self.client.fetch_backup_page(&[], true).await?;
         let Some(signed) = &answer.backup else { return Ok(None) };
         let identity = self.client.identity();
         let planted = |error: SignatureError| {
@@ -139,10 +139,10 @@ impl<P: Platform> Sealer<P> {
 
     /// Returns the state of the user's key backup, or `None` if the user has none.
     pub async fn backup(&self) -> Result<Option<BackupStatus>, Error> {
-        let Some((backup, answer, of_earlier_key)) = self.signed_backup().await? else { return Ok(None) };
+        let Some((backup, answer, of_earlier_key)) = self.fetch_verified_backup().await? else { return Ok(None) };
         let kept = self.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await?;
         let kept = kept.filter(|kept| kept.version == backup.version);
-        let keyrings = if kept.is_some() { self.missing_keyrings(backup.version).await?.len() } else { 0 };
+        let keyrings = if kept.is_some() { self.find_keyrings_to_back_up(backup.version).await?.len() } else { 0 };
         Ok(Some(BackupStatus {
             version: backup.version,
             created_ms: backup.created_ms,
@@ -160,7 +160,7 @@ impl<P: Platform> Sealer<P> {
         let identity = self.client.identity();
         let signer = self.client.user_signer()?;
         self.check_store_for_backup().await?;
-        let version = self.signed_backup().await?.map_or(0, |(backup, ..)| backup.version) + 1;
+        let version = self.fetch_verified_backup().await?.map_or(0, |(backup, ..)| backup.version) + 1;
         let platform = &self.client.core.platform;
         let key = RecoveryKey::generate(platform);
         let backup = key.describe_backup(&identity.handle, version, platform.wall_ms());
@@ -201,19 +201,19 @@ impl<P: Platform> Sealer<P> {
         let Some(kept) = self.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await? else {
             return Ok(());
         };
-        for part in self.missing_keyrings(kept.version).await?.chunks(KEYS_PER_REQUEST) {
-            self.put_keyrings(&kept, part.iter().collect()).await?;
+        for part in self.find_keyrings_to_back_up(kept.version).await?.chunks(KEYS_PER_REQUEST) {
+            self.upload_keyrings_to_backup(&kept, part.iter().collect()).await?;
         }
         Ok(())
     }
 
     /// Returns the keyrings that this device can open and has not added to the backup with this `version`.
-    async fn missing_keyrings(&self, version: u64) -> Result<Vec<Keyring>, Error> {
+    async fn find_keyrings_to_back_up(&self, version: u64) -> Result<Vec<Keyring>, Error> {
         let mut missing = Vec::new();
         for room in self.client.list_rooms(None).await? {
-            let Some((id, _)) = self.room_with_keyrings(&room).await? else { continue };
+            let Some((id, _)) = self.verify_room_with_keyrings(&room).await? else { continue };
             let mut cursor = KeyringCursor::new(id);
-            while let Some(keyrings) = self.next_keyrings(&mut cursor).await? {
+            while let Some(keyrings) = self.fetch_next_keyrings(&mut cursor).await? {
                 self.read(|records| {
                     for keyring in keyrings {
                         missing.extend((!is_backed_up(records, &keyring, version)?).then_some(keyring));
@@ -234,12 +234,12 @@ impl<P: Platform> Sealer<P> {
             _ => Ok(None),
         };
         let Ok(Some(kept)) = self.read(lacking).await else { return };
-        if let Err(error) = self.with_short_timeout(self.put_keyrings(&kept, vec![keyring])).await {
+        if let Err(error) = self.with_short_timeout(self.upload_keyrings_to_backup(&kept, vec![keyring])).await {
             tracing::debug!(code = %error.code, "a keyring is backed up later");
         }
     }
 
-    async fn put_keyrings(&self, kept: &LocalBackupState, keyrings: Vec<&Keyring>) -> Result<(), Error> {
+    async fn upload_keyrings_to_backup(&self, kept: &LocalBackupState, keyrings: Vec<&Keyring>) -> Result<(), Error> {
         let version = kept.version;
         let seal = |keyring: &&Keyring| {
             let of = BackupSlot { user: &self.client.identity().handle, version, session_id: &keyring.id() };
@@ -257,7 +257,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Returns the secret of the keyring `id`, if the key store has it because of a key backup.
-    pub(in crate::e2e) async fn restored_secret(&self, id: &[u8; 32]) -> Result<Option<KeyringSecret>, Error> {
+    pub(in crate::e2e) async fn load_restored_secret(&self, id: &[u8; 32]) -> Result<Option<KeyringSecret>, Error> {
         let kept: Option<BackedUpKeyring> = self.read(|records| records.get(&keyring_record_name(id))).await?;
         Ok(kept.map(|kept| kept.secret.into()))
     }
@@ -313,7 +313,7 @@ impl<P: Platform> Sealer<P> {
     pub async fn restore_backup(&self, key: &RecoveryKey) -> Result<Restored, Error> {
         let handle = &self.client.identity().handle;
         let missing = || Error::new(ErrorCode::Invalid, format!("{handle} has no backup"));
-        let (backup, mut answer, of_earlier_key) = self.signed_backup().await?.ok_or_else(missing)?;
+        let (backup, mut answer, of_earlier_key) = self.fetch_verified_backup().await?.ok_or_else(missing)?;
         if key.check_tag() != backup.key_check {
             let message = format!(
                 "this recovery key does not belong to the latest key backup of {handle}; use the recovery key \
@@ -345,7 +345,7 @@ impl<P: Platform> Sealer<P> {
                 Ok(())
             })
             .await?;
-            answer = self.client.backup_page(&last, true).await?;
+            answer = self.client.fetch_backup_page(&last, true).await?;
         }
         // Sessions that are already open may now reach further back.
         self.flush().await?;

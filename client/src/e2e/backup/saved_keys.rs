@@ -64,8 +64,8 @@ impl SavedKeys {
         ReadRosterResponse { entries, bumps, is_complete: true, ..ReadRosterResponse::default() }
     }
 
-    /// Merges the backup's copy of a keyring, its wraps for `reader` and the ticket of `session` into a node's
-    /// `answer`.
+    /// Completes a node's `answer` from the backup. Adds the keyring, its wraps (copies of its secret, encrypted for
+    /// `reader`), and the ticket (the encrypted key) of `session`.
     pub(in crate::e2e) fn merge_into(
         &self,
         answer: &mut GetKeyringResponse,

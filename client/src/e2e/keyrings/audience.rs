@@ -21,19 +21,21 @@ use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomKey};
 
 /// The maximum number of attempts to read a roster and a list of members that agree, while the room keeps changing.
-const READ_ATTEMPTS_MAX: usize = 16;
+const AUDIENCE_READ_ATTEMPTS_MAX: usize = 16;
 
-/// The verified readers of a room, for whom this device wraps its keyring.
+/// The verified readers of a room. This device encrypts a copy of its keyring's secret for each of them.
 pub(in crate::e2e) struct Audience {
     pub room: RoomId,
-    /// The terms from which this device derives its keyring for these readers.
+    /// The public inputs, such as the room and its roster, from which this device derives its keyring for these
+    /// readers.
     pub terms: KeyringTerms,
     /// The readers of the room's keys, locks and schedules: the members' devices and the open invitations.
     pub state_readers: Vec<ReaderKey>,
     /// The readers of the room's messages: the members' devices, and the open invitations if the room shares its
     /// history.
     pub readers: Vec<ReaderKey>,
-    /// The readers' devices that may run an older client without keyrings, and so need letters.
+    /// The readers' devices that may run an older client without keyrings, and so need each session key in a letter (a
+    /// device-to-device message).
     pub letter_readers: Vec<Recipient>,
     /// The id of the keyring that this device stored last, according to the nodes.
     pub stored_keyring_id: Bytes,
@@ -41,7 +43,7 @@ pub(in crate::e2e) struct Audience {
 
 /// Returns the key of an invitation as a reader, if the invitation is still open and the device that signed it is among
 /// `members`.
-fn invitation_reader(
+fn reader_key_of_invitation(
     roster: &Roster,
     members: &[ReaderKey],
     proof: &RoomInvitationProof,
@@ -62,13 +64,13 @@ impl<P: Platform> Sealer<P> {
     /// Updates a room's roster in `state`, verifies the devices of its members, and returns them as the room's
     /// audience.
     pub(in crate::e2e) async fn read_audience(&self, state: &mut SealerState, room: RoomId) -> Result<Audience, Error> {
-        for _ in 0..READ_ATTEMPTS_MAX {
+        for _ in 0..AUDIENCE_READ_ATTEMPTS_MAX {
             // Load the known users before asking the nodes: a newer device list that another program saves meanwhile
             // must not make the nodes' answer look outdated.
-            let met = self.read(Acquaintance::all).await?;
-            let known = self.acquaintances(&met).await?;
+            let met = self.read(Acquaintance::list_pinned_users).await?;
+            let known = self.load_user_pins(&met).await?;
             let Some(mut answer) = self.fetch_audience(state, room).await? else { continue };
-            self.continue_roster(state, room, answer.roster.take()).await?;
+            self.read_roster_from_page(state, room, answer.roster.take()).await?;
 
             let roster = &state.rosters[&room];
             if roster.head() == answer.roster_hash && roster.epoch() == answer.epoch {
@@ -78,19 +80,19 @@ impl<P: Platform> Sealer<P> {
             state.drop_roster(room);
         }
         let message = format!(
-            "room {room}: nothing was sent, because the room's members changed during each of {READ_ATTEMPTS_MAX} attempts to \
-             read their keys; try again"
+            "room {room}: nothing was sent, because the room's members changed during each of \
+             {AUDIENCE_READ_ATTEMPTS_MAX} attempts to read their keys; try again"
         );
         Err(Error::new(ErrorCode::EpochStale, message))
     }
 
-    /// Reads all pages of the audience; `None` if the room changed between them.
+    /// Fetches all pages of a room's members and their devices. Returns `None` if the room changed between two pages.
     async fn fetch_audience(&self, state: &SealerState, room: RoomId) -> Result<Option<GetAudienceResponse>, Error> {
         let roster = state.rosters.get(&room);
         let request = GetAudienceRequest {
             room: Some(RoomKey::from(room).wire()),
             from_height: roster.map_or(0, |roster| roster.next_height()),
-            from_epoch: roster.map_or(0, |roster| roster.next_bump()),
+            from_epoch: roster.map_or(0, |roster| roster.next_bump_epoch()),
             page_token: String::new(),
         };
         let mut answer = self.client.audience(request.clone()).await?;
@@ -120,7 +122,7 @@ impl<P: Platform> Sealer<P> {
         for (user, fingerprint) in state.rosters[&room].readers() {
             members.extend(self.verify_member_devices(room, shown.get(user.as_str()).copied(), user, fingerprint)?);
         }
-        let mut admitted = self.admit_members(room, known, members).await?;
+        let mut admitted = self.select_trusted_member_devices(room, known, members).await?;
         admitted.sort_by(|one, other| one.user.cmp(&other.user));
 
         let mut hashed = Vec::new();
@@ -141,7 +143,7 @@ impl<P: Platform> Sealer<P> {
         let now_ms = self.client.core.platform.wall_ms();
         let proofs = answer.invitations.iter().take(INVITEES_MAX);
         let mut invitees: Vec<_> =
-            proofs.filter_map(|proof| invitation_reader(roster, &readers, proof, now_ms)).collect();
+            proofs.filter_map(|proof| reader_key_of_invitation(roster, &readers, proof, now_ms)).collect();
         invitees.sort_by_key(|invitee| invitee.key);
         invitees.dedup_by_key(|invitee| invitee.key);
         hashed.extend(invitees.iter().flat_map(|invitee| invitee.key));
@@ -151,7 +153,7 @@ impl<P: Platform> Sealer<P> {
         }
 
         let writer = self.client.identity().device_name();
-        if state.rosters[&room].standing_at(&writer.user, u64::MAX).is_none() {
+        if state.rosters[&room].role_and_key_at(&writer.user, u64::MAX).is_none() {
             // Letters travel only between members, and the clients that need them refuse a guest's messages.
             letter_readers.clear();
         }

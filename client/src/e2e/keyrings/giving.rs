@@ -59,7 +59,8 @@ pub struct ReturnedKeys {
 pub(in crate::e2e) struct KeyringCursor {
     room: RoomId,
     after: Option<[u8; 32]>,
-    /// The key of this user's invitation. If set, keyrings are also opened with the wraps for that key.
+    /// The key of this user's invitation. If set, the cursor also opens keyrings whose secret was encrypted for that
+    /// key.
     invitation: Option<SigningKey>,
     /// For each keyring that this device could not open so far, the hash of the roster event under which it was made.
     pub unopened_roster_events: Vec<[u8; 32]>,
@@ -80,14 +81,14 @@ pub(in crate::e2e) fn roster_event_of(keyring: &Keyring) -> [u8; 32] {
 /// Returns whether `user` is a member now, and also was one right after the roster event with the hash `event`. The
 /// user key must be the same at both times, unless `earlier_key` is set.
 fn was_member(roster: &Roster, user: &Handle, event: &[u8; 32], earlier_key: bool) -> bool {
-    let Some((_, current)) = roster.standing_at(user.as_str(), u64::MAX) else { return false };
-    roster.member_after(user, event).is_some_and(|key| earlier_key || key == current)
+    let Some((_, current)) = roster.role_and_key_at(user.as_str(), u64::MAX) else { return false };
+    roster.member_key_after(user, event).is_some_and(|key| earlier_key || key == current)
 }
 
 impl<P: Platform> Sealer<P> {
     /// Fetches the next page of keyrings, and returns those that this device can open. Returns `None` after the last
     /// page.
-    pub(in crate::e2e) async fn next_keyrings(
+    pub(in crate::e2e) async fn fetch_next_keyrings(
         &self,
         cursor: &mut KeyringCursor,
     ) -> Result<Option<Vec<Keyring>>, Error> {
@@ -104,8 +105,8 @@ impl<P: Platform> Sealer<P> {
         for stored in &page {
             let unlocked = match &cursor.invitation {
                 Some(key) => LockedKeyring::verify(self.client.cluster_id(), stored)
-                    .and_then(|locked| locked.unlock_invited(self.client.identity(), key, &stored.wraps)),
-                None => self.unlock(stored).await?.ok(),
+                    .and_then(|locked| locked.unlock_with_invitation(self.client.identity(), key, &stored.wraps)),
+                None => self.unlock_keyring(stored).await?.ok(),
             };
             match unlocked {
                 // A node must not make this device pass on the keyring of another room.
@@ -121,8 +122,8 @@ impl<P: Platform> Sealer<P> {
         Ok(Some(keyrings))
     }
 
-    /// Gives `readers` each of a room's keyrings for which `is_chosen` is true, by storing wraps for them. Returns the
-    /// number of those keyrings.
+    /// Shares each of a room's keyrings for which `is_chosen` is true, by storing a copy of its secret that is
+    /// encrypted for each of `readers`. Returns the number of those keyrings.
     pub(in crate::e2e) async fn give_chosen_keyrings(
         &self,
         cursor: &mut KeyringCursor,
@@ -131,7 +132,7 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<usize, Error> {
         let wrapper = KeyringWrapper::new(self.client.identity());
         let mut given = 0;
-        while let Some(mut keyrings) = self.next_keyrings(cursor).await? {
+        while let Some(mut keyrings) = self.fetch_next_keyrings(cursor).await? {
             keyrings.retain(&is_chosen);
             given += keyrings.len();
             for part in keyrings.chunks((WRAPS_PER_REQUEST_MAX / readers.len().max(1)).max(1)) {
@@ -146,18 +147,18 @@ impl<P: Platform> Sealer<P> {
     /// Gives another device of this user every keyring that this device can open, in all rooms, so that the other
     /// device can read messages from before it was added. Repeating the call is harmless.
     pub async fn share_keyrings(&self, device: DeviceId) -> Result<SharedKeyrings, Error> {
-        let sibling = [self.own_device_reader(device).await?];
+        let sibling = [self.fetch_own_device_reader_key(device).await?];
         let own = &self.client.identity().handle;
         let fingerprint = sha256(self.client.identity().user_key.as_bytes());
         let mut shared = SharedKeyrings::default();
         for room in self.client.list_rooms(None).await? {
-            let Some((id, state)) = self.room_with_keyrings(&room).await? else { continue };
+            let Some((id, state)) = self.verify_room_with_keyrings(&room).await? else { continue };
             let mut cursor = KeyringCursor::new(id);
             match self.give_chosen_keyrings(&mut cursor, &sibling, |_| true).await {
                 Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => continue,
                 given => shared.keyrings += given?,
             }
-            let was_member = |head: &&[u8; 32]| state.rosters[&id].member_after(own, head) == Some(fingerprint);
+            let was_member = |head: &&[u8; 32]| state.rosters[&id].member_key_after(own, head) == Some(fingerprint);
             shared.unreadable += cursor.unopened_roster_events.iter().filter(was_member).count();
             shared.rooms += 1;
         }
@@ -166,7 +167,10 @@ impl<P: Platform> Sealer<P> {
 
     /// Like [`verify_listed_encrypted`](Self::verify_listed_encrypted), but returns `None` unless the room may have
     /// keyrings that this user may read.
-    pub(in crate::e2e) async fn room_with_keyrings(&self, room: &Room) -> Result<Option<(RoomId, SealerState)>, Error> {
+    pub(in crate::e2e) async fn verify_room_with_keyrings(
+        &self,
+        room: &Room,
+    ) -> Result<Option<(RoomId, SealerState)>, Error> {
         if !room.policy.is_some_and(|policy| policy.encrypt) || is_guest_in(room) {
             return Ok(None);
         }
@@ -194,7 +198,7 @@ impl<P: Platform> Sealer<P> {
             request.after = Bytes::copy_from_slice(&last);
 
             for MissingWraps { keyring, device_ids } in page {
-                let Ok(keyring) = self.unlock(&keyring.unwrap_or_default()).await? else {
+                let Ok(keyring) = self.unlock_keyring(&keyring.unwrap_or_default()).await? else {
                     shared.unreadable += 1;
                     continue;
                 };
@@ -223,14 +227,16 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Gives a room's keyrings for state and for shared history to the key of a user's open invitation.
-    pub(in crate::e2e) async fn give_to_invited(&self, room: &Room, user: &Handle) -> Result<(), Error> {
-        let Some((id, mut state)) = self.room_with_keyrings(room).await? else { return Ok(()) };
+    /// Shares a room's keyrings with an invited user who has not joined yet, by encrypting them for the invitation's
+    /// key. This covers the keyrings of the room's state and of its shared history.
+    pub(in crate::e2e) async fn give_keyrings_to_invitee(&self, room: &Room, user: &Handle) -> Result<(), Error> {
+        let Some((id, mut state)) = self.verify_room_with_keyrings(room).await? else { return Ok(()) };
         self.share_state(&mut state, id).await?;
-        self.give_to_member(&mut state, &mut KeyringCursor::new(id), user, false).await.map(drop)
+        self.give_keyrings_to_member(&mut state, &mut KeyringCursor::new(id), user, false).await.map(drop)
     }
 
-    /// Opens the keyrings that were wrapped for this user's invitation key, and stores wraps of them for this device.
+    /// Opens the keyrings that were encrypted for this user's invitation key, and stores copies that are encrypted for
+    /// this device.
     pub(in crate::e2e) async fn take_invitation_keyrings(
         &self,
         room: RoomId,
@@ -250,7 +256,7 @@ impl<P: Platform> Sealer<P> {
     pub async fn share_with_returned(&self, user: &Handle) -> Result<ReturnedKeys, Error> {
         let mut keys = ReturnedKeys::default();
         for room in self.client.list_rooms(None).await? {
-            match Box::pin(self.give_to_reinstated(&room, user)).await {
+            match Box::pin(self.give_keyrings_to_reinstated(&room, user)).await {
                 Ok(true) => keys.shared.push(room.subject),
                 Ok(false) => {}
                 Err(error) if error.is_transient() => return Err(error),
@@ -262,14 +268,14 @@ impl<P: Platform> Sealer<P> {
 
     /// Gives a reinstated user the keyrings of one room. Returns false if the room has no keyrings, or the user is not
     /// a member.
-    async fn give_to_reinstated(&self, room: &Room, user: &Handle) -> Result<bool, Error> {
-        let Some((id, mut state)) = self.room_with_keyrings(room).await? else { return Ok(false) };
-        if state.rosters[&id].standing_at(user.as_str(), u64::MAX).is_none() {
+    async fn give_keyrings_to_reinstated(&self, room: &Room, user: &Handle) -> Result<bool, Error> {
+        let Some((id, mut state)) = self.verify_room_with_keyrings(room).await? else { return Ok(false) };
+        if state.rosters[&id].role_and_key_at(user.as_str(), u64::MAX).is_none() {
             return Ok(false);
         }
         let subject = &room.subject;
         let mut cursor = KeyringCursor::new(id);
-        let (_, readers) = self.give_to_member(&mut state, &mut cursor, user, false).await?;
+        let (_, readers) = self.give_keyrings_to_member(&mut state, &mut cursor, user, false).await?;
         if readers == 0 {
             let message = format!(
                 "{user} has no active device under the user key that the room has recorded; ask an admin of {subject} to \
@@ -294,10 +300,10 @@ impl<P: Platform> Sealer<P> {
 
     /// Returns another active device of this user as a reader, after verifying it against the user's signed device
     /// list.
-    async fn own_device_reader(&self, device: DeviceId) -> Result<ReaderKey, Error> {
+    async fn fetch_own_device_reader_key(&self, device: DeviceId) -> Result<ReaderKey, Error> {
         let identity = self.client.identity();
-        let known = self.acquaintances([&identity.handle]).await?;
-        let devices = self.devices(&identity.handle).await?;
+        let known = self.load_user_pins([&identity.handle]).await?;
+        let devices = self.fetch_verified_devices(&identity.handle).await?;
         let devices = devices.filter(|devices| devices.fingerprint == sha256(identity.user_key.as_bytes()));
         let mut readers = Vec::new();
         if let Some(mut devices) = devices {
@@ -317,7 +323,7 @@ impl<P: Platform> Sealer<P> {
     /// Gives a member the keyrings that they may read: those from their time as a member, and those that the room
     /// shares as history. `earlier_key` includes memberships under a user key that was replaced. Returns the number of
     /// keyrings, and the number of the member's readers.
-    pub(in crate::e2e) async fn give_to_member(
+    pub(in crate::e2e) async fn give_keyrings_to_member(
         &self,
         state: &mut SealerState,
         cursor: &mut KeyringCursor,

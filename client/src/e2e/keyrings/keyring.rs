@@ -27,14 +27,14 @@ use crate::e2e::Refusal;
 use crate::e2e::letters::olm::account_for_wraps;
 use crate::e2e::messages::inbound::InboundSession;
 
-const SALT: &[u8] = b"unibus/keyring/v1";
+const KEY_DERIVATION_SALT: &[u8] = b"unibus/keyring/v1";
 const NONCE_BYTES: usize = 24;
 
-/// The secret of a keyring.
+/// The 32-byte secret of a keyring, from which its encryption keys are derived. It is zeroed when dropped.
 pub(in crate::e2e) type KeyringSecret = Zeroizing<[u8; 32]>;
 
-/// A public key for which keyrings are wrapped. It belongs to a device, to a user who has no devices yet, or to an
-/// invitation.
+/// A public key for which the secrets of keyrings are encrypted. It belongs to a device, to a user who has no devices
+/// yet, or to an invitation.
 #[derive(Clone, Debug)]
 pub(in crate::e2e) struct ReaderKey {
     pub user: Handle,
@@ -52,7 +52,8 @@ pub(in crate::e2e) struct LockedKeyring {
     pub actor: ActorProof,
 }
 
-/// A verified keyring together with its secret, ready to encrypt and decrypt tickets and state entries.
+/// A verified keyring together with its secret. It encrypts and decrypts session keys (as tickets), and the bodies of a
+/// room's keys, locks and schedules.
 pub(in crate::e2e) struct Keyring {
     pub locked: LockedKeyring,
     pub secret: KeyringSecret,
@@ -60,28 +61,28 @@ pub(in crate::e2e) struct Keyring {
     entry_cipher: XChaCha20Poly1305,
 }
 
-pub(in crate::e2e) fn derive(input: &[u8], info: &[&[u8]]) -> KeyringSecret {
+pub(in crate::e2e) fn derive_secret(input: &[u8], info: &[&[u8]]) -> KeyringSecret {
     let mut output = KeyringSecret::default();
-    let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(input);
+    let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, KEY_DERIVATION_SALT).extract(input);
     let filled = extracted.expand(info, hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut output[..]));
     filled.expect("HKDF gives 32 bytes");
     output
 }
 
 fn derive_own_secret(identity: &Identity, cluster: ClusterId, terms: &KeyringTerms) -> KeyringSecret {
-    derive(identity.device_key.as_bytes(), &[&cluster.0, &terms.encode_to_vec()])
+    derive_secret(identity.device_key.as_bytes(), &[&cluster.0, &terms.encode_to_vec()])
 }
 
 /// Returns the terms of a keyring that encrypts only one schedule with one body. Only this device can compute their
 /// `audience_hash`, so nobody can test a guess of the body against it.
-pub(in crate::e2e) fn schedule_terms(
+pub(in crate::e2e) fn derive_schedule_terms(
     identity: &Identity,
     of_state: &KeyringTerms,
     name: &str,
     body: &[u8],
 ) -> KeyringTerms {
-    let key = derive(identity.device_key.as_bytes(), &[b"schedules"]);
-    let hash = derive(&key[..], &[&sha256(name.as_bytes()), &sha256(body), &of_state.encode_to_vec()]);
+    let key = derive_secret(identity.device_key.as_bytes(), &[b"schedules"]);
+    let hash = derive_secret(&key[..], &[&sha256(name.as_bytes()), &sha256(body), &of_state.encode_to_vec()]);
     KeyringTerms { audience_hash: Bytes::copy_from_slice(&hash[..]), ..of_state.clone() }
 }
 
@@ -91,7 +92,7 @@ fn entry_associated_data(place: Place<'_>) -> Vec<u8> {
 }
 
 fn secret_check_value(secret: &KeyringSecret) -> [u8; 32] {
-    *derive(&secret[..], &[b"check"])
+    *derive_secret(&secret[..], &[b"check"])
 }
 
 impl LockedKeyring {
@@ -102,9 +103,9 @@ impl LockedKeyring {
         Some(Self { verified: verify_keyring(cluster, &signed, &actor).ok()?, signed, actor })
     }
 
-    /// Finds the keyring's secret. This device derives the secret of its own keyrings, and takes that of any other from
-    /// the first valid wrap.
-    pub fn secret(&self, identity: &Identity, cluster: ClusterId, wraps: &[Bytes]) -> Option<KeyringSecret> {
+    /// Finds the keyring's secret. This device derives the secret of its own keyrings. For any other it decrypts the
+    /// first valid one of `wraps`, which are encrypted copies of the secret.
+    pub fn find_secret(&self, identity: &Identity, cluster: ClusterId, wraps: &[Bytes]) -> Option<KeyringSecret> {
         let is_own = self.verified.device.bundle.ed25519_key == identity.device_key.verifying_key().as_bytes()[..];
         let own = is_own.then(|| derive_own_secret(identity, cluster, &self.verified.terms));
         let unwrapped =
@@ -112,8 +113,14 @@ impl LockedKeyring {
         own.into_iter().chain(unwrapped).find(|secret| secret_check_value(secret) == self.verified.check)
     }
 
-    /// Opens the keyring with a wrap for this device, or for the key of its user's invitation.
-    pub fn unlock_invited(self, identity: &Identity, invitation: &SigningKey, wraps: &[Bytes]) -> Option<Keyring> {
+    /// Opens the keyring with one of `wraps`: a copy of its secret that is encrypted for this device, or for the key of
+    /// its user's invitation.
+    pub fn unlock_with_invitation(
+        self,
+        identity: &Identity,
+        invitation: &SigningKey,
+        wraps: &[Bytes],
+    ) -> Option<Keyring> {
         let mut unwrapped =
             wraps.iter().filter_map(|wrap| open_wrap(identity, Some(invitation), &self.verified.id, wrap));
         let secret = unwrapped.find(|secret| secret_check_value(secret) == self.verified.check)?;
@@ -122,8 +129,8 @@ impl LockedKeyring {
 
     /// Combines the keyring with its secret. Returns `None` if `secret` belongs to another keyring.
     pub fn unlock(self, secret: KeyringSecret) -> Option<Keyring> {
-        let ticket_cipher = XChaCha20Poly1305::new(&Key::from(*derive(&secret[..], &[b"seal"])));
-        let entry_cipher = XChaCha20Poly1305::new(&Key::from(*derive(&secret[..], &[b"state"])));
+        let ticket_cipher = XChaCha20Poly1305::new(&Key::from(*derive_secret(&secret[..], &[b"seal"])));
+        let entry_cipher = XChaCha20Poly1305::new(&Key::from(*derive_secret(&secret[..], &[b"state"])));
         (secret_check_value(&secret) == self.verified.check).then_some(Keyring {
             locked: self,
             secret,
@@ -133,8 +140,8 @@ impl LockedKeyring {
     }
 }
 
-/// Decrypts a wrap and returns the keyring's secret. Uses the device's key if the wrap is for that key, and otherwise
-/// `stand_in`: the user key or an invitation's key.
+/// Decrypts a wrap (a keyring's secret, encrypted for one reader) and returns the secret. Uses the device's key if the
+/// wrap is for that key, and otherwise `stand_in`: the user key or an invitation's key.
 fn open_wrap(
     identity: &Identity,
     stand_in: Option<&SigningKey>,
@@ -205,14 +212,15 @@ impl Keyring {
         &self.locked.verified.terms
     }
 
-    /// Seals the body of a key, a lock or a schedule.
+    /// Encrypts the body of a key, a lock or a schedule, and binds it to the entry's kind and name.
     pub fn seal_entry(&self, place: Place<'_>, body: &[u8], nonce: [u8; NONCE_BYTES]) -> Bytes {
         let payload = Payload { msg: body, aad: &entry_associated_data(place) };
         let sealed = self.entry_cipher.encrypt(&XNonce::from(nonce), payload).expect("a value is short");
         [&nonce[..], &sealed].concat().into()
     }
 
-    /// Opens the body of an entry. Every reader could seal one, so the caller must verify the entry's signature.
+    /// Decrypts the body of a key, a lock or a schedule. Every reader could have encrypted it, so the caller must
+    /// verify the entry's signature.
     pub fn open_entry(&self, place: Place<'_>, sealed: &[u8]) -> Option<Bytes> {
         let (nonce, msg) = sealed.split_at_checked(NONCE_BYTES)?;
         let payload = Payload { msg, aad: &entry_associated_data(place) };
@@ -220,7 +228,7 @@ impl Keyring {
     }
 
     /// Encrypts the key of a session with this keyring, and returns the resulting ticket.
-    pub fn ticket(&self, session_id: &[u8], key: &SessionKey, nonce: [u8; NONCE_BYTES]) -> Bytes {
+    pub fn seal_ticket(&self, session_id: &[u8], key: &SessionKey, nonce: [u8; NONCE_BYTES]) -> Bytes {
         let plain = Zeroizing::new(key.encode_to_vec());
         let payload = Payload { msg: &plain, aad: &[&self.id(), session_id].concat() };
         let sealed = self.ticket_cipher.encrypt(&XNonce::from(nonce), payload).expect("a key is short");
@@ -229,7 +237,7 @@ impl Keyring {
 
     /// Decrypts a ticket, and returns its inbound session. Any reader of the keyring could make a ticket, so this fails
     /// unless the writer's device has certified the session for this keyring's room, epoch and roster.
-    pub fn session(&self, cluster: ClusterId, session_id: &[u8], ticket: &[u8]) -> Result<InboundSession, Refusal> {
+    pub fn open_ticket(&self, cluster: ClusterId, session_id: &[u8], ticket: &[u8]) -> Result<InboundSession, Refusal> {
         let open = || {
             let (nonce, msg) = ticket.split_at_checked(NONCE_BYTES)?;
             let payload = Payload { msg, aad: &[&self.id(), session_id].concat() };

@@ -1,4 +1,5 @@
-//! Keyrings, the default way in which keys reach readers: nodes store them, wrapped for each device. The protocol is in
+//! Keyrings, the default way in which keys reach readers. A keyring is a secret that encrypts one writer's session
+//! keys, and the nodes store a copy of it that is encrypted for each reading device. The protocol is in
 //! `docs/internals/keyrings.md`.
 
 pub(super) mod audience;

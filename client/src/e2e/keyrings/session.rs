@@ -20,13 +20,14 @@ use crate::{Error, Message};
 /// The maximum number of messages in one in-memory session. Readers remember each message to detect replays, and can
 /// forget only whole sessions.
 const SESSION_MESSAGES_MAX: u32 = 10_000;
-/// The number of messages at the start of a session that carry its ticket. The last of them asks the nodes to store the
-/// ticket, so a shorter session leaves no stored ticket.
+/// The number of messages at the start of a session that carry its ticket (the encrypted session key). The last of them
+/// asks the nodes to store the ticket, so a shorter session leaves no stored ticket.
 const MESSAGES_WITH_TICKET: u32 = 32;
 /// The interval at which a writer checks the key store for a newer roster that another program of this device has seen.
 pub(in crate::e2e) const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An outbound session whose key reaches the readers in a ticket.
+/// An in-memory session for encrypting messages. Its key reaches the readers as a ticket, that is, encrypted with the
+/// writer's keyring.
 pub(crate) struct KeyringSession {
     writer: Arc<WritingKeyring>,
     /// The monotonic time at which the key store was last checked for a newer roster.
@@ -35,7 +36,7 @@ pub(crate) struct KeyringSession {
     author: DeviceName,
     keyring_id: Bytes,
     ticket: Bytes,
-    /// Whether the room stores its messages. If not, the nodes do not store the ticket either.
+    /// Whether the room stores its messages. If not, the nodes do not store the session's encrypted key either.
     is_stored: bool,
 }
 
@@ -43,14 +44,14 @@ impl<P: Platform> RoomSealer<P> {
     /// Begins an in-memory session under the room's keyring. Returns `None` if the room has no keyrings, or any of its
     /// readers needs letters.
     pub async fn begin_session(&self, is_stored: bool, now_ms: u64) -> Result<Option<KeyringSession>, Error> {
-        let writer = self.sealer.writer(self.room).await?;
+        let writer = self.sealer.current_writing_keyring(self.room).await?;
         let Some(writer) = writer.filter(|writer| writer.letter_readers.is_empty()) else { return Ok(None) };
 
         let client = &self.sealer.client;
         let terms = writer.keyring.terms();
         let roster = (terms.epoch, terms.roster_hash.clone());
         let outbound = OutboundSession::for_epoch(client.identity(), client.cluster_id(), self.room, roster, now_ms);
-        let ticket = writer.keyring.ticket(&outbound.id(), &outbound.key(), random(&client.core.platform));
+        let ticket = writer.keyring.seal_ticket(&outbound.id(), &outbound.key(), random(&client.core.platform));
         Ok(Some(KeyringSession {
             keyring_id: Bytes::copy_from_slice(&writer.keyring.id()),
             writer,
@@ -67,7 +68,7 @@ impl<P: Platform> RoomSealer<P> {
     pub async fn recheck_session(&self, session: &mut KeyringSession) -> Result<(), Error> {
         let now = self.sealer.client.core.platform.now();
         if now - session.store_checked_at >= STORE_CHECK_INTERVAL {
-            self.sealer.retire_writer_if_outdated(self.room, &session.writer).await?;
+            self.sealer.retire_keyring_if_outdated(self.room, &session.writer).await?;
             session.store_checked_at = now;
         }
         Ok(())
@@ -75,7 +76,7 @@ impl<P: Platform> RoomSealer<P> {
 
     /// Ends a session whose messages the nodes have refused as stale, so that the next one gets a new keyring.
     pub fn retire_session(&self, session: KeyringSession) {
-        self.sealer.retire_writer(self.room, &session.writer);
+        self.sealer.retire_writing_keyring(self.room, &session.writer);
     }
 
     /// Encrypts a message, and returns the encrypted message with its index in the session.

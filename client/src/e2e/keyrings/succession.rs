@@ -30,8 +30,8 @@ pub struct Replacement {
 
 /// Returns whether the successor of `from` gets the keyrings that were made under the roster event with the hash
 /// `event`.
-fn is_passed_on(roster: &Roster, from: &Handle, event: &[u8; 32]) -> bool {
-    roster.belonged_after(from, event) || (roster.policy().share_history && roster.shares_history_after(event))
+fn successor_gets_keyring(roster: &Roster, from: &Handle, event: &[u8; 32]) -> bool {
+    roster.was_member_after(from, event) || (roster.policy().share_history && roster.shares_history_after(event))
 }
 
 impl<P: Platform> Sealer<P> {
@@ -48,8 +48,9 @@ impl<P: Platform> Sealer<P> {
         let consumers = self.client.list_consumers(Some(room.into()), true).await?.consumers;
         let roster = &state.rosters[&room];
 
-        let mut outside = roster.spans(found.head.saturating_add(1));
-        outside.retain(|(event, _)| !(is_passed_on(roster, from, event) || roster.belonged_after(to, event)));
+        let mut outside = roster.sequence_ranges_by_event(found.head.saturating_add(1));
+        outside
+            .retain(|(event, _)| !(successor_gets_keyring(roster, from, event) || roster.was_member_after(to, event)));
         let has_job = |consumer: &Consumer| {
             outside.iter().any(|(_, span)| {
                 span.start.max(consumer.acked_to).max(found.floor) < span.end
@@ -93,7 +94,7 @@ impl<P: Platform> Sealer<P> {
         let Some(room) = self.verify_room(&mut state, subject, &found, LookupPurpose::Read).await? else {
             return Ok(true);
         };
-        if state.rosters[&room].standing_at(to.as_str(), u64::MAX).is_none() {
+        if state.rosters[&room].role_and_key_at(to.as_str(), u64::MAX).is_none() {
             return Ok(true);
         }
         if !state.rosters[&room].may_have_keyrings() {
@@ -117,11 +118,11 @@ impl<P: Platform> Sealer<P> {
         let may_read = |keyring: &Keyring| {
             let head = roster_event_of(keyring);
             // A roster without the keyring's event may lack the removal of `to`.
-            roster.contains(&head) && from.is_none_or(|from| is_passed_on(roster, from, &head))
+            roster.contains(&head) && from.is_none_or(|from| successor_gets_keyring(roster, from, &head))
         };
         let mut cursor = KeyringCursor::new(room);
         self.give_chosen_keyrings(&mut cursor, &readers, may_read).await?;
-        let is_wanted = |head: &[u8; 32]| from.is_none_or(|from| roster.belonged_after(from, head));
+        let is_wanted = |head: &[u8; 32]| from.is_none_or(|from| roster.was_member_after(from, head));
         Ok(roster.uses_keyrings() && !cursor.unopened_roster_events.iter().any(is_wanted))
     }
 
@@ -132,7 +133,7 @@ impl<P: Platform> Sealer<P> {
         let found = self.client.room(subject).await?;
         let id =
             RoomId::from_bytes(&found.room_id).map_err(|why| Error::new(ErrorCode::VersionSkew, why.to_string()))?;
-        let pinned = self.stored_pin(subject.as_str()).await?.and_then(|pinned| pinned.parse::<RoomId>().ok());
+        let pinned = self.load_pinned_room_id(subject.as_str()).await?.and_then(|pinned| pinned.parse::<RoomId>().ok());
         let Some(old) = pinned.filter(|old| *old != id) else { return Ok(None) };
         let plaintext =
             Replacement { members: Vec::new(), is_encrypted: false, subject: subject.clone(), old, new: None };
@@ -141,7 +142,7 @@ impl<P: Platform> Sealer<P> {
         }
 
         let mut roster = Roster::new(id, self.client.cluster_id());
-        self.fetch_events(id, &mut roster, None).await?;
+        self.fetch_and_apply_events(id, &mut roster, None).await?;
         let policy = roster.policy();
         if roster.subject() != subject.as_str() || !(policy.encrypt || policy.sign) {
             let message =
@@ -163,7 +164,7 @@ impl<P: Platform> Sealer<P> {
         let now_ms = self.client.core.platform.wall_ms();
         let place = if is_encrypted { room_pin_record_name } else { signed_pin_record_name }(subject.as_str());
         self.change(|records| {
-            rosters::save_created(records, room, &mut roster, now_ms)?;
+            rosters::pin_created_roster(records, room, &mut roster, now_ms)?;
             records.put(&place, &room.to_string());
             Ok(())
         })

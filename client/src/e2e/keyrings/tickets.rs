@@ -30,12 +30,13 @@ const MESSAGES_PER_EVICTION_CHECK: usize = 1_024;
 const KEYRING_REFETCH_DELAY: Duration = Duration::from_secs(1);
 /// The time for which a new member waits for the keys of a room's shared history, once per membership. The admin shares
 /// them right after adding the member, which takes a few round trips.
-const HISTORY_WAIT: Duration = Duration::from_secs(5);
+const SHARED_HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A membership counts as new up to this age, in milliseconds: [`HISTORY_WAIT`] plus ten seconds for clock skew.
+/// A membership counts as new up to this age, in milliseconds: [`SHARED_HISTORY_TIMEOUT`] plus ten seconds for clock
+/// skew.
 const NEW_MEMBER_AGE_MAX_MS: u64 = 15_000;
 
-/// A reader's cache of keyrings, and the bookkeeping for the sessions that it has loaded from tickets.
+/// A reader's cache of keyrings, and the bookkeeping for the sessions whose keys it has decrypted with them.
 #[derive(Default)]
 pub(in crate::e2e) struct KeyringCache {
     keyrings: BTreeMap<[u8; 32], Arc<Keyring>>,
@@ -43,8 +44,8 @@ pub(in crate::e2e) struct KeyringCache {
     unopened_keyrings: BTreeMap<[u8; 32], Duration>,
     /// For each room that this user has just joined: the sequence of the join, and the deadline of the wait for the
     /// shared history.
-    history_waits: BTreeMap<RoomId, (u64, Duration)>,
-    /// The cache keys of the sessions that were loaded from tickets, oldest first.
+    shared_history_deadlines: BTreeMap<RoomId, (u64, Duration)>,
+    /// The cache keys of the sessions whose keys were decrypted with a keyring, oldest first.
     sessions: VecDeque<Vec<u8>>,
     messages_opened: usize,
     has_evicted_sessions: bool,
@@ -53,7 +54,7 @@ pub(in crate::e2e) struct KeyringCache {
 impl SealerState {
     /// Counts a message that was read under a keyring. Now and then, evicts the oldest sessions if the cache exceeds
     /// its limits.
-    pub(in crate::e2e) fn count_opened(&mut self) {
+    pub(in crate::e2e) fn count_message_and_evict_sessions(&mut self) {
         let KeyringCache { sessions, messages_opened, has_evicted_sessions, .. } = &mut self.keyring_cache;
         *messages_opened += 1;
         if !messages_opened.is_multiple_of(MESSAGES_PER_EVICTION_CHECK) {
@@ -79,15 +80,18 @@ fn insert_bounded<T>(map: &mut BTreeMap<[u8; 32], T>, id: [u8; 32], value: T) {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Loads the session of a message from its ticket, or returns the reason why that is not possible.
-    pub(in crate::e2e) async fn open_ticket(
+    /// Loads the session of a message by decrypting its ticket (the session key, encrypted with a keyring). Returns the
+    /// refusal if that is not possible.
+    pub(in crate::e2e) async fn load_session_from_ticket(
         &self,
         state: &mut SealerState,
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Result<(), Refusal>, Error> {
         let mut found = self.find_ticket(state, message, sealed).await?;
-        while matches!(found, Err(Refusal::KeyPending)) && self.awaits_history(state, message, sealed).await? {
+        while matches!(found, Err(Refusal::KeyPending))
+            && self.may_still_receive_keyring(state, message, sealed).await?
+        {
             self.client.core.platform.sleep(HISTORY_POLL_INTERVAL).await;
             state.keyring_cache.unopened_keyrings.remove(&sealed.keyring_id[..]);
             found = self.find_ticket(state, message, sealed).await?;
@@ -96,7 +100,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Returns whether the admin who has just added this user may still be sharing the keyring of a message.
-    async fn awaits_history(
+    async fn may_still_receive_keyring(
         &self,
         state: &mut SealerState,
         message: &Received,
@@ -108,27 +112,27 @@ impl<P: Platform> Sealer<P> {
             |roster: &&Roster| state.backed_up_room.is_none() && roster.shares_history_at(message.sequence.0);
         let Some(roster) = state.rosters.get(&room).filter(is_shared) else { return Ok(false) };
         // A user who returns to a room gets its earlier messages before the event that has added them again.
-        let has_left = roster.joined(own).is_some() && roster.standing_at(own, u64::MAX).is_none();
+        let has_left = roster.latest_join_of(own).is_some() && roster.role_and_key_at(own, u64::MAX).is_none();
         if has_left || sealed.epoch > roster.epoch() {
             self.read_roster(state, room).await?;
         }
 
-        let Some((since, joined_ms)) = state.rosters.get(&room).and_then(|roster| roster.joined(own)) else {
+        let Some((since, joined_ms)) = state.rosters.get(&room).and_then(|roster| roster.latest_join_of(own)) else {
             return Ok(false);
         };
         let platform = &self.client.core.platform;
         if message.sequence.0 > since || platform.wall_ms().abs_diff(joined_ms) > NEW_MEMBER_AGE_MAX_MS {
             return Ok(false);
         }
-        let wait = state.keyring_cache.history_waits.entry(room).or_default();
+        let wait = state.keyring_cache.shared_history_deadlines.entry(room).or_default();
         if wait.0 != since {
-            *wait = (since, platform.now() + HISTORY_WAIT);
+            *wait = (since, platform.now() + SHARED_HISTORY_TIMEOUT);
         }
         Ok(platform.now() < wait.1)
     }
 
-    /// Loads a message's session from the ticket that the message carries, if its keyring is cached. Makes no call to a
-    /// node. Returns whether the session was loaded.
+    /// Loads a message's session from the ticket (the encrypted session key) that the message carries, if its keyring
+    /// is cached. Makes no call to a node. Returns whether the session was loaded.
     pub(in crate::e2e) fn load_carried_ticket(
         &self,
         state: &mut SealerState,
@@ -149,7 +153,7 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<(), Refusal> {
         let is_senders =
             keyring.terms().device_id == message.device.0[..] && keyring.locked.verified.room == message.room_id;
-        let opened = keyring.session(self.client.cluster_id(), &sealed.session_id, ticket);
+        let opened = keyring.open_ticket(self.client.cluster_id(), &sealed.session_id, ticket);
         let (true, Ok(mut session)) = (is_senders, opened) else { return Err(Refusal::BadCert) };
 
         let name = session_cache_key(message, sealed);
@@ -165,8 +169,8 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Returns the keyring and the ticket of a message. They are fetched from the nodes unless the keyring is cached
-    /// and the message carries its ticket.
+    /// Returns the keyring and the ticket (the encrypted session key) of a message. They are fetched from the nodes
+    /// unless the keyring is cached and the message carries its ticket.
     async fn find_ticket(
         &self,
         state: &mut SealerState,
@@ -216,7 +220,7 @@ impl<P: Platform> Sealer<P> {
             (None, Some(stored)) if stored.keyring.as_ref().is_none_or(|it| it.payload_hash() != id) => {
                 Err(Refusal::BadCert)
             }
-            (None, Some(stored)) => self.unlock(stored).await?.map(Arc::new),
+            (None, Some(stored)) => self.unlock_keyring(stored).await?.map(Arc::new),
             (None, None) => Err(Refusal::KeyPending),
         };
         match &keyring {
@@ -232,13 +236,17 @@ impl<P: Platform> Sealer<P> {
         Ok(keyring.map(|keyring| (keyring, answer.ticket)))
     }
 
-    /// Verifies a keyring, and opens it with its wraps or with a secret that was restored from the key backup.
-    pub(in crate::e2e) async fn unlock(&self, stored: &StoredKeyring) -> Result<Result<Keyring, Refusal>, Error> {
+    /// Verifies a keyring and finds its secret: by deriving it, by decrypting the copy for this device, or among the
+    /// secrets that were restored from the key backup.
+    pub(in crate::e2e) async fn unlock_keyring(
+        &self,
+        stored: &StoredKeyring,
+    ) -> Result<Result<Keyring, Refusal>, Error> {
         let cluster = self.client.cluster_id();
         let Some(locked) = LockedKeyring::verify(cluster, stored) else { return Ok(Err(Refusal::BadCert)) };
-        let secret = match locked.secret(self.client.identity(), cluster, &stored.wraps) {
+        let secret = match locked.find_secret(self.client.identity(), cluster, &stored.wraps) {
             Some(secret) => Some(secret),
-            None => self.restored_secret(&locked.verified.id).await?,
+            None => self.load_restored_secret(&locked.verified.id).await?,
         };
         Ok(secret.and_then(|secret| locked.unlock(secret)).ok_or(Refusal::KeyPending))
     }

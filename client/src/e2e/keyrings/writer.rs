@@ -22,9 +22,9 @@ use crate::{Error, ErrorCode};
 
 /// The maximum number of rooms whose keyring for writing a program caches. An evicted one costs the room's next
 /// publisher one read.
-const CACHED_WRITERS_MAX: usize = 1_024;
+const CACHED_WRITING_KEYRINGS_MAX: usize = 1_024;
 /// The maximum number of attempts to store a keyring while the room's readers keep changing.
-const PUT_ATTEMPTS_MAX: u32 = 16;
+const KEYRING_STORE_ATTEMPTS_MAX: u32 = 16;
 
 /// The keyring with which this device publishes in one room, after it was stored on the nodes.
 pub(in crate::e2e) struct WritingKeyring {
@@ -35,7 +35,8 @@ pub(in crate::e2e) struct WritingKeyring {
     pub letter_readers: Vec<Recipient>,
     /// The time at which the first of the keyring's readers expires, in milliseconds since the Unix epoch.
     first_expiry_ms: u64,
-    /// The [anchor](Roster::anchor) of the roster under which the keyring was made.
+    /// The [anchor](Roster::anchor) of the roster under which the keyring was made: the hash of its newest event that
+    /// may have taken a right away.
     anchor: Option<[u8; 32]>,
     /// True once the keyring must no longer be used, because the room's readers have changed or it was evicted from the
     /// cache.
@@ -61,43 +62,48 @@ impl WritingKeyring {
 
 impl<P: Platform> Sealer<P> {
     /// Returns this program's cached keyring for writing in a room.
-    fn cached_writer(&self, room: RoomId) -> Option<Arc<WritingKeyring>> {
-        self.shared.writers.lock().get(&room).cloned()
+    fn cached_writing_keyring(&self, room: RoomId) -> Option<Arc<WritingKeyring>> {
+        self.shared.writing_keyrings.lock().get(&room).cloned()
     }
 
     /// Retires a keyring, so that no publisher of this program uses it any more.
-    pub(in crate::e2e) fn retire_writer(&self, room: RoomId, writer: &Arc<WritingKeyring>) {
+    pub(in crate::e2e) fn retire_writing_keyring(&self, room: RoomId, writer: &Arc<WritingKeyring>) {
         writer.retire();
-        let mut writers = self.shared.writers.lock();
+        let mut writers = self.shared.writing_keyrings.lock();
         if writers.get(&room).is_some_and(|known| Arc::ptr_eq(known, writer)) {
             writers.remove(&room);
         }
     }
 
     /// Retires the cached keyring of a room, unless that keyring was made for `roster`.
-    pub(in crate::e2e) fn retire_writer_unless_for(&self, room: RoomId, roster: Option<&Roster>) {
-        if let Some(known) = self.cached_writer(room).filter(|known| !roster.is_some_and(|it| known.is_made_for(it))) {
-            self.retire_writer(room, &known);
+    pub(in crate::e2e) fn retire_keyring_unless_made_for(&self, room: RoomId, roster: Option<&Roster>) {
+        if let Some(known) =
+            self.cached_writing_keyring(room).filter(|known| !roster.is_some_and(|it| known.is_made_for(it)))
+        {
+            self.retire_writing_keyring(room, &known);
         }
     }
 
     /// Retires a keyring if the key store shows that another program of this device has since seen a roster change that
     /// may remove a reader.
-    pub(in crate::e2e) async fn retire_writer_if_outdated(
+    pub(in crate::e2e) async fn retire_keyring_if_outdated(
         &self,
         room: RoomId,
         writer: &Arc<WritingKeyring>,
     ) -> Result<(), Error> {
-        let seen = self.read(|records| rosters::anchor(records, room)).await?;
+        let seen = self.read(|records| rosters::load_anchor(records, room)).await?;
         if seen.is_some() && seen != writer.anchor {
-            self.retire_writer(room, writer);
+            self.retire_writing_keyring(room, writer);
         }
         Ok(())
     }
 
     /// Returns the keyring for the next messages of a room, and stores a new one if needed. Returns `None` if the room
     /// uses only letters.
-    pub(in crate::e2e) async fn writer(&self, room: RoomId) -> Result<Option<Arc<WritingKeyring>>, Error> {
+    pub(in crate::e2e) async fn current_writing_keyring(
+        &self,
+        room: RoomId,
+    ) -> Result<Option<Arc<WritingKeyring>>, Error> {
         let mut state = self.state.lock().await;
         if !state.rosters.contains_key(&room) {
             self.read_roster(&mut state, room).await?;
@@ -105,19 +111,19 @@ impl<P: Platform> Sealer<P> {
         let now_ms = self.client.core.platform.wall_ms();
         let is_usable =
             |known: &Arc<WritingKeyring>| known.is_made_for(&state.rosters[&room]) && now_ms < known.first_expiry_ms;
-        let known = self.cached_writer(room).filter(is_usable);
+        let known = self.cached_writing_keyring(room).filter(is_usable);
         match known {
             Some(known) => {
                 state.audience = None;
                 Ok(Some(known))
             }
-            None => self.renew_writer(&mut state, room).await,
+            None => self.renew_writing_keyring(&mut state, room).await,
         }
     }
 
     /// Reads a room's audience, and stores this device's keyring for that audience unless the nodes have it already.
     /// Returns `None` if the room uses only letters.
-    pub(in crate::e2e) async fn renew_writer(
+    pub(in crate::e2e) async fn renew_writing_keyring(
         &self,
         state: &mut SealerState,
         room: RoomId,
@@ -137,7 +143,7 @@ impl<P: Platform> Sealer<P> {
             }
             puts += 1;
             match self.store_keyring(audience, state.rosters[&room].anchor()).await {
-                Err(error) if error.code == ErrorCode::EpochStale && puts < PUT_ATTEMPTS_MAX => {}
+                Err(error) if error.code == ErrorCode::EpochStale && puts < KEYRING_STORE_ATTEMPTS_MAX => {}
                 stored => return stored.map(Some),
             }
         }
@@ -155,7 +161,7 @@ impl<P: Platform> Sealer<P> {
         let expiries = readers.iter().map(|reader| reader.expires_ms).filter(|at_ms| *at_ms > 0);
         let first_expiry_ms = expiries.min().unwrap_or(u64::MAX);
         let readers = readers.iter().map(|reader| reader.device.to_string()).collect();
-        Ok(self.cache_writer(
+        Ok(self.cache_writing_keyring(
             room,
             WritingKeyring { keyring, readers, letter_readers, first_expiry_ms, anchor, is_retired: false.into() },
         ))
@@ -172,8 +178,8 @@ impl<P: Platform> Sealer<P> {
 
     /// Caches `writer` as the keyring of its room, and returns the cached keyring. An equal keyring that is already
     /// cached stays in use, and any other is retired.
-    fn cache_writer(&self, room: RoomId, writer: WritingKeyring) -> Arc<WritingKeyring> {
-        let mut writers = self.shared.writers.lock();
+    fn cache_writing_keyring(&self, room: RoomId, writer: WritingKeyring) -> Arc<WritingKeyring> {
+        let mut writers = self.shared.writing_keyrings.lock();
         let needs_no_letters = |writer: &WritingKeyring| writer.letter_readers.is_empty();
         if let Some(known) = writers.remove(&room) {
             if known.keyring.id() == writer.keyring.id() && needs_no_letters(&known) && needs_no_letters(&writer) {
@@ -181,7 +187,7 @@ impl<P: Platform> Sealer<P> {
             }
             known.retire();
         }
-        if writers.len() >= CACHED_WRITERS_MAX
+        if writers.len() >= CACHED_WRITING_KEYRINGS_MAX
             && let Some((_, forgotten)) = writers.pop_first()
         {
             forgotten.retire();
@@ -189,7 +195,8 @@ impl<P: Platform> Sealer<P> {
         writers.entry(room).or_insert(Arc::new(writer)).clone()
     }
 
-    /// Stores a keyring on the nodes, with a wrap for each reader except this device, which derives the secret.
+    /// Stores a keyring on the nodes, with an encrypted copy of its secret for each reader except this device, which
+    /// derives the secret.
     pub(in crate::e2e) async fn put_keyring(&self, keyring: &Keyring, readers: &[ReaderKey]) -> Result<(), Error> {
         let own = self.client.identity().device_id();
         let wrapper = KeyringWrapper::new(self.client.identity());

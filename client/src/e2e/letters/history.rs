@@ -58,7 +58,7 @@ pub(in crate::e2e) fn save_ownership_proof<P: Platform>(
 }
 
 /// Records that a letter has announced a shared history. The history is downloaded after the letters are read.
-pub(in crate::e2e) fn save_announcement<P: Platform>(records: &mut Records<'_, P>, history: &RoomHistory) {
+pub(in crate::e2e) fn save_history_announcement<P: Platform>(records: &mut Records<'_, P>, history: &RoomHistory) {
     let hash = history.keys.as_ref().map(|blob| blob.hash.clone()).unwrap_or_default();
     records.put(&format!("{RECORD_PREFIX}{}", Hex(&hash)), &to_base64(history));
 }
@@ -78,7 +78,7 @@ impl<P: Platform> Sealer<P> {
     /// device has them. `None` if the room does not share its history.
     #[doc(hidden)]
     pub async fn share_history(&self, subject: &Subject, user: &Handle) -> Result<Option<GivenHistory>, Error> {
-        self.share(subject, user, None).await
+        self.share_history_keys(subject, user, None).await
     }
 
     /// Like [`share_history`](Self::share_history), and also gives the member the keyrings from their own time as a
@@ -92,12 +92,12 @@ impl<P: Platform> Sealer<P> {
         user: &Handle,
         earlier_key: bool,
     ) -> Result<Option<GivenHistory>, Error> {
-        self.share(subject, user, Some(earlier_key)).await
+        self.share_history_keys(subject, user, Some(earlier_key)).await
     }
 
-    /// Shares a room's history with a member. If `earlier_key` is `Some`, it acts as
+    /// Gives a member the keys of a room's earlier messages. If `earlier_key` is `Some`, it acts as
     /// [`share_with_member`](Self::share_with_member), and otherwise as [`share_history`](Self::share_history).
-    async fn share(
+    async fn share_history_keys(
         &self,
         subject: &Subject,
         user: &Handle,
@@ -131,8 +131,9 @@ impl<P: Platform> Sealer<P> {
         let shares_sessions = shares && (!roster.uses_keyrings() || keeps_sessions);
         // Keyrings come first: they need no file, so they also reach the members of a work queue.
         if has_keyrings {
-            let (keyrings, readers) =
-                self.give_to_member(&mut state, &mut KeyringCursor::new(room), user, earlier_key == Some(true)).await?;
+            let (keyrings, readers) = self
+                .give_keyrings_to_member(&mut state, &mut KeyringCursor::new(room), user, earlier_key == Some(true))
+                .await?;
             if readers == 0 && earlier_key.is_some() {
                 let message = format!(
                     "{user} cannot be given keys of room {subject}: the user is revoked, has no active device, has a new \
@@ -164,9 +165,9 @@ impl<P: Platform> Sealer<P> {
         self.ensure_keys_published(state).await?;
         while self.read_letters(state).await? {}
         let own = self.client.identity().device_id();
-        let mut devices = self.member_devices(state, room, user.as_str()).await?;
+        let mut devices = self.fetch_member_devices(state, room, user.as_str()).await?;
         devices.retain(|to| to.device != own);
-        let keys = self.read(|records| shared_keys(records, room, &state.rosters[&room])).await?;
+        let keys = self.read(|records| collect_shareable_keys(records, room, &state.rosters[&room])).await?;
         let mut given = GivenHistory { keys: keys.keys.len(), devices: 0, missed: 0 };
         if keys.keys.is_empty() || devices.is_empty() {
             return Ok(given);
@@ -199,11 +200,11 @@ impl<P: Platform> Sealer<P> {
 
     /// Downloads the shared histories that letters have announced, and saves their keys. After a transient failure, a
     /// history is tried again when letters are next read.
-    pub(in crate::e2e) async fn download_histories(&self) -> Result<(), Error> {
+    pub(in crate::e2e) async fn download_announced_histories(&self) -> Result<(), Error> {
         let told = self.read(|records| records.names(RECORD_PREFIX)).await?;
         for place in told {
             let Some(history) = self.read(|records| records.get::<String>(&place)).await? else { continue };
-            let keys = match self.fetch_history(from_base64(&history)).await {
+            let keys = match self.download_shared_keys(from_base64(&history)).await {
                 Ok(keys) => keys,
                 Err(error) => {
                     tracing::debug!(code = %error.code, "the history of a room is not there");
@@ -223,7 +224,7 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    async fn fetch_history(&self, history: RoomHistory) -> Result<SharedKeys, Error> {
+    async fn download_shared_keys(&self, history: RoomHistory) -> Result<SharedKeys, Error> {
         let invalid = |error: String| Error::new(ErrorCode::Invalid, error);
         let room = RoomId::from_bytes(&history.room_id).map_err(|error| invalid(error.to_string()))?;
         let blob = history.keys.filter(|blob| blob.size <= HISTORY_BYTES_MAX);
@@ -241,22 +242,27 @@ impl<P: Platform> Sealer<P> {
         let Some((id, opening)) = InboundSession::from_shared_key(key, self.client.cluster_id()) else { return Ok(()) };
         if save_inbound_session(records, &id, opening)? {
             room_keys::queue_for_backup(records, &InboundSession::record_name(&id))?;
-            records.put(&proof_record_name(&id), &to_base64(&with_key(key.clone(), Bytes::new())));
+            records.put(&proof_record_name(&id), &to_base64(&attach_exported_key(key.clone(), Bytes::new())));
         }
         Ok(())
     }
 }
 
 /// Returns the keys of a room's sessions that may be shared as history, each with the proof of its owner.
-fn shared_keys<P: Platform>(records: &Records<'_, P>, room: RoomId, roster: &Roster) -> Result<SharedKeys, Error> {
+fn collect_shareable_keys<P: Platform>(
+    records: &Records<'_, P>,
+    room: RoomId,
+    roster: &Roster,
+) -> Result<SharedKeys, Error> {
     let mut keys = SharedKeys::default();
     for place in records.names(InboundSession::RECORD_PREFIX)? {
         let opening = records.get::<InboundSession>(&place)?;
-        let Some(opening) = opening.filter(|opening| opening.is_of(room) && opening.is_shared(roster)) else {
+        let Some(opening) = opening.filter(|opening| opening.is_of(room) && opening.may_be_shared_as_history(roster))
+        else {
             continue;
         };
         let proof: Option<String> = records.get(&proof_record_name(&InboundSession::session_id_of_record(&place)))?;
-        keys.keys.extend(proof.map(|proof| with_key(from_base64(&proof), opening.exported())));
+        keys.keys.extend(proof.map(|proof| attach_exported_key(from_base64(&proof), opening.export_key_bytes())));
     }
     Ok(keys)
 }
@@ -271,7 +277,7 @@ fn has_sessions<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<b
     Ok(false)
 }
 
-fn with_key(mut proof: SharedKey, exported: Bytes) -> SharedKey {
+fn attach_exported_key(mut proof: SharedKey, exported: Bytes) -> SharedKey {
     if let Some(session) = &mut proof.session {
         session.exported = exported;
     }
@@ -295,11 +301,11 @@ mod tests {
     fn p7_a_key_that_is_passed_on_stays_its_owners() {
         let mut scene = Scene::new();
         let message = scene.say("one", 5);
-        let passed_on = pass_on(&scene, scene.opening.exported());
+        let passed_on = pass_on(&scene, scene.opening.export_key_bytes());
         let bobs = identity("bob").actor_proof(CLUSTER);
         let as_bobs = SharedKey { user_key: bobs.user_key, bundle: bobs.bundle, ..passed_on.clone() };
         assert!(InboundSession::from_shared_key(&as_bobs, CLUSTER).is_none());
-        let another = pass_on(&scene, Scene::new().opening.exported());
+        let another = pass_on(&scene, Scene::new().opening.export_key_bytes());
         assert!(InboundSession::from_shared_key(&another, CLUSTER).is_none(), "alice did not certify it");
         scene.opening = InboundSession::from_shared_key(&passed_on, CLUSTER).expect("hers").1;
         assert_eq!(scene.read(&message), Ok(Bytes::from_static(b"one")));
@@ -309,7 +315,7 @@ mod tests {
     fn p7_a_key_that_was_altered_on_the_way_gives_way_to_its_owners() {
         let mut scene = Scene::new();
         let (first, second) = (scene.say("one", 5), scene.say("two", 6));
-        let mut altered = scene.opening.exported().to_vec();
+        let mut altered = scene.opening.export_key_bytes().to_vec();
         altered[20] ^= 1;
         let passed_on = InboundSession::from_shared_key(&pass_on(&scene, altered.into()), CLUSTER);
         let hers = std::mem::replace(&mut scene.opening, passed_on.expect("nothing shows yet that the key is wrong").1);

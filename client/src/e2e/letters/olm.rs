@@ -25,13 +25,13 @@ const ONE_TIME_KEYS_WANTED: u32 = 50;
 const ONE_TIME_KEYS_MIN: u32 = 25;
 /// The maximum number of earlier one-time keys that a renewed account keeps: those of four uploads. Each one makes
 /// loading the account slower.
-const KEYS_INHERITED_MAX: usize = 4 * ONE_TIME_KEYS_WANTED as usize;
+const INHERITED_ONE_TIME_KEYS_MAX: usize = 4 * ONE_TIME_KEYS_WANTED as usize;
 const ACCOUNT_RECORD_NAME: &str = "account";
 
 /// This device's Olm account, and its read position in the device's mailbox.
 pub(in crate::e2e) struct OlmAccount {
     account: Account,
-    /// Sequence of the last letter that was read.
+    /// The mailbox sequence of the last letter (device-to-device message) that this device has read.
     pub read: u64,
     /// True if the next upload must replace all keys that the nodes hold, because this key store may lack their private
     /// halves.
@@ -47,7 +47,7 @@ pub(in crate::e2e) struct KeySummary {
     unpublished: BTreeSet<[u8; 32]>,
 }
 
-/// Selects the Olm session in which a letter is sealed.
+/// Selects the Olm session in which a letter to another device is encrypted.
 #[derive(Clone, Copy)]
 pub(in crate::e2e) enum OlmRoute<'a> {
     /// A new session, which starts from this one-time key of the recipient.
@@ -59,12 +59,12 @@ pub(in crate::e2e) enum OlmRoute<'a> {
 
 impl<'a> OlmRoute<'a> {
     /// Returns the route through a new session if `one_time_key` is given, and otherwise through the newest session.
-    pub fn with(one_time_key: Option<&'a [u8]>) -> Self {
+    pub fn new_or_newest_session(one_time_key: Option<&'a [u8]>) -> Self {
         one_time_key.map_or(Self::NewestSession, Self::NewSession)
     }
 }
 
-/// An encrypted letter.
+/// A letter (a device-to-device message) after its encryption with Olm.
 #[derive(Debug)]
 pub(in crate::e2e) struct SealedLetter {
     /// The Olm message type: 0 for a pre-key message, and 1 for a normal one.
@@ -89,7 +89,7 @@ impl OlmAccount {
             Some(AccountRecord { account, read, replaces }) => {
                 Self { account: Account::from_pickle(account), read, replaces }
             }
-            None => Self { account: account(identity), read: 0, replaces: false },
+            None => Self { account: account_for_letters(identity), read: 0, replaces: false },
         })
     }
 
@@ -103,7 +103,7 @@ impl OlmAccount {
         let mut one_time_keys = earlier["one_time_keys"]["private_keys"].as_object().cloned().unwrap_or_default();
         let mut ids: Vec<String> = one_time_keys.keys().cloned().collect();
         ids.sort_by_key(|id| id.parse::<u64>().ok());
-        for id in ids.iter().rev().skip(KEYS_INHERITED_MAX) {
+        for id in ids.iter().rev().skip(INHERITED_ONE_TIME_KEYS_MAX) {
             one_time_keys.remove(id);
         }
         let fallback_keys = ["fallback_key", "previous_fallback_key"].map(|name| &earlier["fallback_keys"][name]);
@@ -137,7 +137,7 @@ impl OlmAccount {
         }
     }
 
-    /// Saves the account.
+    /// Writes the account and its mailbox position to the key store. They are durable once `records` is committed.
     pub fn save<P: Platform>(&self, records: &mut Records<'_, P>) {
         records.put(
             ACCOUNT_RECORD_NAME,
@@ -219,8 +219,8 @@ impl OlmAccount {
 
         let (kind, bytes) = session.encrypt(letter.encode_to_vec()).map_err(|error| broken(&error))?.to_parts();
         let session_id = session.session_id();
-        if carries_key(letter) {
-            sessions.mark_carrier(session_id.clone());
+        if carries_session_key(letter) {
+            sessions.mark_as_key_carrier(session_id.clone());
         }
         sessions.save(records);
         Ok(Some(SealedLetter { kind: kind as u32, ciphertext: bytes.into(), session_id }))
@@ -253,25 +253,25 @@ impl OlmAccount {
             (None, _) => return Ok(None),
         };
         let Ok(letter) = DeviceLetter::decode(&*plaintext) else { return Ok(None) };
-        if !is_authentic(&letter, &from, identity, cluster, begun_by) {
+        if !is_authentic_letter(&letter, &from, identity, cluster, begun_by) {
             return Ok(None);
         }
 
-        if carries_key(&letter) {
-            sessions.mark_carrier(session_id);
+        if carries_session_key(&letter) {
+            sessions.mark_as_key_carrier(session_id);
         }
         sessions.save(records);
         Ok(Some(letter))
     }
 }
 
-fn carries_key(letter: &DeviceLetter) -> bool {
+fn carries_session_key(letter: &DeviceLetter) -> bool {
     matches!(letter.content, Some(Content::SessionKey(_)))
 }
 
 /// Returns whether a letter comes from the stated sender, by a device that its user vouches for, and is addressed to
 /// this device.
-fn is_authentic(
+fn is_authentic_letter(
     letter: &DeviceLetter,
     from: &DeviceName,
     identity: &Identity,
@@ -289,12 +289,13 @@ fn is_authentic(
 }
 
 /// Creates an Olm account from the keys of the device's identity.
-fn account(identity: &Identity) -> Account {
+fn account_for_letters(identity: &Identity) -> Account {
     account_from_keys(identity, identity.curve25519_secret(), 0, Map::new(), Value::Null)
 }
 
-/// Creates the Olm account for wraps. Its Curve25519 key is also its fallback key, which is never used up. The account
-/// for letters has no such key, so a wrap never decrypts as a letter, nor a letter as a wrap.
+/// Creates the Olm account for wraps, which are keyring secrets encrypted for one reader. Its Curve25519 key is also
+/// its fallback key, which is never used up. The account for letters has no such key, so a wrap never decrypts as a
+/// letter, nor a letter as a wrap.
 pub(in crate::e2e) fn account_for_wraps(identity: &Identity, secret: &[u8; 32]) -> Account {
     account_from_keys(identity, secret, 1, Map::new(), json!({ "key_id": 0, "key": secret, "published": true }))
 }

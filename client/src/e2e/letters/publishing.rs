@@ -55,17 +55,18 @@ pub(crate) trait SendWindow: Sync {
 
 /// The result of this program's last check of a room's readers, for publishing with letters.
 pub(in crate::e2e) struct ReadersCheck {
-    at: Duration,
+    checked_at: Duration,
     roster_height: u64,
     /// The ids of the devices that may read the room.
     reader_devices: BTreeSet<String>,
     /// The id of the outbound session whose key was sent to the readers.
     session: Vec<u8>,
-    /// The keyring for the readers, if the room has keyrings.
+    /// The keyring with which this device encrypts session keys for the checked readers. `None` if the room has no
+    /// keyrings.
     writer: Option<Arc<WritingKeyring>>,
 }
 
-/// One attempt to publish messages, in order.
+/// The state of one attempt to encrypt and publish a list of messages in order, with their key sent in letters.
 struct PublishAttempt<'a> {
     room: RoomId,
     window: &'a dyn SendWindow,
@@ -75,15 +76,15 @@ struct PublishAttempt<'a> {
     /// The monotonic time at which the publish began. The age of a check is measured against this time, because with a
     /// distant cluster a check takes longer than it stays valid.
     publish_started_at: Duration,
-    /// The height of the roster, if the attempt relies on a check from before the publish. The nodes refuse its
-    /// messages if a member has joined since. The next attempt checks anew, so a series of joins cannot starve a
-    /// publisher.
+    /// The height (the number of the newest event) of the roster, if the attempt relies on a check from before the
+    /// publish. The nodes refuse its messages if a member has joined since. The next attempt checks anew, so a series
+    /// of joins cannot starve a publisher.
     roster_height: Option<u64>,
     unsealed: &'a [&'a Outgoing],
     /// Sealed messages that wait for space in the publisher's window.
     sealed: VecDeque<Outgoing>,
     receipts: Vec<Receipt>,
-    rechecks: u32,
+    reader_recheck_count: u32,
 }
 
 /// The readers of a room that this program has just verified, for one attempt to publish with letters.
@@ -93,7 +94,7 @@ struct VerifiedReaders {
     writer: Option<Arc<WritingKeyring>>,
     /// The monotonic time at which the check began. `session` is the id of the room's outbound session in the key store
     /// at that time.
-    at: Duration,
+    checked_at: Duration,
     session: Option<Vec<u8>>,
 }
 
@@ -140,7 +141,7 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<(), Error> {
         let publish_started_at = self.client.core.platform.now();
         let mut state = self.state.lock().await;
-        let is_main_store = self.prepare_letters(&mut state, room).await?;
+        let is_main_store = self.prepare_store_for_letters(&mut state, room).await?;
 
         for _ in 0..SEAL_ATTEMPTS_MAX {
             let left: Vec<usize> = (0..messages.len()).filter(|at| acks[*at].is_none()).collect();
@@ -148,7 +149,7 @@ impl<P: Platform> Sealer<P> {
             let earlier_check = state
                 .reader_checks
                 .get(&room)
-                .filter(|checked| publish_started_at < checked.at + READERS_CHECK_LIFETIME);
+                .filter(|checked| publish_started_at < checked.checked_at + READERS_CHECK_LIFETIME);
             let mut attempt = PublishAttempt {
                 room,
                 window,
@@ -158,7 +159,7 @@ impl<P: Platform> Sealer<P> {
                 unsealed: &unsealed,
                 sealed: VecDeque::new(),
                 receipts: Vec::new(),
-                rechecks: 0,
+                reader_recheck_count: 0,
             };
             let mut result = self.seal_and_send(&mut state, &mut attempt).await;
             for (at, receipt) in left.into_iter().zip(attempt.receipts) {
@@ -197,10 +198,10 @@ impl<P: Platform> Sealer<P> {
     /// Checks that the stored ratchets are current and may be used. Returns whether this key store is the one that
     /// receives the device's letters. In a room with keyrings it need not be, because any number of replicas can send
     /// letters.
-    async fn prepare_letters(&self, state: &mut SealerState, room: RoomId) -> Result<bool, Error> {
+    async fn prepare_store_for_letters(&self, state: &mut SealerState, room: RoomId) -> Result<bool, Error> {
         let has_keyrings = state.rosters.get(&room).is_some_and(Roster::uses_keyrings);
         if has_keyrings {
-            self.offer_keys_if_first(state).await?;
+            self.publish_one_time_keys_if_first(state).await?;
             if !state.can_receive_letters {
                 return Ok(false);
             }
@@ -213,16 +214,16 @@ impl<P: Platform> Sealer<P> {
 
     /// Returns the devices that need the session key in letters, and the keyring for all readers if the room has
     /// keyrings.
-    async fn letter_recipients(
+    async fn find_letter_recipients(
         &self,
         state: &mut SealerState,
         attempt: &PublishAttempt<'_>,
     ) -> Result<(Vec<Recipient>, Option<Arc<WritingKeyring>>), Error> {
         loop {
-            if let Some(writer) = self.renew_writer(state, attempt.room).await? {
+            if let Some(writer) = self.renew_writing_keyring(state, attempt.room).await? {
                 return Ok((writer.letter_readers.clone(), Some(writer)));
             }
-            let recipients = self.recipients(state, attempt.room).await?;
+            let recipients = self.fetch_recipients(state, attempt.room).await?;
             if !state.rosters[&attempt.room].uses_keyrings() {
                 self.store().await?.check_lasting()?;
                 return Ok((recipients, None));
@@ -237,20 +238,21 @@ impl<P: Platform> Sealer<P> {
             let is_fresh = state
                 .reader_checks
                 .get(&room)
-                .is_some_and(|checked| attempt.publish_started_at < checked.at + READERS_CHECK_LIFETIME);
+                .is_some_and(|checked| attempt.publish_started_at < checked.checked_at + READERS_CHECK_LIFETIME);
             if is_fresh {
                 self.change(|records| self.seal_with_checked_session(state, records, attempt)).await?;
             } else {
-                let at = self.client.core.platform.now();
+                let checked_at = self.client.core.platform.now();
                 let before = state.rosters.get(&room).map(key_generation);
-                let session = self.read(|records| session_id(records, room)).await?;
-                let (recipients, writer) = self.letter_recipients(state, attempt).await?;
+                let session = self.read(|records| load_outbound_session_id(records, room)).await?;
+                let (recipients, writer) = self.find_letter_recipients(state, attempt).await?;
                 if !attempt.receipts.is_empty() && state.rosters.get(&room).map(key_generation) != before {
                     // Messages before these were sealed for former members. If they are refused, these must not
                     // overtake them.
                     break;
                 }
-                self.seal_for_readers(state, attempt, VerifiedReaders { recipients, writer, at, session }).await?;
+                self.seal_for_readers(state, attempt, VerifiedReaders { recipients, writer, checked_at, session })
+                    .await?;
             }
             attempt.send().await?;
         }
@@ -270,12 +272,12 @@ impl<P: Platform> Sealer<P> {
         while attempt.sealed.is_empty() && !attempt.unsealed.is_empty() {
             let checked = &state.reader_checks[&room];
             let writer = checked.writer.clone();
-            let sealing = self.usable_session(records, &state.rosters[&room], room, &checked.reader_devices)?;
+            let sealing = self.load_usable_session(records, &state.rosters[&room], room, &checked.reader_devices)?;
             let Some(mut sealing) = sealing.filter(|sealing| sealing.id() == checked.session) else {
                 state.reader_checks.remove(&room);
                 break;
             };
-            self.seal_chunk(state, records, &mut sealing, writer.as_deref(), attempt);
+            self.seal_next_batch(state, records, &mut sealing, writer.as_deref(), attempt);
             records.commit()?;
             attempt.try_send()?;
         }
@@ -291,7 +293,7 @@ impl<P: Platform> Sealer<P> {
         attempt: &mut PublishAttempt<'_>,
         readers: VerifiedReaders,
     ) -> Result<(), Error> {
-        let VerifiedReaders { recipients, writer, at, session: session_before } = readers;
+        let VerifiedReaders { recipients, writer, checked_at, session: session_before } = readers;
         let room = attempt.room;
         let own = self.client.identity().device_id().to_string();
         let reader_devices: BTreeSet<String> = match &writer {
@@ -304,17 +306,17 @@ impl<P: Platform> Sealer<P> {
         let one_time_keys = self.claim_keys_for_new_sessions(&recipients).await?;
 
         let seal = |records: &mut Records<'_, P>| {
-            let usable = self.usable_session(records, &state.rosters[&room], room, &reader_devices)?;
+            let usable = self.load_usable_session(records, &state.rosters[&room], room, &reader_devices)?;
             // A program that began a session meanwhile may know of a later removal. If it is of version 0.1.0, it
             // goes on with whichever session it finds in the store.
             let has_all_readers = usable.as_ref().is_some_and(|sealing| {
                 reader_devices.iter().all(|device| *device == own || sealing.given.first_index(device).is_some())
             });
             if !has_all_readers
-                && attempt.rechecks < READER_RECHECKS_MAX
-                && session_id(records, room)? != session_before
+                && attempt.reader_recheck_count < READER_RECHECKS_MAX
+                && load_outbound_session_id(records, room)? != session_before
             {
-                attempt.rechecks += 1;
+                attempt.reader_recheck_count += 1;
                 return Ok(None);
             }
 
@@ -333,14 +335,14 @@ impl<P: Platform> Sealer<P> {
                 }
             }
             let letters = self.seal_letters(records, &mut sealing, &recipients, &one_time_keys)?;
-            self.seal_chunk(state, records, &mut sealing, writer.as_deref(), attempt);
+            self.seal_next_batch(state, records, &mut sealing, writer.as_deref(), attempt);
             Ok(Some((sealing.id(), letters)))
         };
         let Some((session, letters)) = self.change(seal).await? else { return Ok(()) };
 
         self.send_letters(room, &session, letters).await?;
         let roster_height = state.rosters[&room].height();
-        state.reader_checks.insert(room, ReadersCheck { at, roster_height, reader_devices, session, writer });
+        state.reader_checks.insert(room, ReadersCheck { checked_at, roster_height, reader_devices, session, writer });
         Ok(())
     }
 
@@ -354,13 +356,13 @@ impl<P: Platform> Sealer<P> {
         room: RoomId,
         reader_devices: &BTreeSet<String>,
     ) -> Result<(), Error> {
-        let session = session_id(records, room)?;
+        let session = load_outbound_session_id(records, room)?;
         // A session from before this program may have advanced elsewhere.
         let is_own = session.is_some() && session.as_ref() == state.replica_sessions.get(&room);
-        if is_own && self.usable_session(records, &state.rosters[&room], room, reader_devices)?.is_some() {
+        if is_own && self.load_usable_session(records, &state.rosters[&room], room, reader_devices)?.is_some() {
             return Ok(());
         }
-        sessions::delete_all(records)?;
+        sessions::delete_live_sessions(records)?;
         records.remove(&OutboundSession::record_name(room));
         session.iter().filter(|_| is_own).for_each(|session| records.remove(&KeyRecipients::record_name(session)));
         Ok(())
@@ -368,7 +370,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Loads the room's outbound session. Returns `None` if the session is too old, is from before a restore, or if a
     /// device outside `live` may have its key.
-    fn usable_session(
+    fn load_usable_session(
         &self,
         records: &Records<'_, P>,
         roster: &Roster,
@@ -386,7 +388,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Encrypts the next batch of an attempt's messages. They may be sent only after `records` is committed.
-    fn seal_chunk(
+    fn seal_next_batch(
         &self,
         state: &mut SealerState,
         records: &mut Records<'_, P>,
@@ -405,7 +407,8 @@ impl<P: Platform> Sealer<P> {
         attempt.unsealed = rest;
         let keyring = writer.map(|writer| &writer.keyring);
         let keyring_id = keyring.map(|keyring| Bytes::copy_from_slice(&keyring.id())).unwrap_or_default();
-        let ticket = keyring.map(|it| it.ticket(&sealing.id(), &sealing.key(), random(platform))).unwrap_or_default();
+        let ticket =
+            keyring.map(|it| it.seal_ticket(&sealing.id(), &sealing.key(), random(platform))).unwrap_or_default();
         let in_memory = !attempt.is_main_store;
         let history = Some(sealing.history);
         let roster_height = attempt.roster_height;
@@ -464,12 +467,12 @@ impl<P: Platform> Sealer<P> {
     }
 }
 
-fn session_id<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<Vec<u8>>, Error> {
+fn load_outbound_session_id<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<Vec<u8>>, Error> {
     Ok(records.get::<OutboundSession>(&OutboundSession::record_name(room))?.map(|sealing| sealing.id()))
 }
 
-/// Returns the values that make the nodes refuse an encrypted message when they change: the cluster's history, the
-/// room's epoch and, with keyrings, the roster's head.
+/// Returns the values that make the nodes refuse an encrypted message when they change: the cluster's history number
+/// (which each restore changes), the room's key epoch and, with keyrings, the hash of the newest roster event.
 fn key_generation(roster: &Roster) -> (u64, u64, Option<Bytes>) {
     (roster.history(), roster.epoch(), roster.uses_keyrings().then(|| roster.head()))
 }

@@ -83,7 +83,7 @@ pub(in crate::e2e) fn save_key_requests<P: Platform>(
 }
 
 /// Returns whether the key store has unanswered key requests.
-pub(in crate::e2e) fn has_pending_requests<P: Platform>(records: &Records<'_, P>) -> Result<bool, Error> {
+pub(in crate::e2e) fn has_pending_key_requests<P: Platform>(records: &Records<'_, P>) -> Result<bool, Error> {
     Ok(!records.names(RECORD_PREFIX)?.is_empty())
 }
 
@@ -103,7 +103,10 @@ fn sent_request_record_name(session_id: &[u8]) -> String {
 }
 
 /// Returns the saved key requests that are due for an answer, each with the name of its record.
-fn due_requests<P: Platform>(records: &Records<'_, P>, now_ms: u64) -> Result<Vec<(String, PendingKeyRequest)>, Error> {
+fn load_due_key_requests<P: Platform>(
+    records: &Records<'_, P>,
+    now_ms: u64,
+) -> Result<Vec<(String, PendingKeyRequest)>, Error> {
     let mut due = Vec::new();
     for place in records.names(RECORD_PREFIX)? {
         let question = records.get::<PendingKeyRequest>(&place)?;
@@ -163,7 +166,7 @@ impl<P: Platform> Sealer<P> {
         };
         self.put(&sent_request_record_name(session_id), &asked).await?;
         let owner = DeviceName { user: message.user.to_string(), device_id: message.device.to_bytes() };
-        let Some(owner) = self.member_device(state, message.room_id, &owner).await? else { return Ok(()) };
+        let Some(owner) = self.fetch_member_device(state, message.room_id, &owner).await? else { return Ok(()) };
         let request = KeyRequest { room_id: message.room_id.to_bytes(), session_id: session_id.to_vec().into() };
         self.send_letter(&owner, Content::KeyRequest(request), true).await.map(drop)
     }
@@ -173,14 +176,14 @@ impl<P: Platform> Sealer<P> {
     pub(in crate::e2e) fn should_have_key(&self, state: &SealerState, message: &Received) -> bool {
         let own = self.client.identity();
         let is_meant = |roster: &Roster| {
-            let was_member = roster.standing_at(own.handle.as_str(), roster_sequence_of(message)).is_some();
+            let was_member = roster.role_and_key_at(own.handle.as_str(), roster_sequence_of(message)).is_some();
             (was_member && own.created_ms <= message.time_ms) || roster.policy().share_history
         };
         state.rosters.get(&message.room_id).is_some_and(is_meant) && message.device != own.device_id()
     }
 
     /// Records that a requested key was refused, provided that the refusal comes from the device that was asked.
-    pub(in crate::e2e) fn note_withheld(
+    pub(in crate::e2e) fn record_withheld_key(
         records: &mut Records<'_, P>,
         from: Option<&DeviceName>,
         answer: &KeyWithheld,
@@ -205,7 +208,7 @@ impl<P: Platform> Sealer<P> {
 
     async fn answer_due_requests(&self, state: &mut SealerState) -> Result<(), Error> {
         let now_ms = self.client.core.platform.wall_ms();
-        let due = self.read(|records| due_requests(records, now_ms)).await?;
+        let due = self.read(|records| load_due_key_requests(records, now_ms)).await?;
         let has_more = due.len() > ANSWERS_PER_BATCH;
         for (place, question) in due.into_iter().take(ANSWERS_PER_BATCH) {
             match self.with_short_timeout(self.answer_key_request(state, &question)).await {
@@ -232,25 +235,25 @@ impl<P: Platform> Sealer<P> {
         self.read_roster(state, room).await?;
         // A revoked device keeps the keys that it has, and is given none again.
         let asker = DeviceName { user: question.user.clone(), device_id: question.device.clone().into() };
-        let Some(asker) = self.member_device(state, room, &asker).await? else { return Ok(()) };
+        let Some(asker) = self.fetch_member_device(state, room, &asker).await? else { return Ok(()) };
         let session_id = &question.session_id;
         let roster = &state.rosters[&room];
-        let answer = self.change(|records| self.seal_answer(records, roster, &asker, session_id)).await?;
+        let answer = self.change(|records| self.seal_key_request_answer(records, roster, &asker, session_id)).await?;
 
         if let Some(mail) = answer.key
             && self.client.send_mail(room, vec![mail]).await?.is_empty()
         {
-            self.change(|records| confirm_answer(records, &asker, session_id)).await?;
+            self.change(|records| record_key_delivered(records, &asker, session_id)).await?;
         }
         let Some(reason) = answer.withheld else { return Ok(()) };
-        self.change(|records| end_lost_session(records, &asker, session_id)).await?;
+        self.change(|records| end_session_if_key_was_lost(records, &asker, session_id)).await?;
         let withheld = KeyWithheld { session_id: session_id.to_vec().into(), reason: reason.into() };
         self.send_letter(&asker, Content::KeyWithheld(withheld), false).await.map(drop)
     }
 
     /// Decides whether the device `to` may have a session's key. If so, encrypts a letter with the key, starting at the
     /// first message that the device may read.
-    fn seal_answer(
+    fn seal_key_request_answer(
         &self,
         records: &mut Records<'_, P>,
         roster: &Roster,
@@ -267,12 +270,12 @@ impl<P: Platform> Sealer<P> {
         let device = to.device.to_string();
         let carrier = given.carriers.get(&device).cloned();
         let (from, route) = match (given.due.get(&device), given.to.get(&device), &carrier) {
-            _ if opening.is_shared(roster) => (opening.first_index(), OlmRoute::NewestSession),
+            _ if opening.may_be_shared_as_history(roster) => (opening.first_index(), OlmRoute::NewestSession),
             (Some(from), ..) => (*from, OlmRoute::NewestSession),
             (None, Some(from), Some(carrier)) => (*from, OlmRoute::Session(carrier)),
             _ => return withhold(WithheldReason::NotShared),
         };
-        let Some(key) = opening.key_from(given.cert(), from) else { return withhold(WithheldReason::Lost) };
+        let Some(key) = opening.export_key_from(given.cert(), from) else { return withhold(WithheldReason::Lost) };
         let olm = OlmAccount::load(records, self.client.identity())?;
         let sealed = self.seal_letter(records, &olm, to, route, Content::SessionKey(key))?;
 
@@ -287,7 +290,11 @@ impl<P: Platform> Sealer<P> {
 }
 
 /// Records that the letter with a requested session key is stored in the mailbox of the device `to`.
-fn confirm_answer<P: Platform>(records: &mut Records<'_, P>, to: &Recipient, session_id: &[u8]) -> Result<(), Error> {
+fn record_key_delivered<P: Platform>(
+    records: &mut Records<'_, P>,
+    to: &Recipient,
+    session_id: &[u8],
+) -> Result<(), Error> {
     let place = KeyRecipients::record_name(session_id);
     let device = to.device.to_string();
     if let Some(mut given) = records.get::<KeyRecipients>(&place)?
@@ -301,7 +308,7 @@ fn confirm_answer<P: Platform>(records: &mut Records<'_, P>, to: &Recipient, ses
 
 /// Ends the room's current outbound session if a device asks for a key that it was already sent. That device may have
 /// lost its keys, and could then read later messages only under a new session.
-fn end_lost_session<P: Platform>(
+fn end_session_if_key_was_lost<P: Platform>(
     records: &mut Records<'_, P>,
     asker: &Recipient,
     session_id: &[u8],

@@ -55,7 +55,7 @@ impl Recipient {
 
 impl<P: Platform> Sealer<P> {
     /// Updates a room's roster, and returns the verified active devices of its members.
-    pub(in crate::e2e) async fn recipients(
+    pub(in crate::e2e) async fn fetch_recipients(
         &self,
         state: &mut SealerState,
         room: RoomId,
@@ -64,16 +64,16 @@ impl<P: Platform> Sealer<P> {
         let members = state.rosters[&room].readers();
         // Load the known users before asking the nodes: a newer device list that another program saves meanwhile must
         // not make the nodes' answer look outdated.
-        let known = self.acquaintances(members.iter().map(|(user, _)| user)).await?;
-        let found = members.into_iter().map(|(user, fingerprint)| self.fetch_member(user, fingerprint));
+        let known = self.load_user_pins(members.iter().map(|(user, _)| user)).await?;
+        let found = members.into_iter().map(|(user, fingerprint)| self.fetch_reported_member(user, fingerprint));
         let found = futures::future::try_join_all(found).await?;
-        let admitted = self.admit_members(room, &known, found.into_iter().flatten().collect()).await?;
+        let admitted = self.select_trusted_member_devices(room, &known, found.into_iter().flatten().collect()).await?;
         Ok(admitted.into_iter().flat_map(|devices| active_recipients(room, devices)).collect())
     }
 
     /// Returns the devices of those members who may be given keys. Fails if a member's key or device list contradicts
     /// the roster, or contradicts `known`, which must have been loaded before the nodes were asked.
-    pub(in crate::e2e) async fn admit_members(
+    pub(in crate::e2e) async fn select_trusted_member_devices(
         &self,
         room: RoomId,
         known: &BTreeMap<Handle, Acquaintance>,
@@ -87,7 +87,7 @@ impl<P: Platform> Sealer<P> {
 
         for ReportedMember { mut devices, has_roster_key, replaced } in others {
             let replaced = match replaced {
-                Some(replaced) => self.note_replaced(&devices.user, replaced).await?,
+                Some(replaced) => self.record_key_replacement(&devices.user, replaced).await?,
                 None => None,
             };
             if has_roster_key {
@@ -112,18 +112,18 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Looks up a device. Returns `None` unless it is active and its user is a member according to the loaded roster.
-    pub(in crate::e2e) async fn member_device(
+    pub(in crate::e2e) async fn fetch_member_device(
         &self,
         state: &SealerState,
         room: RoomId,
         name: &DeviceName,
     ) -> Result<Option<Recipient>, Error> {
-        let devices = self.member_devices(state, room, &name.user).await?;
+        let devices = self.fetch_member_devices(state, room, &name.user).await?;
         Ok(devices.into_iter().find(|live| live.device.0[..] == name.device_id[..]))
     }
 
     /// Returns the active devices of a user, or none if the user is not a member according to the loaded roster.
-    pub(in crate::e2e) async fn member_devices(
+    pub(in crate::e2e) async fn fetch_member_devices(
         &self,
         state: &SealerState,
         room: RoomId,
@@ -133,9 +133,9 @@ impl<P: Platform> Sealer<P> {
         let Some((user, fingerprint)) = members.into_iter().find(|(member, _)| member.as_str() == user) else {
             return Ok(Vec::new());
         };
-        let known = self.acquaintances([&user]).await?;
+        let known = self.load_user_pins([&user]).await?;
         let Some(ReportedMember { mut devices, has_roster_key, replaced }) =
-            self.fetch_member(user, fingerprint).await?
+            self.fetch_reported_member(user, fingerprint).await?
         else {
             return Ok(Vec::new());
         };
@@ -149,8 +149,13 @@ impl<P: Platform> Sealer<P> {
 
     /// Fetches the devices of a member whose key in the signed roster has this `fingerprint`. Returns `None` if the
     /// user is revoked or has no devices.
-    async fn fetch_member(&self, user: Handle, fingerprint: [u8; 32]) -> Result<Option<ReportedMember>, Error> {
-        let (about, devices) = futures::future::try_join(self.client.user(&user), self.devices(&user)).await?;
+    async fn fetch_reported_member(
+        &self,
+        user: Handle,
+        fingerprint: [u8; 32],
+    ) -> Result<Option<ReportedMember>, Error> {
+        let (about, devices) =
+            futures::future::try_join(self.client.user(&user), self.fetch_verified_devices(&user)).await?;
         let replaced = ReplacedKey::read(self.client.cluster_id(), &about);
         let devices = match (devices, &replaced) {
             (Some(devices), _) => devices,

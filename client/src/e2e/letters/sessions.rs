@@ -17,7 +17,7 @@ const LIVE_RECORD_PREFIX: &str = "olm/";
 /// The prefix of the key store's records for retired Olm sessions, which only decrypt.
 const RETIRED_RECORD_PREFIX: &str = "olm-retired/";
 /// The prefix of the key store's records that list the Olm sessions in which a session key was sent or received.
-const CARRIERS_RECORD_PREFIX: &str = "olm-carriers/";
+const KEY_CARRIERS_RECORD_PREFIX: &str = "olm-carriers/";
 
 /// This device's Olm sessions with one other device, oldest first.
 pub(super) struct OlmSessions {
@@ -28,7 +28,7 @@ pub(super) struct OlmSessions {
     retired: Vec<Session>,
     /// The ids of the Olm sessions that have carried a session key. They are kept longer, because a key is sent again
     /// only in its original Olm session, and each key request begins a new session that could evict it.
-    carriers: Vec<String>,
+    key_carrier_ids: Vec<String>,
 }
 
 impl OlmSessions {
@@ -37,8 +37,8 @@ impl OlmSessions {
             let pickles: Vec<SessionPickle> = records.get(&format!("{prefix}{device}"))?.unwrap_or_default();
             Ok::<_, Error>(pickles.into_iter().map(Session::from_pickle).collect())
         };
-        let carriers = records.get(&format!("{CARRIERS_RECORD_PREFIX}{device}"))?.unwrap_or_default();
-        Ok(Self { device, live: load(LIVE_RECORD_PREFIX)?, retired: load(RETIRED_RECORD_PREFIX)?, carriers })
+        let key_carrier_ids = records.get(&format!("{KEY_CARRIERS_RECORD_PREFIX}{device}"))?.unwrap_or_default();
+        Ok(Self { device, live: load(LIVE_RECORD_PREFIX)?, retired: load(RETIRED_RECORD_PREFIX)?, key_carrier_ids })
     }
 
     /// Saves the sessions, and drops the oldest ones above the limit.
@@ -46,23 +46,23 @@ impl OlmSessions {
         let device = self.device;
         for (prefix, sessions) in [(LIVE_RECORD_PREFIX, &self.live), (RETIRED_RECORD_PREFIX, &self.retired)] {
             let first_recent = sessions.len().saturating_sub(SESSIONS_PER_DEVICE_MAX);
-            let is_kept = |at: usize| at >= first_recent || self.carriers.contains(&sessions[at].session_id());
+            let is_kept = |at: usize| at >= first_recent || self.key_carrier_ids.contains(&sessions[at].session_id());
             let pickles: Vec<_> =
                 (0..sessions.len()).filter(|at| is_kept(*at)).map(|at| sessions[at].pickle()).collect();
             if !pickles.is_empty() {
                 records.put(&format!("{prefix}{device}"), &pickles);
             }
         }
-        if !self.carriers.is_empty() {
-            records.put(&format!("{CARRIERS_RECORD_PREFIX}{device}"), &self.carriers);
+        if !self.key_carrier_ids.is_empty() {
+            records.put(&format!("{KEY_CARRIERS_RECORD_PREFIX}{device}"), &self.key_carrier_ids);
         }
     }
 
     /// Records that a session has carried the key of a Megolm session.
-    pub fn mark_carrier(&mut self, session_id: String) {
-        self.carriers.retain(|known| *known != session_id);
-        self.carriers.push(session_id);
-        self.carriers.drain(..self.carriers.len().saturating_sub(SESSIONS_PER_DEVICE_MAX));
+    pub fn mark_as_key_carrier(&mut self, session_id: String) {
+        self.key_carrier_ids.retain(|known| *known != session_id);
+        self.key_carrier_ids.push(session_id);
+        self.key_carrier_ids.drain(..self.key_carrier_ids.len().saturating_sub(SESSIONS_PER_DEVICE_MAX));
     }
 
     /// Decrypts a message of a known session, and returns the id of that session with the plaintext.
@@ -88,7 +88,7 @@ pub(super) fn devices_with_session<P: Platform>(records: &Records<'_, P>) -> Res
 
 /// Retires all Olm sessions, so that they never encrypt again. They still decrypt, so that other devices can send a key
 /// again in them.
-pub(super) fn retire_all<P: Platform>(records: &mut Records<'_, P>) -> Result<(), Error> {
+pub(super) fn retire_all_sessions<P: Platform>(records: &mut Records<'_, P>) -> Result<(), Error> {
     for device in devices_with_session(records)? {
         let mut sessions = OlmSessions::load(records, device)?;
         sessions.retired.append(&mut sessions.live);
@@ -99,7 +99,7 @@ pub(super) fn retire_all<P: Platform>(records: &mut Records<'_, P>) -> Result<()
 }
 
 /// Deletes all Olm sessions except the retired ones.
-pub(super) fn delete_all<P: Platform>(records: &mut Records<'_, P>) -> Result<(), Error> {
+pub(super) fn delete_live_sessions<P: Platform>(records: &mut Records<'_, P>) -> Result<(), Error> {
     records.names(LIVE_RECORD_PREFIX)?.iter().for_each(|name| records.remove(name));
     Ok(())
 }

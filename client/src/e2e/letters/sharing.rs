@@ -20,13 +20,13 @@ use crate::{Error, ErrorCode};
 /// (docs/reference/performance.md).
 const LETTERS_PER_REQUEST: usize = 32;
 
-/// The claimed one-time key of each device.
+/// The one-time public key that was claimed from the nodes for each device, in order to begin an Olm session with it.
 type OneTimeKeys = BTreeMap<DeviceId, Vec<u8>>;
 
-/// Sealed letters with the key of a session.
+/// The encrypted letters that carry the key of one outbound session, one for each recipient device.
 pub(in crate::e2e) struct KeyLetters {
     /// The index of the session's next message at the time when the letters were encrypted.
-    from: u32,
+    next_message_index: u32,
     mail: Vec<OutgoingMail>,
 }
 
@@ -56,7 +56,7 @@ impl<P: Platform> Sealer<P> {
         let key = if in_new_session { self.claim_one_time_keys(&[to]).await?.remove(&to.device) } else { None };
         let seal = |records: &mut Records<'_, P>| {
             let olm = OlmAccount::load(records, self.client.identity())?;
-            self.seal_letter(records, &olm, to, OlmRoute::with(key.as_deref()), content)
+            self.seal_letter(records, &olm, to, OlmRoute::new_or_newest_session(key.as_deref()), content)
         };
         let Some((mail, _)) = self.change(seal).await? else { return Ok(false) };
         Ok(self.client.send_mail(to.room, vec![mail]).await?.is_empty())
@@ -106,7 +106,7 @@ impl<P: Platform> Sealer<P> {
         let own = self.client.identity().device_id();
         let lacks = |to: &&Recipient| to.device != own && !sealing.given.to.contains_key(&to.device.to_string());
         let missing: Vec<&Recipient> = recipients.iter().filter(lacks).collect();
-        let mut letters = KeyLetters { from: sealing.next_index(), mail: Vec::new() };
+        let mut letters = KeyLetters { next_message_index: sealing.next_index(), mail: Vec::new() };
         if missing.is_empty() {
             return Ok(letters);
         }
@@ -115,19 +115,25 @@ impl<P: Platform> Sealer<P> {
         let devices_with_session = sessions::devices_with_session(records)?;
         let session_key = sealing.key();
         for to in missing {
-            let due_from = *sealing.given.due.entry(to.device.to_string()).or_insert(letters.from);
+            let due_from = *sealing.given.due.entry(to.device.to_string()).or_insert(letters.next_message_index);
             // A device gets only one letter for a session, so a late one also opens the messages that it has missed.
             // It has the current key too, for clients that never ask for keys and so cannot import an exported one.
             let mut key = session_key.clone();
-            if due_from < letters.from
-                && let Some(earlier) = earlier_key(records, sealing, due_from)?
+            if due_from < letters.next_message_index
+                && let Some(earlier) = export_key_from_index(records, sealing, due_from)?
             {
                 key.exported = earlier.exported;
             }
             // Another program may have begun an Olm session since the claim, and the recipient keeps only a few.
             let one_time_key = one_time_keys.get(&to.device).filter(|_| !devices_with_session.contains(&to.device));
             let content = Content::SessionKey(key);
-            match self.seal_letter(records, &olm, to, OlmRoute::with(one_time_key.map(Vec::as_slice)), content) {
+            match self.seal_letter(
+                records,
+                &olm,
+                to,
+                OlmRoute::new_or_newest_session(one_time_key.map(Vec::as_slice)),
+                content,
+            ) {
                 Ok(Some((mail, carrier))) => {
                     letters.mail.push(mail);
                     sealing.given.carriers.insert(to.device.to_string(), carrier);
@@ -154,9 +160,9 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<(), Error> {
         let mut told = BTreeSet::new();
         for part in letters.mail.chunks(LETTERS_PER_REQUEST) {
-            told.extend(part.iter().filter_map(|mail| device_of(mail.to.as_ref())));
+            told.extend(part.iter().filter_map(|mail| device_id_text(mail.to.as_ref())));
             let undelivered = self.client.send_mail(room, part.to_vec()).await?;
-            for device in undelivered.iter().filter_map(|letter| device_of(letter.to.as_ref())) {
+            for device in undelivered.iter().filter_map(|letter| device_id_text(letter.to.as_ref())) {
                 told.remove(&device);
             }
         }
@@ -167,7 +173,7 @@ impl<P: Platform> Sealer<P> {
         let place = KeyRecipients::record_name(session_id);
         self.change(|records| {
             let Some(mut given) = records.get::<KeyRecipients>(&place)? else { return Ok(()) };
-            told.into_iter().for_each(|device| given.confirm(device, letters.from));
+            told.into_iter().for_each(|device| given.confirm(device, letters.next_message_index));
             records.put(&place, &given);
             Ok(())
         })
@@ -199,15 +205,15 @@ impl<P: Platform> Sealer<P> {
 
 /// Returns the key of an outbound session from the earlier message index `from` on. Returns `None` if this key store
 /// keeps no keys for reading.
-fn earlier_key<P: Platform>(
+fn export_key_from_index<P: Platform>(
     records: &Records<'_, P>,
     sealing: &OutboundSession,
     from: u32,
 ) -> Result<Option<SessionKey>, Error> {
     let opening = records.get::<InboundSession>(&InboundSession::record_name(&sealing.id()))?;
-    Ok(opening.and_then(|mut opening| opening.key_from(sealing.given.cert(), from)))
+    Ok(opening.and_then(|mut opening| opening.export_key_from(sealing.given.cert(), from)))
 }
 
-fn device_of(name: Option<&DeviceName>) -> Option<String> {
+fn device_id_text(name: Option<&DeviceName>) -> Option<String> {
     DeviceId::from_bytes(&name?.device_id).ok().map(|device| device.to_string())
 }

@@ -19,16 +19,16 @@ use crate::{ClientEvent, Error, ErrorCode};
 const MAILBOX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of attempts to publish one-time keys. Two machines with one identity that start at the same time
 /// conflict a few times. More conflicts mean that both keep running.
-const PUBLISH_ATTEMPTS_MAX: u32 = 8;
+const KEY_UPLOAD_ATTEMPTS_MAX: u32 = 8;
 
 /// Evidence that the key store is out of date, in addition to what the nodes' pool of one-time keys shows.
 #[derive(PartialEq, Eq)]
 enum RollbackEvidence {
     None,
     /// The nodes have a later message of this device than the key store knows of.
-    SetBack,
+    NodesHaveLaterMessage,
     /// The nodes refused the upload of these keys, because they hold other keys under the same ids.
-    Refused(KeySummary),
+    UploadRefused(KeySummary),
 }
 
 /// The result of an attempt to make one-time keys.
@@ -36,13 +36,13 @@ enum KeyGenerationResult {
     /// The request that publishes the new keys, and the account's summary that includes them.
     Keys(PublishKeysRequest, KeySummary),
     /// No keys were made, because the nodes have enough.
-    Nothing,
+    NoKeysNeeded,
     /// Another program has made or published keys meanwhile, so the pool must be read again.
     ChangedConcurrently,
 }
 
 /// Returns a request that publishes no keys, and so only queries the device's pool of one-time keys.
-fn pool_query() -> PublishKeysRequest {
+fn key_pool_query() -> PublishKeysRequest {
     PublishKeysRequest { reads_keyrings: true, ..PublishKeysRequest::default() }
 }
 
@@ -60,7 +60,7 @@ impl<P: Platform> Sealer<P> {
     /// Publishes one-time keys if no other key store of this device has done so, so that older clients can send it
     /// letters in rooms with keyrings. Replicas of one identity read such rooms without letters, and must not keep
     /// replacing each other's keys. Failures are only logged.
-    pub(in crate::e2e) async fn offer_keys_if_first(&self, state: &mut SealerState) -> Result<(), Error> {
+    pub(in crate::e2e) async fn publish_one_time_keys_if_first(&self, state: &mut SealerState) -> Result<(), Error> {
         if state.can_receive_letters || std::mem::replace(&mut state.has_offered_keys, true) {
             return Ok(());
         }
@@ -68,7 +68,7 @@ impl<P: Platform> Sealer<P> {
             // This call tells the nodes that the device reads keyrings, so that it is no longer sent letters as an
             // older client.
             let client = self.client.clone();
-            self.client.core.platform.spawn(Box::pin(async move { drop(client.publish_keys(pool_query()).await) }));
+            self.client.core.platform.spawn(Box::pin(async move { drop(client.publish_keys(key_pool_query()).await) }));
             return Ok(());
         }
 
@@ -80,11 +80,13 @@ impl<P: Platform> Sealer<P> {
                 return Ok(());
             }
             let made = self
-                .change(|records| self.make_keys(records, &before.key_summary(), &pool, &RollbackEvidence::None))
+                .change(|records| {
+                    self.generate_one_time_keys(records, &before.key_summary(), &pool, &RollbackEvidence::None)
+                })
                 .await?;
             if let KeyGenerationResult::Keys(request, key_summary) = made {
                 self.client.publish_keys(request).await?;
-                self.note_published(&key_summary).await?;
+                self.mark_keys_published(&key_summary).await?;
             }
             state.can_receive_letters = true;
             Ok(())
@@ -97,7 +99,7 @@ impl<P: Platform> Sealer<P> {
 
     pub(in crate::e2e) async fn ensure_keys_published(&self, state: &mut SealerState) -> Result<(), Error> {
         if !state.can_receive_letters {
-            self.offer_keys(false).await?;
+            self.publish_one_time_keys(false).await?;
             state.can_receive_letters = true;
         }
         Ok(())
@@ -105,16 +107,16 @@ impl<P: Platform> Sealer<P> {
 
     /// Publishes one-time keys to replace those that others have claimed. Pass `set_back` if the key store is known to
     /// be rolled back, so that the account is renewed.
-    pub(in crate::e2e) async fn offer_keys(&self, set_back: bool) -> Result<(), Error> {
+    pub(in crate::e2e) async fn publish_one_time_keys(&self, set_back: bool) -> Result<(), Error> {
         self.store().await?.check_lasting()?;
-        let mut evidence = if set_back { RollbackEvidence::SetBack } else { RollbackEvidence::None };
+        let mut evidence = if set_back { RollbackEvidence::NodesHaveLaterMessage } else { RollbackEvidence::None };
         let mut tries = 1;
-        while let Some((request, key_summary)) = self.keys_to_offer(&evidence).await? {
+        while let Some((request, key_summary)) = self.prepare_key_upload(&evidence).await? {
             match self.client.publish_keys(request).await {
-                Ok(_) => return self.note_published(&key_summary).await,
+                Ok(_) => return self.mark_keys_published(&key_summary).await,
                 // Another machine uses this identity, and published keys with these ids first.
-                Err(error) if error.code == ErrorCode::IdReused && tries < PUBLISH_ATTEMPTS_MAX => {
-                    evidence = RollbackEvidence::Refused(key_summary)
+                Err(error) if error.code == ErrorCode::IdReused && tries < KEY_UPLOAD_ATTEMPTS_MAX => {
+                    evidence = RollbackEvidence::UploadRefused(key_summary)
                 }
                 Err(error) if error.code == ErrorCode::IdReused => return Err(self.shared_identity_error(&error)),
                 Err(error) => return Err(error),
@@ -126,7 +128,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Makes and saves the keys that the nodes lack. Returns the request that publishes them and the account's summary,
     /// or `None` if the nodes have enough.
-    async fn keys_to_offer(
+    async fn prepare_key_upload(
         &self,
         evidence: &RollbackEvidence,
     ) -> Result<Option<(PublishKeysRequest, KeySummary)>, Error> {
@@ -136,9 +138,12 @@ impl<P: Platform> Sealer<P> {
             if *evidence == RollbackEvidence::None && before.needs_no_upload(&pool) {
                 return Ok(None);
             }
-            match self.change(|records| self.make_keys(records, &before.key_summary(), &pool, evidence)).await? {
+            match self
+                .change(|records| self.generate_one_time_keys(records, &before.key_summary(), &pool, evidence))
+                .await?
+            {
                 KeyGenerationResult::Keys(request, key_summary) => return Ok(Some((request, key_summary))),
-                KeyGenerationResult::Nothing => return Ok(None),
+                KeyGenerationResult::NoKeysNeeded => return Ok(None),
                 KeyGenerationResult::ChangedConcurrently => {}
             }
         }
@@ -148,12 +153,12 @@ impl<P: Platform> Sealer<P> {
     /// waiting letters are read: the account keeps just one earlier fallback key, and after a restore of the cluster
     /// the letters may need that one.
     async fn fetch_key_pool(&self, account: &OlmAccount) -> Result<PublishKeysResponse, Error> {
-        let pool = self.client.publish_keys(pool_query()).await?;
+        let pool = self.client.publish_keys(key_pool_query()).await?;
         let fallback_used = pool.fallback_used && self.client.read_mailbox(account.read, 0).await?.mail.is_empty();
         Ok(PublishKeysResponse { fallback_used, ..pool })
     }
 
-    async fn note_published(&self, key_summary: &KeySummary) -> Result<(), Error> {
+    async fn mark_keys_published(&self, key_summary: &KeySummary) -> Result<(), Error> {
         self.change(|records| {
             let mut olm = OlmAccount::load(records, self.client.identity())?;
             // Otherwise another program has published the same keys, or has made more and will publish all.
@@ -168,7 +173,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Makes the keys that `pool` lacks, and saves them before they are published, because letters for a key whose
     /// private half is lost could not be decrypted. `before` is the account's summary from before the pool was read.
-    fn make_keys(
+    fn generate_one_time_keys(
         &self,
         records: &mut Records<'_, P>,
         before: &KeySummary,
@@ -181,9 +186,9 @@ impl<P: Platform> Sealer<P> {
             return Ok(KeyGenerationResult::ChangedConcurrently);
         }
 
-        let is_spoilt =
-            olm.is_behind(pool) || matches!(evidence, RollbackEvidence::Refused(key_summary) if key_summary == before);
-        if is_spoilt || *evidence == RollbackEvidence::SetBack {
+        let is_spoilt = olm.is_behind(pool)
+            || matches!(evidence, RollbackEvidence::UploadRefused(key_summary) if key_summary == before);
+        if is_spoilt || *evidence == RollbackEvidence::NodesHaveLaterMessage {
             self.retire_ratchets(records)?;
             // If another program has just made a new account, a second one would reuse the ids of its keys.
             if is_spoilt || !olm.is_replacing() {
@@ -192,7 +197,7 @@ impl<P: Platform> Sealer<P> {
         }
 
         let Some(request) = olm.keys_to_publish(identity, self.client.cluster_id(), pool) else {
-            return Ok(KeyGenerationResult::Nothing);
+            return Ok(KeyGenerationResult::NoKeysNeeded);
         };
         olm.save(records);
         Ok(KeyGenerationResult::Keys(request, olm.key_summary()))
@@ -218,7 +223,7 @@ impl<P: Platform> Sealer<P> {
     /// Retires all Olm sessions and outbound Megolm sessions, because a copy of the key store may have advanced their
     /// ratchets. Using an old ratchet would encrypt two messages with the same key. Everything that decrypts is kept.
     fn retire_ratchets(&self, records: &mut Records<'_, P>) -> Result<(), Error> {
-        sessions::retire_all(records)?;
+        sessions::retire_all_sessions(records)?;
         for place in records.names(OutboundSession::RECORD_PREFIX)? {
             records.remove(&place);
         }
@@ -236,15 +241,15 @@ impl<P: Platform> Sealer<P> {
         if !state.rollback_checked_rooms.contains(&room) {
             // A room without a session gets a new one, which needs no check.
             let has_session = self.read(|records| OutboundSession::load(records, room)).await?.is_some();
-            if has_session && self.is_behind(room).await? {
-                self.offer_keys(true).await?;
+            if has_session && self.is_outbound_session_behind(room).await? {
+                self.publish_one_time_keys(true).await?;
             }
             state.rollback_checked_rooms.insert(room);
         }
         Ok(())
     }
 
-    async fn is_behind(&self, room: RoomId) -> Result<bool, Error> {
+    async fn is_outbound_session_behind(&self, room: RoomId) -> Result<bool, Error> {
         let last = self.client.last_sealed(room).await?;
         // Read after the request to the node: another program of this device saves its messages before it sends them.
         self.read(|records| {

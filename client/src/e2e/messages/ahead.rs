@@ -20,7 +20,7 @@ use crate::transport::platform::Platform;
 /// The minimum number of messages per thread. Decrypting fewer is faster than starting another thread.
 const MESSAGES_PER_THREAD_MIN: usize = 16;
 /// The maximum number of threads. More would decrypt faster than a network delivers.
-const CORES_MAX: usize = 8;
+const DECRYPTION_THREADS_MAX: usize = 8;
 
 /// A batch of messages that other threads are decrypting.
 #[derive(Default)]
@@ -38,13 +38,13 @@ type DecryptedItem = (usize, [u8; 16], DecryptedMessage);
 /// leaves its share to the others.
 struct CiphertextQueue {
     sealed: Vec<(usize, Bytes)>,
-    next: AtomicUsize,
+    next_index: AtomicUsize,
 }
 
 impl CiphertextQueue {
-    fn open(&self, mut helpers: Vec<SessionCopy>) -> Vec<DecryptedItem> {
+    fn decrypt_remaining(&self, mut helpers: Vec<SessionCopy>) -> Vec<DecryptedItem> {
         let mut found = Vec::new();
-        while let Some((session, ciphertext)) = self.sealed.get(self.next.fetch_add(1, Ordering::Relaxed)) {
+        while let Some((session, ciphertext)) = self.sealed.get(self.next_index.fetch_add(1, Ordering::Relaxed)) {
             found.extend(helpers[*session].open(ciphertext).map(|(hash, message)| (*session, hash, message)));
         }
         found
@@ -56,12 +56,15 @@ impl<P: Platform> Sealer<P> {
     /// checks. Messages whose keys are not loaded, and those that fail to decrypt, are left to `open`.
     #[doc(hidden)]
     pub async fn open_ahead<'a>(&self, messages: impl IntoIterator<Item = &'a Received>) {
-        let ahead = self.begin_ahead(messages).await;
-        self.take_ahead(ahead).await;
+        let ahead = self.begin_parallel_decryption(messages).await;
+        self.finish_parallel_decryption(ahead).await;
     }
 
     /// Begins [`open_ahead`](Self::open_ahead) on other threads, and returns at once.
-    pub(crate) async fn begin_ahead<'a>(&self, messages: impl IntoIterator<Item = &'a Received>) -> ParallelDecryption {
+    pub(crate) async fn begin_parallel_decryption<'a>(
+        &self,
+        messages: impl IntoIterator<Item = &'a Received>,
+    ) -> ParallelDecryption {
         let mut state = self.state.lock().await;
         let mut numbers = BTreeMap::new();
         let mut sessions = Vec::new();
@@ -82,24 +85,27 @@ impl<P: Platform> Sealer<P> {
         }
         let cores = thread::available_parallelism()
             .map_or(1, usize::from)
-            .min(CORES_MAX)
+            .min(DECRYPTION_THREADS_MAX)
             .min(sealed.len() / MESSAGES_PER_THREAD_MIN);
         if cores < 2 {
             return ParallelDecryption::default();
         }
 
-        let queue = Arc::new(CiphertextQueue { sealed, next: AtomicUsize::new(0) });
+        let queue = Arc::new(CiphertextQueue { sealed, next_index: AtomicUsize::new(0) });
         let start = |_| {
             let helpers = sessions.iter().map(|name| state.inbound_sessions[name].copy_for_thread()).collect();
             let queue = queue.clone();
-            thread::Builder::new().name("unibus-open".into()).spawn(move || queue.open(helpers)).ok()
+            thread::Builder::new().name("unibus-open".into()).spawn(move || queue.decrypt_remaining(helpers)).ok()
         };
         let threads = (0..cores).filter_map(start).collect();
         ParallelDecryption { sessions, threads }
     }
 
     /// Waits for the threads of a parallel decryption, and caches their results in the sessions.
-    pub(crate) async fn take_ahead(&self, ParallelDecryption { sessions, threads }: ParallelDecryption) {
+    pub(crate) async fn finish_parallel_decryption(
+        &self,
+        ParallelDecryption { sessions, threads }: ParallelDecryption,
+    ) {
         if threads.is_empty() {
             return;
         }
@@ -110,7 +116,7 @@ impl<P: Platform> Sealer<P> {
         let mut state = self.state.lock().await;
         for (name, opened) in sessions.iter().zip(opened) {
             if let Some(opening) = state.inbound_sessions.get_mut(name) {
-                opening.take_ahead(opened);
+                opening.cache_decrypted_messages(opened);
             }
         }
     }

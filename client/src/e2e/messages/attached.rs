@@ -39,7 +39,7 @@ impl SplitBody {
         let key: [u8; 32] = random(platform);
         let mut sealed = Vec::with_capacity(body.len() + CHACHA20_POLY1305.tag_len());
         sealed.extend_from_slice(&body);
-        let (cipher, nonce) = cipher(key);
+        let (cipher, nonce) = attached_body_cipher(key);
         cipher.seal_in_place_append_tag(nonce, Aad::empty(), &mut sealed).expect("a body is short");
         Self { inside: Bytes::new(), attached: sealed.into(), key: Bytes::copy_from_slice(&key) }
     }
@@ -56,14 +56,14 @@ pub(in crate::e2e) fn open_body(content: SealedContent, attached: &[u8]) -> Opti
         return None;
     }
     let mut body = attached.to_vec();
-    let (cipher, nonce) = cipher(key);
+    let (cipher, nonce) = attached_body_cipher(key);
     let length = cipher.open_in_place(nonce, Aad::empty(), &mut body).ok()?.len();
     body.truncate(length);
     Some(body.into())
 }
 
 /// The cipher of an attached body. Each key seals one body, so the nonce is always the same.
-fn cipher(key: [u8; 32]) -> (LessSafeKey, Nonce) {
+fn attached_body_cipher(key: [u8; 32]) -> (LessSafeKey, Nonce) {
     let key = UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the cipher's keys have 32 bytes");
     (LessSafeKey::new(key), Nonce::assume_unique_for_key([0; NONCE_LEN]))
 }

@@ -146,13 +146,13 @@ impl InboundSession {
     }
 
     /// Exports the session's key from its first known message on, for a backup or a shared history.
-    pub fn exported(&self) -> Bytes {
+    pub fn export_key_bytes(&self) -> Bytes {
         self.session.export_at_first_known_index().to_bytes().into()
     }
 
     /// Returns whether members may give this session's key to others: the room shares its history now, and did so when
     /// the session began.
-    pub fn is_shared(&self, roster: &Roster) -> bool {
+    pub fn may_be_shared_as_history(&self, roster: &Roster) -> bool {
         roster.policy().share_history && roster.shares_history_after(&self.roster)
     }
 
@@ -164,7 +164,7 @@ impl InboundSession {
             device_id: Bytes::copy_from_slice(&self.device),
             user_key_fingerprint: Bytes::copy_from_slice(&self.fingerprint),
             epoch: self.epoch,
-            key: self.exported(),
+            key: self.export_key_bytes(),
             roster_hash: Bytes::copy_from_slice(&self.roster),
         }
     }
@@ -186,12 +186,12 @@ impl InboundSession {
 
     /// Exports the session's key from the message `index` on, for a device that did not get the key in time. Returns
     /// `None` if this session starts later.
-    pub fn key_from(&mut self, cert: Signed, index: u32) -> Option<SessionKey> {
+    pub fn export_key_from(&mut self, cert: Signed, index: u32) -> Option<SessionKey> {
         let exported = self.session.export_at(index)?.to_bytes().into();
         Some(SessionKey { cert: Some(cert), key: Bytes::new(), exported })
     }
 
-    /// Restores a session from a backup, with its id.
+    /// Restores a session from its entry in a key backup, and returns the session's id with it.
     pub fn import(key: &RoomKey) -> Option<([u8; 32], Self)> {
         let exported = ExportedSessionKey::from_bytes(&key.key).ok()?;
         let session = InboundGroupSession::import(&exported, SessionConfig::version_1());
@@ -249,7 +249,7 @@ impl InboundSession {
     }
 
     /// Caches the messages that a [`SessionCopy`] has decrypted, and discards those of the previous batch.
-    pub fn take_ahead(&mut self, opened: BTreeMap<[u8; 16], DecryptedMessage>) {
+    pub fn cache_decrypted_messages(&mut self, opened: BTreeMap<[u8; 16], DecryptedMessage>) {
         self.ahead = opened;
     }
 
@@ -291,11 +291,11 @@ impl InboundSession {
         }
         match self.seen.insert(opened.message_index, (shown.sequence, hash)) {
             Some(before) if before.1 != hash => {
-                Err(self.restore_seen_entry(opened.message_index, before, Refusal::Rollback))
+                Err(self.undo_seen_entry_and_refuse(opened.message_index, before, Refusal::Rollback))
             }
             // A message that is not stored has no place at which it could be read again.
             Some(before) if before.0 != shown.sequence || shown.ephemeral_now_ms.is_some() => {
-                Err(self.restore_seen_entry(opened.message_index, before, Refusal::Replay))
+                Err(self.undo_seen_entry_and_refuse(opened.message_index, before, Refusal::Replay))
             }
             _ => attached::open_body(content, &sealed.attached).ok_or(Refusal::Misbound),
         }
@@ -313,7 +313,7 @@ impl InboundSession {
             return Err(Refusal::BadCert);
         }
         let takes_guests = roster.takes_guests_at(shown.sequence);
-        let may_publish = match roster.standing_at(shown.user, shown.sequence) {
+        let may_publish = match roster.role_and_key_at(shown.user, shown.sequence) {
             // A guest cannot write in a member's name.
             Some((role, fingerprint)) => fingerprint == self.fingerprint && (role >= RoomRole::Member || takes_guests),
             None => takes_guests,
@@ -333,7 +333,7 @@ impl InboundSession {
         sequence > 0 && (sequence >= shown.sequence || (was_read && !is_there()))
     }
 
-    fn restore_seen_entry(&mut self, index: u32, before: (u64, [u8; 16]), refusal: Refusal) -> Refusal {
+    fn undo_seen_entry_and_refuse(&mut self, index: u32, before: (u64, [u8; 16]), refusal: Refusal) -> Refusal {
         self.seen.insert(index, before);
         refusal
     }

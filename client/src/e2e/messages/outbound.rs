@@ -62,7 +62,7 @@ impl KeyRecipients {
         self.to.get(device).into_iter().chain(self.due.get(device)).copied().min()
     }
 
-    /// The session's certificate.
+    /// Returns the certificate with which this device has signed the session as its own.
     pub fn cert(&self) -> Signed {
         Signed::decode(&*self.cert).expect("it was encoded here")
     }
@@ -79,8 +79,8 @@ pub(in crate::e2e) struct OutboundSession {
     epoch: u64,
     created_ms: u64,
     sealed: u32,
-    /// The cluster's history in which the session began. A later restore may have lost the session's letters, messages
-    /// or roster event.
+    /// The cluster's history number, which each restore changes, when the session began. A later restore may have lost
+    /// the session's letters, messages or roster event.
     #[serde(default)]
     pub history: u64,
     /// The devices that have the session's key. They are saved in a separate record, because the list rarely changes
@@ -144,24 +144,24 @@ impl OutboundSession {
         }
     }
 
-    /// Loads the session of a room.
+    /// Loads a room's outbound session from the key store. Returns `None` if the room has none.
     pub fn load<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<Self>, Error> {
         let Some(mut sealing) = records.get::<Self>(&Self::record_name(room))? else { return Ok(None) };
         sealing.given = records.get(&KeyRecipients::record_name(&sealing.id()))?.unwrap_or_default();
         Ok(Some(sealing))
     }
 
-    /// The session's id, and the index of the message that was sealed last.
+    /// Returns the session's id, and the index of the last message that it has encrypted.
     pub fn last_sealed(&self) -> (String, u32) {
         (self.session.session_id(), self.session.message_index().saturating_sub(1))
     }
 
-    /// The index of the next message.
+    /// Returns the index that the next encrypted message gets in this session.
     pub fn next_index(&self) -> u32 {
         self.session.message_index()
     }
 
-    /// The session's id.
+    /// Returns the id of the Megolm session, which is its public key.
     pub fn id(&self) -> Vec<u8> {
         decode_session_id(&self.session.session_id()).expect("of vodozemac").to_vec()
     }

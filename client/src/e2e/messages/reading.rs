@@ -33,7 +33,7 @@ const KEY_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// A cached failure to find a session's key. The key is missing, or decrypts only later messages.
 pub(in crate::e2e) struct MissingKey {
     /// Time of the last attempt to find the key.
-    at: Duration,
+    looked_up_at: Duration,
     /// True if this device should have been sent the key of the message for which the lookup failed.
     was_expected: bool,
     refusal: Refusal,
@@ -54,21 +54,21 @@ impl<P: Platform> Sealer<P> {
     /// Reads the device's letters and returns whether there were any.
     pub(in crate::e2e) async fn read_letters(&self, state: &mut SealerState) -> Result<bool, Error> {
         let look = |records: &Records<'_, P>| {
-            state.has_key_requests = questions::has_pending_requests(records)?;
+            state.has_key_requests = questions::has_pending_key_requests(records)?;
             Ok(OlmAccount::load(records, self.client.identity())?.read)
         };
         let read = self.read(look).await?;
         let ReadMailboxResponse { mail, time_ms } = self.client.read_mailbox(read, 0).await?;
         let Some(last) = mail.last().map(|letter| letter.sequence) else {
-            self.download_histories().await?;
+            self.download_announced_histories().await?;
             state.letters_read_ms = state.letters_read_ms.max(time_ms);
             return Ok(false);
         };
         state.has_key_requests |= self.change(|records| self.open_letters(records, &mail)).await?;
         self.client.take_mail(last).await?;
-        self.download_histories().await?;
+        self.download_announced_histories().await?;
         state.missing_keys.clear();
-        self.offer_keys(false).await?;
+        self.publish_one_time_keys(false).await?;
         self.back_up_sessions().await?;
         Ok(true)
     }
@@ -86,8 +86,8 @@ impl<P: Platform> Sealer<P> {
             match &letter.content {
                 Some(Content::SessionKey(key)) => self.save_key_from_letter(records, &letter, key)?,
                 Some(Content::KeyRequest(request)) => requests.extend(letter.from.map(|from| (from, request.clone()))),
-                Some(Content::KeyWithheld(answer)) => Self::note_withheld(records, letter.from.as_ref(), answer)?,
-                Some(Content::RoomHistory(told)) => history::save_announcement(records, told),
+                Some(Content::KeyWithheld(answer)) => Self::record_withheld_key(records, letter.from.as_ref(), answer)?,
+                Some(Content::RoomHistory(told)) => history::save_history_announcement(records, told),
                 // A content of a later version.
                 None => {}
             }
@@ -123,7 +123,7 @@ impl<P: Platform> Sealer<P> {
     #[doc(hidden)]
     pub async fn open(&self, mut message: Received) -> Result<Opened, Error> {
         let mut state = self.state.lock().await;
-        if self.is_misbound(&mut state, &message.subject, message.room_id).await? {
+        if self.is_pinned_to_other_room(&mut state, &message.subject, message.room_id).await? {
             return Ok(Opened { message, refusal: Some(Refusal::Misbound), is_plain: false });
         }
         if state.signed.is_verified(&message.subject, message.room_id) {
@@ -152,7 +152,7 @@ impl<P: Platform> Sealer<P> {
         if firings::is_firing(&message) {
             return self.open_firing(&mut state, message).await;
         }
-        let opened = self.unseal(&mut state, &message).await?;
+        let opened = self.decrypt_message(&mut state, &message).await?;
         if matches!(opened, Err(Refusal::KeyPending | Refusal::Withheld)) {
             // The message was not read, so it would contradict the content of later ones once its key arrives.
             state.read_ranges.remove(&message.room_id);
@@ -171,7 +171,7 @@ impl<P: Platform> Sealer<P> {
     async fn is_unverified_guest(&self, state: &SealerState, message: &Received) -> Result<bool, Error> {
         let is_guest = |roster: &Roster| {
             roster.takes_guests_at(roster_sequence_of(message))
-                && roster.standing_at(&message.user, roster_sequence_of(message)).is_none()
+                && roster.role_and_key_at(&message.user, roster_sequence_of(message)).is_none()
         };
         if !state.rosters.get(&message.room_id).is_some_and(is_guest) {
             return Ok(false);
@@ -189,35 +189,39 @@ impl<P: Platform> Sealer<P> {
         })
     }
 
-    async fn unseal(&self, state: &mut SealerState, message: &Received) -> Result<Result<Bytes, Refusal>, Error> {
+    async fn decrypt_message(
+        &self,
+        state: &mut SealerState,
+        message: &Received,
+    ) -> Result<Result<Bytes, Refusal>, Error> {
         let Ok(sealed) = SealedBody::decode(message.body.clone()) else { return Ok(Err(Refusal::NotEncrypted)) };
         if !state.rosters.contains_key(&message.room_id) {
             self.read_roster(state, message.room_id).await?;
         }
         if !message.ephemeral {
-            state.note_read(message.room_id, message.sequence.0);
+            state.extend_read_range(message.room_id, message.sequence.0);
         }
         let id = session_cache_key(message, &sealed);
         let now_ms = self.client.core.platform.wall_ms();
         let has_keyring = !sealed.keyring_id.is_empty();
-        let mut opened = try_open(state, &id, message, &sealed, now_ms);
+        let mut opened = open_with_loaded_keys(state, &id, message, &sealed, now_ms);
         if opened == Err(Refusal::KeyPending) {
             let refusal = match has_keyring {
-                true => self.open_ticket(state, message, &sealed).await?.err(),
+                true => self.load_session_from_ticket(state, message, &sealed).await?.err(),
                 false => self.find_key(state, message, &sealed).await?,
             };
             if let Some(refusal) = refusal {
                 return Ok(Err(refusal));
             }
-            opened = try_open(state, &id, message, &sealed, now_ms);
+            opened = open_with_loaded_keys(state, &id, message, &sealed, now_ms);
         }
         // The members may have changed since they were read: a program need not pass on every change.
         if matches!(opened, Err(Refusal::BadCert | Refusal::GhostSender | Refusal::Forked)) {
             self.read_roster(state, message.room_id).await?;
-            opened = try_open(state, &id, message, &sealed, now_ms);
+            opened = open_with_loaded_keys(state, &id, message, &sealed, now_ms);
         }
         if has_keyring {
-            state.count_opened();
+            state.count_message_and_evict_sessions();
         } else if !message.ephemeral && opened.is_ok() {
             // Another program of this device reads messages that are not stored as well.
             state.unsaved_sessions.insert(id);
@@ -238,7 +242,8 @@ impl<P: Platform> Sealer<P> {
         let is_read = state.letters_read_ms > message.time_ms.saturating_add(CLOCK_SKEW_MAX_MS);
         // For a session that began before this device's user was a member, the key of a later message may be due.
         let is_due = self.should_have_key(state, message);
-        let is_new = |absent: &MissingKey| now - absent.at < KEY_LOOKUP_INTERVAL && absent.was_expected >= is_due;
+        let is_new =
+            |absent: &MissingKey| now - absent.looked_up_at < KEY_LOOKUP_INTERVAL && absent.was_expected >= is_due;
         let mut is_read = match state.missing_keys.get(id) {
             Some(absent) if is_read && is_new(absent) => return Ok(Some(absent.refusal)),
             Some(_) => false,
@@ -258,7 +263,7 @@ impl<P: Platform> Sealer<P> {
                     true => Refusal::KeyPending,
                     false => self.request_missing_key(state, message, id).await?,
                 };
-                state.missing_keys.insert(id.to_vec(), MissingKey { at: now, was_expected: is_due, refusal });
+                state.missing_keys.insert(id.to_vec(), MissingKey { looked_up_at: now, was_expected: is_due, refusal });
                 return Ok(Some(refusal));
             }
             is_read = !self.read_letters(state).await?;
@@ -366,7 +371,7 @@ impl<P: Platform> Sealer<P> {
         self.change(|records| {
             for name in seen {
                 let Some(opening) = state.inbound_sessions.get_mut(&name) else { continue };
-                let place = InboundSession::record_name(session_id(&name));
+                let place = InboundSession::record_name(session_id_of_cache_key(&name));
                 // Another program may have saved the key from an earlier message on.
                 let Some(saved) = records.get::<InboundSession>(&place)? else { continue };
                 if !saved.has_same_owner(opening) {
@@ -389,7 +394,7 @@ pub(in crate::e2e) fn session_cache_key(message: &Received, sealed: &SealedBody)
 }
 
 /// Returns the session id within a [`session_cache_key`].
-fn session_id(name: &[u8]) -> &[u8] {
+fn session_id_of_cache_key(name: &[u8]) -> &[u8] {
     &name[..name.len() - size_of::<DeviceId>()]
 }
 
@@ -415,7 +420,7 @@ pub(in crate::e2e) fn save_inbound_session<P: Platform>(
 impl SealerState {
     /// Records that the entry at `sequence` was read. This extends the room's range of entries read without a gap, or
     /// starts a new range after a gap.
-    pub(in crate::e2e) fn note_read(&mut self, room: RoomId, sequence: u64) {
+    pub(in crate::e2e) fn extend_read_range(&mut self, room: RoomId, sequence: u64) {
         let passed = self.read_ranges.entry(room).or_insert((sequence, sequence));
         let follows = sequence == passed.1.saturating_add(1) || sequence == passed.1;
         *passed = (if follows { passed.0 } else { sequence }, sequence);
@@ -423,7 +428,7 @@ impl SealerState {
 }
 
 /// Decrypts a message with the session and the roster in `state`, without loading or fetching anything.
-fn try_open(
+fn open_with_loaded_keys(
     state: &mut SealerState,
     id: &[u8],
     message: &Received,

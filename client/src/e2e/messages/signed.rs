@@ -21,7 +21,8 @@ use crate::{Error, ErrorCode, Received};
 
 /// The prefix of the key store's records that pin a subject to a signed room.
 pub(in crate::e2e) const RECORD_PREFIX: &str = "signed/";
-/// The maximum number of publisher runs that a reader remembers to detect replays. The oldest run is forgotten first.
+/// The maximum number of publisher runs (series of messages that one publisher has numbered) that a reader remembers to
+/// detect replays. The oldest run is forgotten first.
 const PUBLISHER_RUNS_MAX: usize = 1_024;
 /// The number of newest messages per publisher run whose sequences a reader remembers. Only concurrent calls of one
 /// publisher reorder its messages.
@@ -39,8 +40,8 @@ type PublisherRunId = (RoomId, DeviceId, u64);
 pub(in crate::e2e) struct SignedRooms {
     pub subjects: BTreeMap<String, RoomId>,
     /// For each publisher run, the sequences of its newest messages, by the counter in their signatures.
-    runs: BTreeMap<PublisherRunId, BTreeMap<u64, u64>>,
-    order: VecDeque<PublisherRunId>,
+    sequences_by_run: BTreeMap<PublisherRunId, BTreeMap<u64, u64>>,
+    runs_oldest_first: VecDeque<PublisherRunId>,
 }
 
 impl SignedRooms {
@@ -53,15 +54,15 @@ impl SignedRooms {
     /// is ephemeral and was seen before.
     fn is_replay(&mut self, message: &Received, signature: &MessageSignature) -> bool {
         let name = (message.room_id, message.device, signature.run);
-        if !self.runs.contains_key(&name) {
-            self.order.push_back(name);
-            if self.order.len() > PUBLISHER_RUNS_MAX
-                && let Some(oldest) = self.order.pop_front()
+        if !self.sequences_by_run.contains_key(&name) {
+            self.runs_oldest_first.push_back(name);
+            if self.runs_oldest_first.len() > PUBLISHER_RUNS_MAX
+                && let Some(oldest) = self.runs_oldest_first.pop_front()
             {
-                self.runs.remove(&oldest);
+                self.sequences_by_run.remove(&oldest);
             }
         }
-        let places = self.runs.entry(name).or_default();
+        let places = self.sequences_by_run.entry(name).or_default();
         let place = roster_sequence_of(message);
         if let Some(first) = places.get(&signature.counter) {
             return message.ephemeral || *first != place;
@@ -84,7 +85,7 @@ impl<P: Platform> Sealer<P> {
     /// Fails if this device has pinned `subject` to a signed room and the nodes now report another or an unsigned room,
     /// unless an admin has replaced the pinned room. `is_signed` is what the nodes claim about room `id`. Returns
     /// whether that room is pinned already.
-    pub(in crate::e2e) async fn check_signed(
+    pub(in crate::e2e) async fn check_signed_room_pin(
         &self,
         state: &mut SealerState,
         subject: &Subject,
@@ -139,11 +140,11 @@ impl<P: Platform> Sealer<P> {
             return self.open_firing(state, message).await;
         }
         let cluster = self.client.cluster_id();
-        let mut verified = verify(cluster, state.rosters.get(&message.room_id), &message);
+        let mut verified = verify_message_signature(cluster, state.rosters.get(&message.room_id), &message);
         // The members may have changed since they were read: a program need not pass on every change.
         if matches!(verified, Err(Refusal::GhostSender)) {
             self.read_roster(state, message.room_id).await?;
-            verified = verify(cluster, state.rosters.get(&message.room_id), &message);
+            verified = verify_message_signature(cluster, state.rosters.get(&message.room_id), &message);
         }
         let now_ms = self.client.core.platform.wall_ms();
         let refusal = match verified {
@@ -165,7 +166,11 @@ impl<P: Platform> Sealer<P> {
 
 /// Checks that a message was signed by the sender whom the nodes name, and that the sender could publish at its
 /// sequence. Returns the signature.
-fn verify(cluster: ClusterId, roster: Option<&Roster>, message: &Received) -> Result<MessageSignature, Refusal> {
+fn verify_message_signature(
+    cluster: ClusterId,
+    roster: Option<&Roster>,
+    message: &Received,
+) -> Result<MessageSignature, Refusal> {
     let (signature, headers) = MessageSignature::of_headers(&message.headers).ok_or(Refusal::Forged)?;
     let user = message.user.parse().map_err(|_| Refusal::Forged)?;
     let content = Content { cluster, room: message.room_id, headers, body: &message.body };
@@ -174,7 +179,7 @@ fn verify(cluster: ClusterId, roster: Option<&Roster>, message: &Received) -> Re
     if message.ephemeral == roster.policy().persist {
         return Err(Refusal::Forged);
     }
-    match roster.standing_at(&message.user, roster_sequence_of(message)) {
+    match roster.role_and_key_at(&message.user, roster_sequence_of(message)) {
         Some((role, pinned)) if role >= RoomRole::Member && pinned == fingerprint => Ok(signature),
         _ => Err(Refusal::GhostSender),
     }

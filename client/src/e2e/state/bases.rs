@@ -16,7 +16,8 @@ use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 
-/// The minimum time between two saves of the bases, because each save syncs the key store.
+/// The minimum time between two saves of the keys' bases (the revisions that detect a rollback), because each save
+/// syncs the key store.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Orders the values of one key. It consists of the value's basis (the revision that its writer had seen) and the first
@@ -31,34 +32,37 @@ impl ValueRank {
         Self(basis, content.signature.first_chunk().copied().map_or(0, u64::from_be_bytes))
     }
 
-    /// Returns the lowest rank that a value can have if it replaces a value of this rank.
+    /// Returns the lowest rank (place in the order of one key's values) that a value can have if it replaces a value of
+    /// this rank.
     pub fn of_successor(self) -> Self {
         Self(self.0.saturating_add(1), 0)
     }
 }
 
-/// The highest basis that this device has seen for each key of one room. A value with a lower basis has been rolled
-/// back.
+/// The highest basis that this device has seen for each key of one room. A value's basis is the revision that its
+/// writer had seen, so a value with a lower basis has been rolled back.
 pub(crate) struct HighestBases {
-    /// The prefix of the key store's records for this room's bases.
+    /// The prefix of the key store's records that hold the highest known revision (the basis) of each key in this room.
     record_prefix: String,
-    /// The name of the record that counts how often any program with this key store has reset the room's bases.
+    /// The name of the record that counts how often any program with this key store has reset the room's rollback
+    /// protection.
     generation_record_name: String,
-    known: Mutex<BasesInMemory>,
+    in_memory: Mutex<BasesInMemory>,
 }
 
 #[derive(Default)]
 struct BasesInMemory {
-    /// The highest basis of each key that this program has seen or loaded. A key that the key store lacks has the
-    /// lowest possible rank.
+    /// For each key, the highest basis (the revision that a value's writer had seen) that this program has seen or
+    /// loaded. A key that the key store lacks has the lowest possible value.
     highest: BTreeMap<String, ValueRank>,
     unsaved: BTreeMap<String, ValueRank>,
     saved_at: Option<Duration>,
-    /// The number of resets of the room's bases that preceded these bases.
+    /// The number of times that the room's rollback protection had been reset when these values were recorded.
     generation: u64,
 }
 
-/// Raises the basis of a key in a bounded map, and returns whether it has risen.
+/// Stores `basis`, the revision that a value's writer had seen, for `key` in a bounded map, unless the map has a higher
+/// one. Returns whether the key's entry has risen.
 fn raise_basis(bases: &mut BTreeMap<String, ValueRank>, key: &str, basis: ValueRank) -> bool {
     if let Some(known) = bases.get_mut(key) {
         return std::mem::replace(known, basis.max(*known)) < basis;
@@ -75,17 +79,17 @@ impl HighestBases {
         Self {
             record_prefix: format!("basis/{room}/"),
             generation_record_name: format!("accepted/{room}"),
-            known: Mutex::default(),
+            in_memory: Mutex::default(),
         }
     }
 
-    /// Returns the generation of the bases in memory: the number of times that they were [reset](Self::forget).
+    /// Returns how often the room's rollback protection was [reset](Self::forget), as far as this program knows.
     pub fn generation(&self) -> u64 {
-        self.known.lock().generation
+        self.in_memory.lock().generation
     }
 
-    /// Forgets the bases in memory if another program has [forgotten](Self::forget) the saved ones, and returns the
-    /// current generation.
+    /// Discards the revisions in memory if another program has [reset](Self::forget) the saved ones. Returns the
+    /// current generation, which is the number of resets.
     pub async fn refresh<P: Platform>(&self, sealer: &Sealer<P>) -> Result<u64, Error> {
         if sealer.store().await?.exists() {
             self.advance_generation(sealer.read(|records| self.saved_generation(records)).await?);
@@ -98,15 +102,16 @@ impl HighestBases {
     }
 
     fn advance_generation(&self, generation: u64) {
-        let mut known = self.known.lock();
+        let mut known = self.in_memory.lock();
         if known.generation < generation {
             *known = BasesInMemory { generation, ..BasesInMemory::default() };
         }
     }
 
-    /// Returns the lowest rank that the value of `key` may have in any answer that is requested from now on.
+    /// Returns the lowest rank (place in the order of the key's values) that `key` may have in any answer that is
+    /// requested from now on. A lower one is a rollback.
     pub async fn of_key<P: Platform>(&self, sealer: &Sealer<P>, key: &str) -> Result<ValueRank, Error> {
-        if let Some(known) = self.known.lock().highest.get(key) {
+        if let Some(known) = self.in_memory.lock().highest.get(key) {
             return Ok(*known);
         }
         let saved = match sealer.store().await?.exists() {
@@ -115,11 +120,12 @@ impl HighestBases {
             }
             false => ValueRank::default(),
         };
-        raise_basis(&mut self.known.lock().highest, key, saved);
+        raise_basis(&mut self.in_memory.lock().highest, key, saved);
         Ok(saved)
     }
 
-    /// Returns the lowest acceptable rank of each known key that begins with `prefix`.
+    /// Returns, for each known key that begins with `prefix`, the lowest rank (place in the order of its values) that
+    /// is not a rollback.
     pub async fn of_prefix<P: Platform>(
         &self,
         sealer: &Sealer<P>,
@@ -133,27 +139,27 @@ impl HighestBases {
             Ok(saved)
         };
         let mut bases = if sealer.store().await?.exists() { sealer.read(load).await? } else { BTreeMap::new() };
-        let known = self.known.lock();
+        let known = self.in_memory.lock();
         for (key, basis) in known.highest.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix)) {
             raise_basis(&mut bases, key, *basis);
         }
         Ok(bases)
     }
 
-    /// Records the basis of a verified value. If the key `expires`, the basis is kept only in memory, because such keys
-    /// come and go.
+    /// Records the basis of a verified value (the revision that its writer had seen), so that older values are refused.
+    /// If the key `expires`, the basis is kept only in memory, because such keys come and go.
     pub fn note(&self, key: &str, basis: ValueRank, expires: bool) {
-        let mut known = self.known.lock();
+        let mut known = self.in_memory.lock();
         if raise_basis(&mut known.highest, key, basis) && !expires {
             raise_basis(&mut known.unsaved, key, basis);
         }
     }
 
-    /// Saves the newly recorded bases in the key store, at most once per [`SAVE_INTERVAL`].
+    /// Saves the newly recorded revisions in the key store, at most once per [`SAVE_INTERVAL`].
     pub async fn save<P: Platform>(&self, sealer: &Sealer<P>) -> Result<(), Error> {
         let now = sealer.client.core.platform.now();
         let (generation, unsaved) = {
-            let mut known = self.known.lock();
+            let mut known = self.in_memory.lock();
             if known.unsaved.is_empty() || known.saved_at.is_some_and(|at| now - at < SAVE_INTERVAL) {
                 return Ok(());
             }
@@ -181,7 +187,8 @@ impl HighestBases {
         sealer.change(save).await
     }
 
-    /// Forgets all bases of the room, and begins a new generation.
+    /// Resets the room's rollback protection: forgets the highest revision of every key, and counts the reset as a new
+    /// generation.
     pub async fn forget<P: Platform>(&self, sealer: &Sealer<P>) -> Result<(), Error> {
         let forget = |records: &mut Records<'_, P>| {
             records.names(&self.record_prefix)?.iter().for_each(|place| records.remove(place));

@@ -16,7 +16,7 @@ use unibus_proto::v1::{KeyringTerms, Room, RoomRole, StateContent, StateEntry, S
 
 use crate::e2e::Refusal;
 use crate::e2e::keyrings::giving::SharedState;
-use crate::e2e::keyrings::keyring::{Keyring, ReaderKey, schedule_terms};
+use crate::e2e::keyrings::keyring::{Keyring, ReaderKey, derive_schedule_terms};
 use crate::e2e::keyrings::session::STORE_CHECK_INTERVAL;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::trust::roster::Roster;
@@ -50,7 +50,7 @@ pub(crate) struct StateSealer<P: Platform> {
     writer: tokio::sync::Mutex<Option<Arc<StateWriter>>>,
     renewals: AtomicU64,
     /// The monotonic time at which the roster was last found to agree with the key store, and the value of
-    /// `Shared::saved_rosters` at that time.
+    /// `SharedByForks::roster_save_count` at that time.
     last_store_check: parking_lot::Mutex<Option<(Duration, u64)>>,
 }
 
@@ -101,7 +101,7 @@ impl<P: Platform> StateSealer<P> {
         let place = Place { cluster: client.cluster_id(), room: self.room, kind, name };
         let mut content = StateContent { body, ..StateContent::default() };
         if self.is_encrypted {
-            let writer = self.writer().await?;
+            let writer = self.current_state_writer().await?;
             let keyring = match kind == StateKind::Schedule && !writer.shares_history {
                 true => &self.store_schedule_keyring(&writer, name, &content.body).await?,
                 false => &writer.keyring,
@@ -122,7 +122,7 @@ impl<P: Platform> StateSealer<P> {
     /// Stores a separate keyring for one schedule. Later members are given the keyrings of current entries, so a common
     /// keyring would also let them decrypt messages that other schedules published before they joined.
     async fn store_schedule_keyring(&self, writer: &StateWriter, name: &str, body: &[u8]) -> Result<Keyring, Error> {
-        let terms = schedule_terms(self.sealer.client.identity(), writer.keyring.terms(), name, body);
+        let terms = derive_schedule_terms(self.sealer.client.identity(), writer.keyring.terms(), name, body);
         let keyring = self.sealer.derive_keyring(self.room, terms)?;
         self.sealer.put_keyring(&keyring, &writer.readers).await.map_err(|error| {
             if error.code != ErrorCode::QuotaExceeded {
@@ -141,7 +141,7 @@ impl<P: Platform> StateSealer<P> {
 
     /// Returns the keyring for the next write. A new one is derived once this program has seen a later roster, or a
     /// reader has expired.
-    async fn writer(&self) -> Result<Arc<StateWriter>, Error> {
+    async fn current_state_writer(&self) -> Result<Arc<StateWriter>, Error> {
         let mut writer = self.writer.lock().await;
         let mut state = self.sealer.state.lock().await;
         let now_ms = self.sealer.client.core.platform.wall_ms();
@@ -152,8 +152,8 @@ impl<P: Platform> StateSealer<P> {
         };
         let current = writer.take().filter(is_current);
         let next = match current {
-            Some(current) if !self.is_behind_store(&state.rosters[&self.room]).await? => current,
-            _ => self.derive(&mut state).await?,
+            Some(current) if !self.is_roster_outdated(&state.rosters[&self.room]).await? => current,
+            _ => self.derive_state_writer(&mut state).await?,
         };
         Ok(writer.insert(next).clone())
     }
@@ -161,20 +161,20 @@ impl<P: Platform> StateSealer<P> {
     /// Returns whether the key store records a member's removal that `roster` lacks. A node sees even a write that it
     /// refuses, so the removed member could read a write under the old keyring. This program's own removals count at
     /// once, and those of other programs within a second.
-    async fn is_behind_store(&self, roster: &Roster) -> Result<bool, Error> {
+    async fn is_roster_outdated(&self, roster: &Roster) -> Result<bool, Error> {
         let now = self.sealer.client.core.platform.now();
-        let saved = self.sealer.shared.saved_rosters.load(Ordering::Relaxed);
+        let saved = self.sealer.shared.roster_save_count.load(Ordering::Relaxed);
         let last_store_check = *self.last_store_check.lock();
         if last_store_check.is_some_and(|(at, saved_then)| saved_then == saved && now < at + STORE_CHECK_INTERVAL) {
             return Ok(false);
         }
 
-        let is_behind = self.sealer.read(|records| rosters::is_outdated(records, self.room, roster)).await?;
+        let is_behind = self.sealer.read(|records| rosters::is_roster_behind_pins(records, self.room, roster)).await?;
         *self.last_store_check.lock() = (!is_behind).then_some((now, saved));
         Ok(is_behind)
     }
 
-    async fn derive(&self, state: &mut SealerState) -> Result<Arc<StateWriter>, Error> {
+    async fn derive_state_writer(&self, state: &mut SealerState) -> Result<Arc<StateWriter>, Error> {
         let subject = &self.subject;
         let no_keyrings = || {
             let message = format!(
@@ -210,7 +210,7 @@ impl<P: Platform> StateSealer<P> {
             return Ok(());
         }
 
-        let renewed = writer.insert(self.derive(&mut state).await?);
+        let renewed = writer.insert(self.derive_state_writer(&mut state).await?);
         self.sealer.put_keyring(&renewed.keyring, &renewed.readers).await?;
         self.renewals.fetch_add(1, Ordering::Relaxed);
         self.sealer.back_up_keyring(&renewed.keyring).await;
@@ -223,7 +223,7 @@ impl<P: Platform> StateSealer<P> {
         if !self.is_encrypted {
             return Ok(true);
         }
-        let own = self.writer().await?;
+        let own = self.current_state_writer().await?;
         let id = entry.terms().map(|terms| terms.keyring_id.clone()).unwrap_or_default();
         let mut state = self.sealer.state.lock().await;
         let found = self.sealer.find_keyring(&mut state, self.room, &id, Bytes::new()).await?;
@@ -269,13 +269,13 @@ impl<P: Platform> Sealer<P> {
         let terms = content.terms.as_ref().unwrap_or(&no_terms);
 
         let signed = if !state.rosters[&room].policy().encrypt {
-            open_signed(place, entry, &user, content).map(|author| (author, terms.roster_hash.clone()))
+            verify_signed_entry(place, entry, &user, content).map(|author| (author, terms.roster_hash.clone()))
         } else if terms.keyring_id.is_empty() {
             Err(Refusal::NotEncrypted)
         } else {
             let found = self.find_keyring(state, room, &terms.keyring_id, Bytes::new()).await?;
             found.and_then(|(keyring, _)| {
-                Ok((open_sealed(place, entry, content, &keyring)?, keyring.terms().roster_hash.clone()))
+                Ok((open_encrypted_entry(place, entry, content, &keyring)?, keyring.terms().roster_hash.clone()))
             })
         };
         let (author, event) = match signed {
@@ -286,14 +286,14 @@ impl<P: Platform> Sealer<P> {
         if !state.rosters[&room].contains(&event) {
             self.read_roster(state, room).await?;
         }
-        Ok(match state.rosters[&room].standing_after(&user, &event) {
+        Ok(match state.rosters[&room].role_and_key_after(&user, &event) {
             Some((role, pinned)) if role >= RoomRole::Member && pinned == author.fingerprint => Ok(author),
             _ => Err(Refusal::GhostSender),
         })
     }
 }
 
-fn open_signed(
+fn verify_signed_entry(
     place: Place<'_>,
     entry: &StateEntry,
     user: &Handle,
@@ -308,7 +308,7 @@ fn open_signed(
     Ok(VerifiedEntry { fingerprint: sha256(&actor.user_key), body: content.body.clone() })
 }
 
-fn open_sealed(
+fn open_encrypted_entry(
     place: Place<'_>,
     entry: &StateEntry,
     content: &StateContent,

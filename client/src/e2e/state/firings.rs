@@ -25,7 +25,8 @@ const CLOCK_SKEW_MAX_MS: u64 = 5 * 60_000;
 /// the Unix epoch.
 type Occurrence = ([u8; 16], u64);
 
-/// The history and the sequence at which the message of a schedule's occurrence was stored.
+/// The place at which a schedule's message was stored: its sequence, and the cluster's history number, which each
+/// restore changes.
 #[derive(Clone, Copy)]
 struct StoredAt {
     history: u64,
@@ -35,26 +36,26 @@ struct StoredAt {
 /// The occurrences of schedules that a reader has seen, with their sequences, in order to detect replays.
 #[derive(Default)]
 pub(in crate::e2e) struct SeenFirings {
-    places: BTreeMap<Occurrence, StoredAt>,
-    order: VecDeque<Occurrence>,
+    stored_at: BTreeMap<Occurrence, StoredAt>,
+    occurrences_oldest_first: VecDeque<Occurrence>,
 }
 
 impl SeenFirings {
-    /// Remembers where an occurrence was stored, and returns whether it was seen before at another sequence of the same
-    /// history.
+    /// Remembers where a schedule's occurrence was stored. Returns whether it was seen before at another sequence, with
+    /// no restore of the cluster in between.
     fn is_replay(&mut self, occurrence: Occurrence, place: StoredAt) -> bool {
-        if let Some(first) = self.places.get_mut(&occurrence) {
+        if let Some(first) = self.stored_at.get_mut(&occurrence) {
             if first.history != place.history {
                 *first = place;
             }
             return first.sequence != place.sequence;
         }
-        self.places.insert(occurrence, place);
-        self.order.push_back(occurrence);
-        if self.order.len() > OCCURRENCES_MAX
-            && let Some(oldest) = self.order.pop_front()
+        self.stored_at.insert(occurrence, place);
+        self.occurrences_oldest_first.push_back(occurrence);
+        if self.occurrences_oldest_first.len() > OCCURRENCES_MAX
+            && let Some(oldest) = self.occurrences_oldest_first.pop_front()
         {
-            self.places.remove(&oldest);
+            self.stored_at.remove(&oldest);
         }
         false
     }
@@ -93,7 +94,7 @@ fn parse_firing(message: &Received, is_encrypted: bool) -> Option<(StateEntry, u
 
 /// Checks that the schedule's timetable includes `due_ms`, and that this time has come. Returns the time that
 /// identifies the occurrence, in milliseconds since the Unix epoch.
-fn check_time(terms: &StateTerms, due_ms: u64, now_ms: u64) -> Result<u64, Refusal> {
+fn check_due_time(terms: &StateTerms, due_ms: u64, now_ms: u64) -> Result<u64, Refusal> {
     let timetable = terms.timetable.as_ref().filter(|timetable| timetable.check().is_ok()).ok_or(Refusal::Forged)?;
     let occurrence_ms = match timetable.times {
         // A delay runs on log time, which the reader does not know.
@@ -122,7 +123,7 @@ impl<P: Platform> Sealer<P> {
         state: &mut SealerState,
         mut message: Received,
     ) -> Result<Opened, Error> {
-        state.note_read(message.room_id, message.sequence.0);
+        state.extend_read_range(message.room_id, message.sequence.0);
         let opened = self.verify_firing(state, &message).await?;
         if opened.is_ok() {
             message.headers.pop();
@@ -145,7 +146,7 @@ impl<P: Platform> Sealer<P> {
         };
 
         let may_publish = |state: &SealerState| {
-            let standing = state.rosters[&room].standing_at(&message.user, message.sequence.0);
+            let standing = state.rosters[&room].role_and_key_at(&message.user, message.sequence.0);
             standing.is_some_and(|(role, pinned)| role >= RoomRole::Member && pinned == author.fingerprint)
         };
         if !may_publish(state) {
@@ -158,14 +159,14 @@ impl<P: Platform> Sealer<P> {
         let content = entry.content.unwrap_or_default();
         let schedule = *sha256(&content.signature).first_chunk().expect("a hash has 32 bytes");
         let now_ms = self.client.core.platform.wall_ms();
-        let occurrence = match check_time(&content.terms.unwrap_or_default(), due_ms, now_ms) {
+        let occurrence = match check_due_time(&content.terms.unwrap_or_default(), due_ms, now_ms) {
             Ok(occurrence_ms) => (schedule, occurrence_ms),
             Err(refusal) => return Ok(Err(refusal)),
         };
 
         let is_replay = |state: &mut SealerState| {
             let place = StoredAt { history: state.rosters[&room].history(), sequence: message.sequence.0 };
-            state.firings.is_replay(occurrence, place)
+            state.seen_firings.is_replay(occurrence, place)
         };
         // A restore that has lost a firing makes it fire again, and the roster tells of that restore.
         if is_replay(state) {

@@ -46,7 +46,7 @@ fn opens(keyring: &Keyring, person: &Identity, wraps: &[Bytes]) -> bool {
     let LockedKeyring { signed, actor, .. } = &keyring.locked;
     let stored = StoredKeyring { keyring: Some(signed.clone()), actor: Some(actor.clone()), wraps: Vec::new() };
     let locked = LockedKeyring::verify(CLUSTER, &stored).expect("its writer signed it");
-    locked.secret(person, CLUSTER, wraps).is_some_and(|secret| secret == keyring.secret)
+    locked.find_secret(person, CLUSTER, wraps).is_some_and(|secret| secret == keyring.secret)
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_ticket_opens_only_for_the_session_that_its_writer_certified() {
     let scene = Scene::new();
     let hers = keyring(&scene, scene.alice());
     let open = |session: &OutboundSession, id: &[u8]| {
-        hers.session(CLUSTER, id, &hers.ticket(&session.id(), &session.key(), [1; 24])).map(drop)
+        hers.open_ticket(CLUSTER, id, &hers.seal_ticket(&session.id(), &session.key(), [1; 24])).map(drop)
     };
     assert_eq!(open(&scene.sealing, &scene.sealing.id()), Ok(()));
     assert_eq!(open(&scene.sealing, &[7; 32]), Err(Refusal::BadCert));

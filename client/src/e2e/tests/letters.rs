@@ -55,7 +55,7 @@ fn letter(from: &Identity, to: &Identity, text: &str) -> DeviceLetter {
 async fn seal(dir: &Path, from: &Identity, to: &Identity, key: Option<&[u8]>, letter: &DeviceLetter) -> Mail {
     let curve = to.curve25519_key();
     let sealed = with_account(dir, from, |olm, records| {
-        olm.seal(records, (to.device_id(), &curve), OlmRoute::with(key), letter)
+        olm.seal(records, (to.device_id(), &curve), OlmRoute::new_or_newest_session(key), letter)
     })
     .await;
     let SealedLetter { kind, ciphertext, .. } = sealed.expect("sealed").expect("there is a session, or a key for one");

@@ -14,8 +14,8 @@
 //! - another sender, room, epoch or header around a message: `p7_what_nodes_change_is_refused_by_name`
 //! - a letter is shown as somebody else's, or to somebody else:
 //!   `p7_a_letter_opens_once_for_whom_it_is_and_only_from_whom_it_is`
-//! - a guest writes without the room's consent, or in a member's name: `p7_a_guest_is_heard_only_while_admins_allow_it`,
-//!   `p7_a_guest_cannot_take_the_name_of_a_member`
+//! - a guest writes without the room's consent, or in a member's name:
+//! `p7_a_guest_is_heard_only_while_admins_allow_it`,   `p7_a_guest_cannot_take_the_name_of_a_member`
 //! - a live message is repeated, or something else passed off as one:
 //!   `p7_what_is_not_stored_is_shown_once_while_it_is_new`, `secrets`
 //! - a message is repeated elsewhere, two have one index:
@@ -224,7 +224,9 @@ fn what_was_opened_ahead_is_judged_as_if_it_were_not() {
     let mut scene = Scene::new();
     let messages = ["one", "two", "three"].map(|text| scene.say(text, 5));
     let mut helper = scene.opening.copy_for_thread();
-    scene.opening.take_ahead(messages.iter().filter_map(|one| helper.open(&one.sealed.ciphertext)).collect());
+    scene
+        .opening
+        .cache_decrypted_messages(messages.iter().filter_map(|one| helper.open(&one.sealed.ciphertext)).collect());
     let [one, two, three] = messages;
     assert_eq!(scene.read(&one), Ok(Bytes::from_static(b"one")));
     assert_eq!(scene.read(&Message { sequence: 9, ..one }), Err(Refusal::Replay));
@@ -320,7 +322,7 @@ fn p7_an_epoch_that_begins_without_an_event_holds_from_its_place_on() {
     let bump = |epoch, from_sequence| EpochBump { epoch, from_sequence, user: "bob".into() };
     roster.add_bumps(vec![bump(1, 4)]);
     roster.add_bumps(vec![bump(1, 4)]);
-    assert_eq!((roster.epoch(), roster.next_bump()), (1, 2), "told twice, taken once");
+    assert_eq!((roster.epoch(), roster.next_bump_epoch()), (1, 2), "told twice, taken once");
     assert_eq!([3, 4, 5].map(|sequence| roster.epoch_at(sequence)), [0, 1, 1]);
     assert!(!scene.sealing.is_valid_for(roster.epoch(), &BTreeSet::new()), "the next message needs new keys");
 
@@ -483,12 +485,12 @@ fn p7_history_is_shared_only_while_the_policy_says_so() {
         });
     };
     set(&mut scene, true);
-    assert!(!scene.opening.is_shared(&scene.roster()), "it began before");
+    assert!(!scene.opening.may_be_shared_as_history(&scene.roster()), "it began before");
     let later = OutboundSession::new(&alice, CLUSTER, ROOM, &scene.roster(), NOW);
     let later = opening(&alice, &later.key()).expect("her own");
-    assert!(later.is_shared(&scene.roster()));
+    assert!(later.may_be_shared_as_history(&scene.roster()));
     set(&mut scene, false);
-    assert!(!later.is_shared(&scene.roster()), "keys are given only while the policy allows it");
+    assert!(!later.may_be_shared_as_history(&scene.roster()), "keys are given only while the policy allows it");
 }
 
 #[test]

@@ -163,22 +163,27 @@ impl Acquaintance {
     /// Checks a user's `devices` against the earlier pin `before`, and returns the updated pin. An unknown user is
     /// trusted on first use. Afterwards the user key must stay the same, and the version of the device list may only
     /// grow.
-    pub(in crate::e2e) fn updated(before: Option<Self>, devices: &VerifiedDevices, now_ms: u64) -> Result<Self, Error> {
+    pub(in crate::e2e) fn check_and_update(
+        before: Option<Self>,
+        devices: &VerifiedDevices,
+        now_ms: u64,
+    ) -> Result<Self, Error> {
         let VerifiedDevices { fingerprint, version, hash, .. } = *devices;
         let Some(before) = before else {
-            let trail = PinTrail::default().learn((version, hash), now_ms);
+            let trail = PinTrail::default().push_if_changed((version, hash), now_ms);
             let ended = devices.ended.clone();
             return Ok(Self { fingerprint, since_ms: now_ms, verified_ms: None, version, hash, trail, ended });
         };
-        if let Some(what) = before.contradiction(devices) {
+        if let Some(what) = before.describe_contradiction(devices) {
             return Err(node_lie_error(&devices.user, &what));
         }
-        let trail = before.trail.reconciled_with(Some((before.version, before.hash))).learn((version, hash), now_ms);
+        let trail =
+            before.trail.reconciled_with(Some((before.version, before.hash))).push_if_changed((version, hash), now_ms);
         Ok(Self { version, hash, trail, ended: &before.ended | &devices.ended, ..before })
     }
 
     /// Describes how a user's `devices` contradict this pin; `None` if they agree with it.
-    pub(in crate::e2e) fn contradiction(&self, devices: &VerifiedDevices) -> Option<String> {
+    pub(in crate::e2e) fn describe_contradiction(&self, devices: &VerifiedDevices) -> Option<String> {
         let version = devices.version;
         if self.fingerprint != devices.fingerprint {
             return Some("their key differs from the one that was seen before".into());
@@ -194,30 +199,37 @@ impl Acquaintance {
         is_fork.then(|| format!("there are two lists with version {version}"))
     }
 
-    /// Records that the nodes have shown the pinned device list in this `history` of the cluster.
-    pub(in crate::e2e) fn confirm(self, history: u64) -> Self {
-        Self { trail: self.trail.confirm(history), ..self }
+    /// Records that the nodes have shown the pinned device list under this `history` number. The restore that began
+    /// that history then no longer sets the pin back.
+    pub(in crate::e2e) fn confirm_in_history(self, history: u64) -> Self {
+        Self { trail: self.trail.confirm_in_history(history), ..self }
     }
 
     /// Sets the pinned device list back to before the restores that verified `notices` confirm. The user's key and the
     /// ended devices stay pinned.
-    pub(in crate::e2e) fn release(self, notices: &[RestoreNotice]) -> Self {
-        let Some(trail) = self.trail.clone().reconciled_with(Some((self.version, self.hash))).release(notices) else {
+    pub(in crate::e2e) fn roll_back_for_restores(self, notices: &[RestoreNotice]) -> Self {
+        let Some(trail) =
+            self.trail.clone().reconciled_with(Some((self.version, self.hash))).roll_back_for_restores(notices)
+        else {
             return self;
         };
         let (version, hash) = trail.pin().unwrap_or_default();
         Self { version, hash, trail, ..self }
     }
 
-    /// Like [`updated`](Self::updated), after a person has compared one of the user's device ids. That comparison
-    /// overrides a different key that the nodes showed before.
-    pub(in crate::e2e) fn verify(before: Option<Self>, devices: &VerifiedDevices, now_ms: u64) -> Result<Self, Error> {
+    /// Like [`check_and_update`](Self::check_and_update), after a person has compared one of the user's device ids.
+    /// That comparison overrides a different key that the nodes showed before.
+    pub(in crate::e2e) fn update_as_verified(
+        before: Option<Self>,
+        devices: &VerifiedDevices,
+        now_ms: u64,
+    ) -> Result<Self, Error> {
         let before = before.filter(|before| before.fingerprint == devices.fingerprint);
-        Ok(Self { verified_ms: Some(now_ms), ..Self::updated(before, devices, now_ms)? })
+        Ok(Self { verified_ms: Some(now_ms), ..Self::check_and_update(before, devices, now_ms)? })
     }
 
     /// Creates the pin of a user from the values in a trust file.
-    pub(in crate::e2e) fn pinned(fingerprint: [u8; 32], version: u64, hash: [u8; 32]) -> Self {
+    pub(in crate::e2e) fn from_pinned_values(fingerprint: [u8; 32], version: u64, hash: [u8; 32]) -> Self {
         Self {
             fingerprint,
             since_ms: 0,
@@ -240,7 +252,7 @@ impl Acquaintance {
     }
 
     /// Returns the handles of all users that the key store has pinned.
-    pub(in crate::e2e) fn all<P: Platform>(records: &Records<'_, P>) -> Result<Vec<Handle>, Error> {
+    pub(in crate::e2e) fn list_pinned_users<P: Platform>(records: &Records<'_, P>) -> Result<Vec<Handle>, Error> {
         Ok(records
             .names(RECORD_PREFIX)?
             .iter()
@@ -292,10 +304,11 @@ mod tests {
     #[test]
     fn p7_a_device_list_is_never_set_back() {
         let bob = identity("bob");
-        let known = Acquaintance::updated(None, &read(&bob, &list(&bob, 2)), NOW).expect("seen first");
-        let known = Acquaintance::updated(Some(known), &read(&bob, &list(&bob, 3)), NOW + 1).expect("a newer one");
+        let known = Acquaintance::check_and_update(None, &read(&bob, &list(&bob, 2)), NOW).expect("seen first");
+        let known =
+            Acquaintance::check_and_update(Some(known), &read(&bob, &list(&bob, 3)), NOW + 1).expect("a newer one");
         assert_eq!((known.since_ms, known.verified_ms), (NOW, None));
-        let older = Acquaintance::updated(Some(known.clone()), &read(&bob, &list(&bob, 2)), NOW);
+        let older = Acquaintance::check_and_update(Some(known.clone()), &read(&bob, &list(&bob, 2)), NOW);
         let message = older.expect_err("a device may have been revoked since").message;
         assert!(
             message.contains("version 2 of this user's device list, although the newer version 3 was seen before"),
@@ -303,9 +316,9 @@ mod tests {
         );
         let ended = vec![EndedDevice { device_id: vec![1; 16].into(), reason: DeviceEnd::Revoked.into() }];
         let other = DeviceList { ended, ..list(&bob, 3) };
-        let forked = Acquaintance::updated(Some(known.clone()), &read(&bob, &other), NOW);
+        let forked = Acquaintance::check_and_update(Some(known.clone()), &read(&bob, &other), NOW);
         assert!(forked.expect_err("a fork").message.contains("two lists with version 3"));
-        Acquaintance::updated(Some(known), &read(&bob, &list(&bob, 3)), NOW).expect("the same again");
+        Acquaintance::check_and_update(Some(known), &read(&bob, &list(&bob, 3)), NOW).expect("the same again");
     }
 
     #[test]
@@ -313,9 +326,9 @@ mod tests {
         const HOUR: u64 = 3_600_000;
         let bob = identity("bob");
         let ended = vec![EndedDevice { device_id: bob.device_id().to_bytes(), reason: DeviceEnd::Revoked.into() }];
-        let known = Acquaintance::updated(None, &read(&bob, &list(&bob, 2)), NOW).expect("seen first");
+        let known = Acquaintance::check_and_update(None, &read(&bob, &list(&bob, 2)), NOW).expect("seen first");
         let revoking = read(&bob, &DeviceList { ended, ..list(&bob, 3) });
-        let known = Acquaintance::updated(Some(known), &revoking, NOW + 2 * HOUR).expect("a newer one");
+        let known = Acquaintance::check_and_update(Some(known), &revoking, NOW + 2 * HOUR).expect("a newer one");
         let restored_ms = NOW + 3 * HOUR;
         let notice = RestoreNotice {
             history: restored_ms,
@@ -324,12 +337,13 @@ mod tests {
             signatures: vec![],
         };
 
-        let known = known.release(&[notice]);
+        let known = known.roll_back_for_restores(&[notice]);
 
-        let too_old = Acquaintance::updated(Some(known.clone()), &read(&bob, &list(&bob, 1)), restored_ms);
+        let too_old = Acquaintance::check_and_update(Some(known.clone()), &read(&bob, &list(&bob, 1)), restored_ms);
         assert!(too_old.is_err(), "version 2 is in the backup");
         let mut restored = read(&bob, &list(&bob, 2));
-        let known = Acquaintance::updated(Some(known), &restored, restored_ms).expect("the list of the backup");
+        let known =
+            Acquaintance::check_and_update(Some(known), &restored, restored_ms).expect("the list of the backup");
         assert_eq!(restored.live.len(), 1);
         restored.exclude_ended(&known);
         assert_eq!(restored.live.len(), 0);
@@ -338,13 +352,15 @@ mod tests {
     #[test]
     fn p7_a_users_key_stays_unless_his_device_was_compared() {
         let (bob, impostor) = (identity("bob"), somebody("bob", "another key"));
-        let known = Acquaintance::updated(None, &read(&impostor, &list(&impostor, 1)), NOW).expect("seen first");
+        let known =
+            Acquaintance::check_and_update(None, &read(&impostor, &list(&impostor, 1)), NOW).expect("seen first");
         let real = read(&bob, &list(&bob, 1));
-        let message = Acquaintance::updated(Some(known.clone()), &real, NOW).expect_err("another key").message;
+        let message = Acquaintance::check_and_update(Some(known.clone()), &real, NOW).expect_err("another key").message;
         assert!(message.contains("differs from the one that was seen before"), "{message}");
-        let compared = Acquaintance::verify(Some(known), &real, NOW + 5).expect("bob read out the device's id");
+        let compared =
+            Acquaintance::update_as_verified(Some(known), &real, NOW + 5).expect("bob read out the device's id");
         assert_eq!((compared.fingerprint, compared.verified_ms), (real.fingerprint, Some(NOW + 5)));
-        assert!(Acquaintance::updated(Some(compared), &read(&impostor, &list(&impostor, 9)), NOW).is_err());
+        assert!(Acquaintance::check_and_update(Some(compared), &read(&impostor, &list(&impostor, 9)), NOW).is_err());
     }
 
     #[test]

@@ -23,7 +23,8 @@ impl<P: Platform> Sealer<P> {
         if self.client.root().is_none() || !is_unattended || self.shared.trust.room(subject).is_some() {
             return Ok(());
         }
-        let accepted = self.shared.creations.lock().get(&id).filter(|it| it.subject == *subject).map(|it| it.policy);
+        let accepted =
+            self.shared.accepted_creations.lock().get(&id).filter(|it| it.subject == *subject).map(|it| it.policy);
         let created = match accepted {
             Some(policy) => policy,
             None => Box::pin(self.accept_creation(subject, id)).await?,
@@ -48,7 +49,7 @@ impl<P: Platform> Sealer<P> {
             return Err(self.client.not_certified_error(not_entitled_message(&creation)).await);
         }
         let policy = creation.policy;
-        self.shared.creations.lock().insert(id, creation);
+        self.shared.accepted_creations.lock().insert(id, creation);
         Ok(policy)
     }
 
@@ -71,8 +72,8 @@ impl<P: Platform> Sealer<P> {
 
     /// Fails if a roster does not begin with the creation event that this program has accepted. Anybody can sign
     /// another creation for the same room id.
-    pub(in crate::e2e) fn check_accepted(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
-        match self.shared.creations.lock().get(&id) {
+    pub(in crate::e2e) fn check_accepted_creation(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
+        match self.shared.accepted_creations.lock().get(&id) {
             Some(accepted) if roster.creation() != Some(accepted.hash) => {
                 Err(node_lie_error(&accepted.subject, "is shown with two different creations"))
             }

@@ -84,7 +84,8 @@ struct TrustFileJson {
 }
 
 impl PinnedRoom {
-    /// The pin of a room, with the hashes of its roster's creation and anchor.
+    /// Creates the pin of a room from two hashes of its roster: that of the creation event, and that of the anchor, the
+    /// newest event that may have taken a right away.
     pub fn new(subject: &str, id: RoomId, (creation, anchor): ([u8; 32], [u8; 32]), lineage: Lineage) -> Self {
         Self {
             subject: subject.into(),
@@ -233,7 +234,7 @@ impl Trust {
     }
 
     /// Returns a trust file for `cluster` that has the rules of this one, but no pins of rooms or users.
-    pub(in crate::e2e) fn renewed(&self, cluster: ClusterId) -> Self {
+    pub(in crate::e2e) fn with_rules_only_for(&self, cluster: ClusterId) -> Self {
         Self { cluster: Some(cluster), ..self.without_pins() }
     }
 
@@ -253,7 +254,7 @@ impl Trust {
         self.subjects.contains_key(&room.subject)
     }
 
-    /// Adds the pin of a room.
+    /// Adds a pinned room to this trust file, under both its id and its subject.
     pub(in crate::e2e) fn insert(&mut self, room: PinnedRoom) {
         self.subjects.insert(room.subject.clone(), room.id());
         self.rooms.insert(room.id(), room);
@@ -277,7 +278,7 @@ impl Trust {
     /// Returns the key and the device list that this file pins for a user.
     pub(in crate::e2e) fn user(&self, user: &Handle) -> Option<Acquaintance> {
         let pinned = self.users.get(user.as_str())?;
-        Some(Acquaintance::pinned(pinned.fingerprint.0, pinned.list_version, pinned.list_hash.0))
+        Some(Acquaintance::from_pinned_values(pinned.fingerprint.0, pinned.list_version, pinned.list_hash.0))
     }
 
     /// Fails if this file pins a cluster other than `found`.

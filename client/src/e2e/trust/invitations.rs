@@ -38,7 +38,7 @@ pub struct InvitationTerms {
 }
 
 impl InvitationTerms {
-    /// An invitation to these rooms.
+    /// Creates the terms of an invitation to `rooms`, whose token is valid for `lifetime`.
     pub fn new(rooms: Vec<(Subject, RoomRole)>, lifetime: Duration) -> Self {
         Self { rooms, lifetime, new_clients_only: false }
     }
@@ -78,7 +78,7 @@ impl<P: Platform> Sealer<P> {
     /// The lifetime counts from the time of this machine's clock, or from that of the nodes if it is earlier. The error
     /// is `INVALID` if the invitation would have expired already by the nodes' clocks.
     pub async fn invite(&self, token: &InvitationToken, terms: &InvitationTerms) -> Result<u64, Error> {
-        check_terms(terms)?;
+        check_invitation_terms(terms)?;
         self.client.who_am_i().await?;
         self.client.check_can_certify(&format!("invite {}", token.user)).await?;
         let identity = self.client.identity();
@@ -99,7 +99,7 @@ impl<P: Platform> Sealer<P> {
                 invitation_key: invitation.invitation_key.clone(),
                 expires_ms: invitation.expires_ms,
                 actor_user: invitation.actor_user.clone(),
-                ..self.room_to_invite_to(subject, terms.new_clients_only).await?
+                ..self.prepare_room_invitation(subject, terms.new_clients_only).await?
             };
             invitation.rooms.push(Signed::sign(cluster, &room, &[&identity.device_key]));
         }
@@ -111,7 +111,7 @@ impl<P: Platform> Sealer<P> {
         for (subject, _) in &terms.rooms {
             let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
             if room.feature_level >= INVITEES_LEVEL {
-                Box::pin(self.give_to_invited(&room, &token.user)).await?;
+                Box::pin(self.give_keyrings_to_invitee(&room, &token.user)).await?;
             }
         }
         Ok(invitation.expires_ms)
@@ -139,7 +139,11 @@ impl<P: Platform> Sealer<P> {
 
     /// Checks that the caller may invite to a room, and returns the fields of the invitation that describe the room.
     /// For an encrypted or signed room they come from its verified roster.
-    async fn room_to_invite_to(&self, subject: &Subject, new_clients_only: bool) -> Result<RoomInvitation, Error> {
+    async fn prepare_room_invitation(
+        &self,
+        subject: &Subject,
+        new_clients_only: bool,
+    ) -> Result<RoomInvitation, Error> {
         let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
         if room.own_role() != RoomRole::Admin {
             let message = format!("you are not an admin of room {subject}, so you cannot invite to it");
@@ -207,7 +211,7 @@ impl<P: Platform> Sealer<P> {
         if self.client.root().is_none() {
             return match self.known(user).await? {
                 Some(known) => Ok(Some(known.fingerprint)),
-                None => self.invited_key(user).await,
+                None => self.fetch_invitee_fingerprint(user).await,
             };
         }
         if *user == self.client.identity().handle {
@@ -216,19 +220,21 @@ impl<P: Platform> Sealer<P> {
         if let Some(compared) = self.compared_key(user).await? {
             return Ok(Some(compared));
         }
-        match Box::pin(self.certified_key(user)).await {
-            Err(error) if error.has(Reason::NotCertified) => self.invited_key(user).await?.map(Some).ok_or(error),
+        match Box::pin(self.fetch_certified_fingerprint(user)).await {
+            Err(error) if error.has(Reason::NotCertified) => {
+                self.fetch_invitee_fingerprint(user).await?.map(Some).ok_or(error)
+            }
             certified => certified.map(Some),
         }
     }
 
     /// Returns the fingerprint of the user key that has accepted this device's invitation of `user`. Returns `None` if
     /// this device has not invited the user.
-    async fn invited_key(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
+    async fn fetch_invitee_fingerprint(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
         let Some(key) = self.read(|records| records.get::<[u8; 32]>(&invitation_record_name(user))).await? else {
             return Ok(None);
         };
-        let signed = self.client.invitation_of(user).await?.invitation.and_then(|stored| stored.acceptance);
+        let signed = self.client.fetch_invitation(user).await?.invitation.and_then(|stored| stored.acceptance);
         let acceptance = signed.and_then(|signed| signed.verify::<Acceptance>(self.client.cluster_id(), &[&key]).ok());
         let acceptance = acceptance.filter(|acceptance| acceptance.user == user.as_str()).ok_or_else(|| {
             let message = format!(
@@ -245,7 +251,7 @@ impl<P: Platform> Sealer<P> {
     /// identity must already have accepted the invitation, as `unibusctl join` does in its first step. The call can be
     /// repeated. A room that refuses the user does not keep the user out of the others.
     pub async fn join_rooms(&self, token: &InvitationToken) -> Result<Joined, Error> {
-        let (invitation, inviter) = self.own_invitation(token).await?;
+        let (invitation, inviter) = self.fetch_verified_invitation(token).await?;
         let mut trust = self.shared.trust.clone();
         let mut rooms = Vec::new();
         for signed in invitation.rooms {
@@ -257,7 +263,7 @@ impl<P: Platform> Sealer<P> {
                 user_key: inviter.user_key.clone(),
                 bundle: inviter.bundle.clone(),
             };
-            let added = match self.client.add_invited(token, &room, proof).await {
+            let added = match self.client.join_invited_room(token, &room, proof).await {
                 Err(error) if error.is_transient() => return Err(error),
                 added => added,
             };
@@ -274,8 +280,8 @@ impl<P: Platform> Sealer<P> {
 
     /// Fetches the invitation of a token, and verifies that the token's key has signed it. Returns it with the proof of
     /// the inviter's identity.
-    async fn own_invitation(&self, token: &InvitationToken) -> Result<(Invitation, ActorProof), Error> {
-        let stored = self.client.invitation_of(&token.user).await?.invitation.unwrap_or_default();
+    async fn fetch_verified_invitation(&self, token: &InvitationToken) -> Result<(Invitation, ActorProof), Error> {
+        let stored = self.client.fetch_invitation(&token.user).await?.invitation.unwrap_or_default();
         let inviter = stored.actor.unwrap_or_default();
         match verify_invitation(token.cluster, &stored.invitation.unwrap_or_default(), &inviter) {
             Ok((invitation, _)) if invitation.invitation_key == token.key.verifying_key().as_bytes()[..] => {
@@ -286,7 +292,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Pins a joined room in `trust`, after checking that its roster continues the one that the inviting admin knew.
-    /// Also takes over the keyrings that were wrapped for the invitation.
+    /// Also takes over the keyrings that were encrypted for the invitation's key.
     async fn pin_invited_room(
         &self,
         token: &InvitationToken,
@@ -296,7 +302,7 @@ impl<P: Platform> Sealer<P> {
         let id = RoomId::from_bytes(&invitation.room_id)
             .map_err(|error| Error::new(ErrorCode::VersionSkew, format!("invitation: {error}")))?;
         let mut roster = Roster::new(id, self.client.cluster_id());
-        self.fetch_events(id, &mut roster, None).await?;
+        self.fetch_and_apply_events(id, &mut roster, None).await?;
         if !invitation.roster_hash[..].try_into().is_ok_and(|head: [u8; 32]| roster.contains(&head)) {
             let subject = &invitation.subject;
             return Err(node_lie_error(&format!(
@@ -312,7 +318,7 @@ impl<P: Platform> Sealer<P> {
     }
 }
 
-fn check_terms(terms: &InvitationTerms) -> Result<(), Error> {
+fn check_invitation_terms(terms: &InvitationTerms) -> Result<(), Error> {
     let invalid = |message: String| Err(Error::new(ErrorCode::Invalid, message));
     if terms.lifetime > INVITATION_LIFETIME_MAX {
         let days = INVITATION_LIFETIME_MAX.as_secs() / (24 * 3600);

@@ -26,7 +26,7 @@ impl<P: Platform> Sealer<P> {
     #[doc(hidden)]
     pub fn pinning_client(&self) -> Client<P> {
         let mut client = self.client.clone();
-        client.pins = Some(Arc::new(SealerPins { sealer: self.fork(), last: Mutex::default() }));
+        client.pins = Some(Arc::new(SealerPins { sealer: self.fork(), last_changed_roster: Mutex::default() }));
         client
     }
 }
@@ -34,7 +34,7 @@ impl<P: Platform> Sealer<P> {
 struct SealerPins<P: Platform> {
     sealer: Sealer<P>,
     /// The roster that was changed last, so that a series of changes verifies each signature once.
-    last: Mutex<Option<Roster>>,
+    last_changed_roster: Mutex<Option<Roster>>,
 }
 
 impl<P: Platform> Pins for SealerPins<P> {
@@ -46,14 +46,16 @@ impl<P: Platform> Pins for SealerPins<P> {
         let op = event.op();
         let encrypts = event.policy.unwrap_or(chain.policy).encrypt;
         Box::pin(async move {
-            let nothing = || recorder(|_| ready(Ok(())));
+            let nothing = || box_pin_recorder(|_| ready(Ok(())));
             let mut state = SealerState::default();
-            let refusal = match self.check(&mut state, chain).await {
+            let refusal = match self.verify_room_of_chain(&mut state, chain).await {
                 Ok(()) => {
                     return Ok(match state.drop_roster(chain.room) {
                         Some(roster) if roster.head() != chain.head => None,
-                        Some(roster) => Some(recorder(move |entry| self.record(chain, roster, entry))),
-                        None if encrypts => Some(recorder(move |_| self.record_encryption(chain))),
+                        Some(roster) => {
+                            Some(box_pin_recorder(move |entry| self.record_roster_change(chain, roster, entry)))
+                        }
+                        None if encrypts => Some(box_pin_recorder(move |_| self.record_encryption(chain))),
                         None => Some(nothing()),
                     });
                 }
@@ -70,9 +72,9 @@ impl<P: Platform> Pins for SealerPins<P> {
                 _ if is_unusable && !encrypts && !chain.policy.sign => Ok(Some(nothing())),
                 // A member whom a restore has brought back is removed before the restore is accepted.
                 RosterOp::Remove if is_contradicted => {
-                    let roster = self.outdated_roster(chain).await?.ok_or(refusal)?;
+                    let roster = self.fetch_outdated_roster(chain).await?.ok_or(refusal)?;
                     let is_current = roster.head() == chain.head;
-                    Ok(is_current.then(|| recorder(move |entry| self.record_removal(chain, roster, entry))))
+                    Ok(is_current.then(|| box_pin_recorder(move |entry| self.record_removal(chain, roster, entry))))
                 }
                 _ => Err(refusal),
             }
@@ -95,7 +97,7 @@ impl<P: Platform> Pins for SealerPins<P> {
 
             // A new encrypted room has no other reader, so it may take the place of any earlier room of its subject.
             let pinned = self.sealer.change(|records| {
-                rosters::save_created(records, room, &mut roster, now_ms)?;
+                rosters::pin_created_roster(records, room, &mut roster, now_ms)?;
                 let place = if roster.policy().encrypt { room_pin_record_name } else { signed_pin_record_name };
                 records.remove(&signed_pin_record_name(roster.subject()));
                 records.put(&place(roster.subject()), &room.to_string());
@@ -109,8 +111,8 @@ impl<P: Platform> Pins for SealerPins<P> {
 impl<P: Platform> SealerPins<P> {
     /// Verifies the room of `chain` with the same checks as for reading. Afterwards `state` has the roster if the room
     /// is encrypted or signed.
-    async fn check(&self, state: &mut SealerState, chain: &RosterChain) -> Result<(), Error> {
-        let last = self.last.lock().take().filter(|roster| roster.head() == chain.head);
+    async fn verify_room_of_chain(&self, state: &mut SealerState, chain: &RosterChain) -> Result<(), Error> {
+        let last = self.last_changed_roster.lock().take().filter(|roster| roster.head() == chain.head);
         if let Some(roster) = last {
             state.rosters.insert(chain.room, roster);
             self.sealer.read_roster(state, chain.room).await?;
@@ -121,7 +123,7 @@ impl<P: Platform> SealerPins<P> {
 
     /// Fetches the roster of a room that failed verification, as after a restore. Returns `None` unless the device has
     /// pinned this very room for its subject.
-    async fn outdated_roster(&self, chain: &RosterChain) -> Result<Option<Roster>, Error> {
+    async fn fetch_outdated_roster(&self, chain: &RosterChain) -> Result<Option<Roster>, Error> {
         let place =
             if chain.policy.sign { signed_pin_record_name } else { room_pin_record_name }(chain.subject.as_str());
         let stored = self.sealer.read(|records| records.get::<String>(&place)).await?;
@@ -130,19 +132,24 @@ impl<P: Platform> SealerPins<P> {
             return Ok(None);
         }
         let mut roster = Roster::new(chain.room, self.sealer.client.cluster_id());
-        self.sealer.fetch_events(chain.room, &mut roster, None).await?;
+        self.sealer.fetch_and_apply_events(chain.room, &mut roster, None).await?;
         self.sealer.check_creation(chain.room, &roster).await?;
         Ok(Some(roster))
     }
 
-    async fn record(&self, chain: &RosterChain, mut roster: Roster, entry: RosterEntry) -> Result<(), Error> {
+    async fn record_roster_change(
+        &self,
+        chain: &RosterChain,
+        mut roster: Roster,
+        entry: RosterEntry,
+    ) -> Result<(), Error> {
         let mut state = SealerState::default();
         roster.extend(vec![entry])?;
         if roster.is_closed() {
             return self.sealer.unpin_room(&mut state, chain.subject.as_str(), chain.room).await;
         }
         self.sealer.check_roster(&mut state, chain.room, Some(roster)).await?;
-        *self.last.lock() = state.drop_roster(chain.room);
+        *self.last_changed_roster.lock() = state.drop_roster(chain.room);
         Ok(())
     }
 
@@ -155,14 +162,14 @@ impl<P: Platform> SealerPins<P> {
     /// nodes show later.
     async fn record_removal(&self, chain: &RosterChain, mut roster: Roster, entry: RosterEntry) -> Result<(), Error> {
         roster.extend(vec![entry])?;
-        self.sealer.change(|records| rosters::save_ended(records, chain.room, &mut roster)).await?;
-        self.sealer.retire_writer_unless_for(chain.room, None);
-        self.sealer.shared.saved_rosters.fetch_add(1, Ordering::Relaxed);
+        self.sealer.change(|records| rosters::save_ended_memberships(records, chain.room, &mut roster)).await?;
+        self.sealer.retire_keyring_unless_made_for(chain.room, None);
+        self.sealer.shared.roster_save_count.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 }
 
-fn recorder<'a, F>(record: impl FnOnce(RosterEntry) -> F + Send + 'a) -> PinRecorder<'a>
+fn box_pin_recorder<'a, F>(record: impl FnOnce(RosterEntry) -> F + Send + 'a) -> PinRecorder<'a>
 where
     F: Future<Output = Result<(), Error>> + Send + 'a,
 {

@@ -36,7 +36,10 @@ fn compared_key_record_name(user: &Handle) -> String {
 }
 
 /// Loads the pin of the user's key that a person has verified on this device, or else has supplied to it.
-fn load_compared<P: Platform>(records: &Records<'_, P>, user: &Handle) -> Result<Option<Acquaintance>, Error> {
+fn load_verified_or_supplied_pin<P: Platform>(
+    records: &Records<'_, P>,
+    user: &Handle,
+) -> Result<Option<Acquaintance>, Error> {
     match Acquaintance::load(records, user)? {
         Some(met) if met.verified_ms.is_some() => Ok(Some(met)),
         _ => records.get(&compared_key_record_name(user)),
@@ -58,19 +61,25 @@ impl<P: Platform> Sealer<P> {
     /// [verified](Self::verify) one.
     #[doc(hidden)]
     pub async fn pin_key(&self, card: &PublicCard) -> Result<(), Error> {
-        self.put(&compared_key_record_name(&card.handle), &Acquaintance::pinned(sha256(&card.user_key), 0, [0; 32]))
-            .await
+        self.put(
+            &compared_key_record_name(&card.handle),
+            &Acquaintance::from_pinned_values(sha256(&card.user_key), 0, [0; 32]),
+        )
+        .await
     }
 
     /// The fingerprint of the key that was [verified](Self::verify) or [pinned](Self::pin_key) for a user.
     pub(in crate::e2e) async fn compared_key(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
-        Ok(self.read(|records| load_compared(records, user)).await?.map(|compared| compared.fingerprint))
+        Ok(self
+            .read(|records| load_verified_or_supplied_pin(records, user))
+            .await?
+            .map(|compared| compared.fingerprint))
     }
 
     /// Returns the fingerprint of a user's certified key. Certificates of replaced keys stay valid, so a key that
     /// differs from the one that this device knows is accepted only if an admin has signed the change.
-    pub(in crate::e2e) async fn certified_key(&self, user: &Handle) -> Result<[u8; 32], Error> {
-        let fingerprint = self.client.reported_key(user).await?;
+    pub(in crate::e2e) async fn fetch_certified_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
+        let fingerprint = self.client.fetch_reported_fingerprint(user).await?;
         if self.known(user).await?.is_none_or(|known| known.fingerprint == fingerprint) {
             return Ok(fingerprint);
         }
@@ -83,7 +92,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Returns whether the signer of a change is certified as an admin. Without a root, any signer counts.
-    async fn is_by_admin(&self, change: &ReplacedKey) -> Result<bool, Error> {
+    async fn is_signed_by_admin(&self, change: &ReplacedKey) -> Result<bool, Error> {
         let Ok(admin) = change.by.parse() else { return Ok(false) };
         let certified = self.client.certified(&admin, change.by_fingerprint).await?;
         Ok(self.client.root().is_none() || certified.is_some_and(|certified| certified.is_admin))
@@ -91,10 +100,10 @@ impl<P: Platform> Sealer<P> {
 
     /// Fails if a key change would replace a key that this device knows, unless its signer is a certified admin or the
     /// new key is certified. A replaced root's signature no longer counts, but the new root certifies the key again.
-    async fn check_change(&self, user: &Handle, change: &ReplacedKey) -> Result<(), Error> {
+    async fn check_key_replacement(&self, user: &Handle, change: &ReplacedKey) -> Result<(), Error> {
         let replaces = self.known(user).await?.is_some_and(|known| known.fingerprint != change.fingerprint);
         if !replaces
-            || self.is_by_admin(change).await?
+            || self.is_signed_by_admin(change).await?
             || self.client.certified(user, change.fingerprint).await?.is_some()
         {
             return Ok(());
@@ -112,18 +121,18 @@ impl<P: Platform> Sealer<P> {
     /// [pinned](Self::pin_key) on this device.
     #[doc(hidden)]
     pub fn uncompared_keys(&self) -> mpsc::Receiver<Handle> {
-        self.shared.uncompared.watch()
+        self.shared.uncompared_key_events.watch()
     }
 
     /// Fetches a user's devices, and verifies them against the user's signature. Returns `None` if the user has no
     /// device list yet.
-    pub(in crate::e2e) async fn devices(&self, user: &Handle) -> Result<Option<VerifiedDevices>, Error> {
+    pub(in crate::e2e) async fn fetch_verified_devices(&self, user: &Handle) -> Result<Option<VerifiedDevices>, Error> {
         let answer = self.client.device_list(user).await?;
         VerifiedDevices::read(self.client.cluster_id(), user.clone(), &answer, self.client.core.platform.wall_ms())
     }
 
     /// Loads the pins that the key store has for `users`. Unknown users are left out.
-    pub(in crate::e2e) async fn acquaintances(
+    pub(in crate::e2e) async fn load_user_pins(
         &self,
         users: impl IntoIterator<Item = &Handle>,
     ) -> Result<BTreeMap<Handle, Acquaintance>, Error> {
@@ -154,25 +163,29 @@ impl<P: Platform> Sealer<P> {
             let is_replaced = replaced.is_some_and(|replaced| replaced.fingerprint == devices.fingerprint);
             let is_new_key = before.is_none_or(|before| before.fingerprint != devices.fingerprint);
             if let Some(change) = replaced.filter(|_| is_replaced && is_new_key) {
-                Box::pin(self.check_change(&devices.user, change)).await?;
+                Box::pin(self.check_key_replacement(&devices.user, change)).await?;
             }
             let is_comparable = |before: &Acquaintance| before.fingerprint == devices.fingerprint || !is_replaced;
             let now_ms = self.client.core.platform.wall_ms();
             let in_trust_file = self.shared.trust.user(&devices.user).filter(is_comparable);
-            if let Some(what) = in_trust_file.and_then(|pin| pin.contradiction(devices)) {
+            if let Some(what) = in_trust_file.and_then(|pin| pin.describe_contradiction(devices)) {
                 let message =
                     format!("devices of {}: {what}, according to the trust file. {}", devices.user, pins_remedy());
                 return Err(Error::new(ErrorCode::Corrupt, message));
             }
             let comparable = before.cloned().filter(is_comparable);
-            let person = match Acquaintance::updated(comparable.clone(), devices, now_ms) {
+            let person = match Acquaintance::check_and_update(comparable.clone(), devices, now_ms) {
                 Ok(person) => person,
                 Err(_) => {
-                    let notices = self.client.restore_notices().await?;
-                    Acquaintance::updated(comparable.map(|before| before.release(&notices)), devices, now_ms)?
+                    let notices = self.client.fetch_verified_restore_notices().await?;
+                    Acquaintance::check_and_update(
+                        comparable.map(|before| before.roll_back_for_restores(&notices)),
+                        devices,
+                        now_ms,
+                    )?
                 }
             };
-            let person = person.confirm(self.shared.history.load(Ordering::Relaxed));
+            let person = person.confirm_in_history(self.shared.history.load(Ordering::Relaxed));
             devices.exclude_ended(&person);
             if before != Some(&person) {
                 changed.push((&devices.user, person, is_replaced));
@@ -187,7 +200,7 @@ impl<P: Platform> Sealer<P> {
             for (user, person, is_replaced) in changed {
                 let is_new_key = known.get(user).is_none_or(|before| before.fingerprint != person.fingerprint);
                 if is_new_key
-                    && let Some(earlier) = load_compared(records, user)?
+                    && let Some(earlier) = load_verified_or_supplied_pin(records, user)?
                     && earlier.fingerprint != person.fingerprint
                 {
                     if !is_replaced {
@@ -205,7 +218,7 @@ impl<P: Platform> Sealer<P> {
         });
         for user in uncompared.await? {
             tracing::warn!(%user, "encrypting for a key that has replaced the compared one; see `unibusctl device verify`");
-            self.shared.uncompared.emit(user);
+            self.shared.uncompared_key_events.emit(user);
         }
         Ok(())
     }
@@ -213,7 +226,7 @@ impl<P: Platform> Sealer<P> {
     /// Saves a change of a user's key, and returns it. Returns `None` if the signer's key differs from the one that
     /// this device has pinned for that admin, and the admin's key was never replaced.
     /// [`replaced_keys`](Self::replaced_keys) lists the change until one of the user's devices is verified.
-    pub(in crate::e2e) async fn note_replaced(
+    pub(in crate::e2e) async fn record_key_replacement(
         &self,
         user: &Handle,
         replaced: ReplacedKey,
@@ -223,7 +236,7 @@ impl<P: Platform> Sealer<P> {
             return Ok(Some(replaced));
         }
         let Ok(admin) = replaced.by.parse::<Handle>() else { return Ok(None) };
-        let known = self.acquaintances([&admin]).await?.remove(&admin);
+        let known = self.load_user_pins([&admin]).await?.remove(&admin);
         if known.is_some_and(|known| known.fingerprint != replaced.by_fingerprint) {
             // The admin's own key may have been replaced since.
             let admin = self.client.user(&admin).await?;
@@ -249,7 +262,7 @@ impl<P: Platform> Sealer<P> {
                 let Ok(user) = place.trim_start_matches(REPLACED_KEY_PREFIX).parse::<Handle>() else { continue };
                 let Some(key) = records.get::<ReplacedKey>(&place)? else { continue };
                 let replaces_compared =
-                    load_compared(records, &user)?.is_some_and(|it| it.fingerprint != key.fingerprint);
+                    load_verified_or_supplied_pin(records, &user)?.is_some_and(|it| it.fingerprint != key.fingerprint);
                 if self.client.root().is_some() && !replaces_compared {
                     continue;
                 }
@@ -267,13 +280,16 @@ impl<P: Platform> Sealer<P> {
     /// be certified.
     #[doc(hidden)]
     pub async fn replaced_key(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
-        let Some(change) = self.signed_change(user).await? else { return Ok(None) };
-        Ok(Box::pin(self.is_by_admin(&change)).await?.then_some(change))
+        let Some(change) = self.fetch_signed_key_replacement(user).await? else { return Ok(None) };
+        Ok(Box::pin(self.is_signed_by_admin(&change)).await?.then_some(change))
     }
 
     /// Fetches the last change of a user's key, without checking that its signer is an admin.
     /// [`check_and_pin_users`](Self::check_and_pin_users) checks that.
-    pub(in crate::e2e) async fn signed_change(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
+    pub(in crate::e2e) async fn fetch_signed_key_replacement(
+        &self,
+        user: &Handle,
+    ) -> Result<Option<ReplacedKey>, Error> {
         let user = User { handle: user.to_string(), ..self.client.user(user).await? };
         Ok(ReplacedKey::read(self.client.cluster_id(), &user))
     }
@@ -283,7 +299,7 @@ impl<P: Platform> Sealer<P> {
     pub(in crate::e2e) async fn is_certified_guest(&self, user: Handle, key: [u8; 32]) -> bool {
         let now_ms = self.client.core.platform.wall_ms();
         let guest = (user, key);
-        let cached = self.shared.guests.lock().get(&guest).copied();
+        let cached = self.shared.certified_guest_cache.lock().get(&guest).copied();
         if let Some((is_certified, asked_ms)) = cached
             && (is_certified || now_ms.abs_diff(asked_ms) < GUEST_RECHECK_MS)
         {
@@ -291,7 +307,7 @@ impl<P: Platform> Sealer<P> {
         }
 
         let is_certified = matches!(self.client.certified(&guest.0, key).await, Ok(Some(_)));
-        let mut guests = self.shared.guests.lock();
+        let mut guests = self.shared.certified_guest_cache.lock();
         if guests.len() >= GUESTS_MAX {
             guests.clear();
         }
@@ -306,7 +322,7 @@ impl<P: Platform> Sealer<P> {
         let stored = self.read(|records| {
             let met = Acquaintance::load(records, user)?;
             let differs = |key: &Acquaintance| met.as_ref().is_none_or(|met| met.fingerprint != key.fingerprint);
-            Ok(load_compared(records, user)?.filter(differs).or(met))
+            Ok(load_verified_or_supplied_pin(records, user)?.filter(differs).or(met))
         });
         Ok(stored.await?.or_else(|| self.shared.trust.user(user)))
     }
@@ -319,18 +335,18 @@ impl<P: Platform> Sealer<P> {
             Some(user) => vec![user.clone()],
             None => {
                 let own = self.client.identity().handle.clone();
-                let known = self.read(Acquaintance::all).await?;
+                let known = self.read(Acquaintance::list_pinned_users).await?;
                 [own.clone()].into_iter().chain(known.into_iter().filter(|user| *user != own)).collect()
             }
         };
         for user in users {
-            let Some(devices) = self.devices(&user).await? else { continue };
+            let Some(devices) = self.fetch_verified_devices(&user).await? else { continue };
             if !devices.live.iter().any(|live| live.id == device) {
                 continue;
             }
             let verify = |records: &mut Records<'_, P>| {
                 let before = Acquaintance::load(records, &user)?;
-                let known = Acquaintance::verify(before, &devices, self.client.core.platform.wall_ms())?;
+                let known = Acquaintance::update_as_verified(before, &devices, self.client.core.platform.wall_ms())?;
                 known.save(records, &user);
                 Ok(known)
             };

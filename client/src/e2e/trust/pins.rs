@@ -30,12 +30,12 @@ pub(in crate::e2e) fn room_pin_record_name(subject: &str) -> String {
 }
 
 /// The pins of all rooms that the store knows.
-fn stored_pins<P: Platform>(records: &Records<'_, P>) -> Result<Vec<PinnedRoom>, Error> {
+fn load_room_pins<P: Platform>(records: &Records<'_, P>) -> Result<Vec<PinnedRoom>, Error> {
     let mut pins = Vec::new();
     for prefix in [RECORD_PREFIX, signed::RECORD_PREFIX] {
         for place in records.names(prefix)? {
             let Some(room) = records.get::<String>(&place)?.and_then(|id| id.parse().ok()) else { continue };
-            let pin = rosters::pin_of(records, &place[prefix.len()..], room)?;
+            let pin = rosters::load_room_pin(records, &place[prefix.len()..], room)?;
             pins.extend(pin.map(|pin| pin.signed(prefix == signed::RECORD_PREFIX)));
         }
     }
@@ -103,11 +103,11 @@ impl<P: Platform> Sealer<P> {
     /// Returns whether the key store or the trust file pins a room under this subject.
     #[doc(hidden)]
     pub async fn has_pin(&self, subject: &Subject) -> Result<bool, Error> {
-        Ok(self.stored_pin(subject.as_str()).await?.is_some() || self.shared.trust.room(subject).is_some())
+        Ok(self.load_pinned_room_id(subject.as_str()).await?.is_some() || self.shared.trust.room(subject).is_some())
     }
 
     /// The id of the room that the key store pins under this subject.
-    pub(in crate::e2e) async fn stored_pin(&self, subject: &str) -> Result<Option<String>, Error> {
+    pub(in crate::e2e) async fn load_pinned_room_id(&self, subject: &str) -> Result<Option<String>, Error> {
         self.read(|records| {
             let encrypted = records.get::<String>(&room_pin_record_name(subject))?;
             Ok(encrypted.or(records.get(&signed_pin_record_name(subject))?))
@@ -120,8 +120,8 @@ impl<P: Platform> Sealer<P> {
     pub(in crate::e2e) async fn latest_creation_ms(&self, subject: &Subject) -> Result<Option<u64>, Error> {
         let mut known = Vec::from_iter(self.shared.trust.room(subject).map(PinnedRoom::lineage));
         known.extend(self.former_lineage(subject).await?);
-        if let Some(room) = self.stored_pin(subject.as_str()).await?.and_then(|id| id.parse().ok()) {
-            known.extend(self.read(|records| rosters::lineage(records, room)).await?);
+        if let Some(room) = self.load_pinned_room_id(subject.as_str()).await?.and_then(|id| id.parse().ok()) {
+            known.extend(self.read(|records| rosters::load_lineage(records, room)).await?);
         }
         Ok(known.iter().map(|lineage| lineage.created_ms).max())
     }
@@ -172,7 +172,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Returns whether `subject` is pinned to an encrypted room other than `id`, and no admin has replaced that room.
-    pub(in crate::e2e) async fn is_misbound(
+    pub(in crate::e2e) async fn is_pinned_to_other_room(
         &self,
         state: &mut SealerState,
         subject: &str,
@@ -214,15 +214,15 @@ impl<P: Platform> Sealer<P> {
         old: RoomId,
         new: RoomId,
     ) -> Result<bool, Error> {
-        let was_stored = self.stored_pin(subject).await? == Some(old.to_string());
+        let was_stored = self.load_pinned_room_id(subject).await? == Some(old.to_string());
         let mut is_replaced = self.is_removed(state, old).await?;
-        if !is_replaced && let Some(lineage) = self.read(|records| rosters::lineage(records, old)).await? {
+        if !is_replaced && let Some(lineage) = self.read(|records| rosters::load_lineage(records, old)).await? {
             is_replaced = self.is_successor(state, subject, new, &lineage).await?;
         }
-        is_replaced = is_replaced || self.is_lost(old).await?;
+        is_replaced = is_replaced || self.is_room_lost_in_restore(old).await?;
         // While the nodes were asked, another task may have verified the replacement, and removed the records for that.
         if !is_replaced && was_stored {
-            is_replaced = self.stored_pin(subject).await?.is_none_or(|stored| stored == new.to_string());
+            is_replaced = self.load_pinned_room_id(subject).await?.is_none_or(|stored| stored == new.to_string());
         }
         if is_replaced {
             self.unpin_room(state, subject, old).await?;
@@ -239,7 +239,7 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<(), Error> {
         self.change(|records| {
             if records.get::<String>(&room_pin_record_name(subject))? == Some(room.to_string()) {
-                let lineage = rosters::lineage(records, room)?.unwrap_or_default();
+                let lineage = rosters::load_lineage(records, room)?.unwrap_or_default();
                 records.put(&former_room_record_name(subject), &lineage);
             }
             // Another program of this device may have pinned the successor already.
@@ -248,20 +248,20 @@ impl<P: Platform> Sealer<P> {
                     records.remove(&place);
                 }
             }
-            rosters::forget(records, room);
+            rosters::remove_roster_pins(records, room);
             Ok(())
         })
         .await?;
         state.rooms.remove(subject);
         state.signed.subjects.remove(subject);
-        self.retire_writer_unless_for(room, None);
+        self.retire_keyring_unless_made_for(room, None);
         Ok(())
     }
 
     /// Returns whether an admin has signed the removal of a room. A node cannot fake that, because the event must
     /// continue the roster whose creation this device has seen.
     async fn is_removed(&self, state: &mut SealerState, room: RoomId) -> Result<bool, Error> {
-        Ok(self.verified_roster(state, room).await?.is_some_and(Roster::is_closed))
+        Ok(self.read_verified_roster(state, room).await?.is_some_and(Roster::is_closed))
     }
 
     async fn is_successor(
@@ -272,13 +272,17 @@ impl<P: Platform> Sealer<P> {
         of: &Lineage,
     ) -> Result<bool, Error> {
         if !state.rosters.contains_key(&room) {
-            self.verified_roster(state, room).await?;
+            self.read_verified_roster(state, room).await?;
         }
-        Ok(state.rosters.get(&room).is_some_and(|roster| roster.subject() == subject && roster.succeeds(of)))
+        Ok(state.rosters.get(&room).is_some_and(|roster| roster.subject() == subject && roster.is_successor_of(of)))
     }
 
     /// Reads and verifies the current roster of a room. Returns `None` if the nodes show no roster, or an invalid one.
-    async fn verified_roster<'a>(&self, state: &'a mut SealerState, room: RoomId) -> Result<Option<&'a Roster>, Error> {
+    async fn read_verified_roster<'a>(
+        &self,
+        state: &'a mut SealerState,
+        room: RoomId,
+    ) -> Result<Option<&'a Roster>, Error> {
         match self.read_roster(state, room).await {
             Err(error) if error.is_transient() || error.situation == Situation::KeyStore => Err(error),
             Err(_) => Ok(None),
@@ -290,7 +294,7 @@ impl<P: Platform> Sealer<P> {
     /// device sees them now. It keeps the rules of this sealer's own trust file.
     pub async fn export_trust(&self) -> Result<Trust, Error> {
         let rooms = self.client.list_rooms(None).await?;
-        self.export(&rooms, |_| true).await
+        self.build_trust_file(&rooms, |_| true).await
     }
 
     /// Like [`export_trust`](Self::export_trust), with only the rooms of these subjects, for a user who must not learn
@@ -304,18 +308,18 @@ impl<P: Platform> Sealer<P> {
                 room => rooms.push(Room { subject: subject.to_string(), ..room? }),
             }
         }
-        self.export(&rooms, |pinned| subjects.iter().any(|subject| subject.as_str() == pinned)).await
+        self.build_trust_file(&rooms, |pinned| subjects.iter().any(|subject| subject.as_str() == pinned)).await
     }
 
     /// Builds a trust file that pins the encrypted and signed rooms among `rooms`, and their members. It also keeps
     /// this device's existing pins of the subjects for which `is_wanted` is true.
-    async fn export(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
-        let mut trust = self.shared.trust.renewed(self.client.cluster_id());
+    async fn build_trust_file(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
+        let mut trust = self.shared.trust.with_rules_only_for(self.client.cluster_id());
         let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
         for room in rooms {
             let pinned = match self.verify_listed_protected(room).await {
                 // The new file refuses such a room by the same rule, and the other rooms can still be pinned.
-                Err(error) if error.code == ErrorCode::Corrupt && self.breaks_rule(room).await? => None,
+                Err(error) if error.code == ErrorCode::Corrupt && self.breaks_trust_file_rule(room).await? => None,
                 Err(error) if error.has(Reason::NotCertified) => None,
                 pinned => pinned?,
             };
@@ -327,7 +331,7 @@ impl<P: Platform> Sealer<P> {
         }
 
         // A node must not get rid of a pin by leaving its room out of the listing.
-        let stored = self.read(stored_pins).await?;
+        let stored = self.read(load_room_pins).await?;
         for pin in stored.into_iter().chain(self.shared.trust.rooms().cloned()) {
             let is_missing = is_wanted(pin.subject()) && !trust.has_subject_of(&pin);
             if is_missing && !self.is_removed(&mut SealerState::default(), pin.id()).await? {
@@ -335,17 +339,18 @@ impl<P: Platform> Sealer<P> {
             }
         }
 
-        let known = self.acquaintances(pinned_keys.keys()).await?;
+        let known = self.load_user_pins(pinned_keys.keys()).await?;
         for (user, fingerprints) in &pinned_keys {
             // A key that no room has signed gets no room keys, so it needs no pin.
-            let Some(mut devices) = self.devices(user).await?.filter(|it| fingerprints.contains(&it.fingerprint))
+            let Some(mut devices) =
+                self.fetch_verified_devices(user).await?.filter(|it| fingerprints.contains(&it.fingerprint))
             else {
                 continue;
             };
             self.check_and_pin_users(
                 &known,
                 std::slice::from_mut(&mut devices),
-                self.signed_change(user).await?.as_ref(),
+                self.fetch_signed_key_replacement(user).await?.as_ref(),
             )
             .await?;
             match self.compared_key(user).await?.filter(|compared| *compared != devices.fingerprint) {
@@ -358,14 +363,14 @@ impl<P: Platform> Sealer<P> {
 
     /// Returns whether a listed room breaks a rule of the trust file, by being plaintext or by having a forbidden
     /// creator.
-    async fn breaks_rule(&self, room: &Room) -> Result<bool, Error> {
+    async fn breaks_trust_file_rule(&self, room: &Room) -> Result<bool, Error> {
         let (Ok(subject), Ok(id)) = (room.subject.parse(), RoomId::from_bytes(&room.room_id)) else { return Ok(false) };
         let trust = &self.shared.trust;
         if room.policy.is_none_or(|policy| !policy.encrypt) {
             return Ok(trust.requires_encryption(&subject));
         }
         let mut state = SealerState::default();
-        let roster = self.verified_roster(&mut state, id).await?;
+        let roster = self.read_verified_roster(&mut state, id).await?;
         Ok(roster.is_some() && trust.check_rules(&subject, id, roster).is_err())
     }
 

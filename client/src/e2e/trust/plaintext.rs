@@ -13,7 +13,8 @@ use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// Returns the name of the record with the [`Lineage`] of the removed encrypted room that last had `subject`.
+/// Returns the name of the record with the creation time and admins ([`Lineage`]) of the removed encrypted room that
+/// last had `subject`.
 pub(in crate::e2e) fn former_room_record_name(subject: &str) -> String {
     format!("former/{subject}")
 }
@@ -27,12 +28,12 @@ impl<P: Platform> Sealer<P> {
         if encrypted.is_some() || self.former_lineage(subject).await?.is_none() {
             return Ok(false);
         }
-        self.forget_former(subject).await.map(|()| true)
+        self.forget_former_room(subject).await.map(|()| true)
     }
 
     /// Fails if `subject` last belonged to an encrypted room, and neither an admin of that room nor this user has
     /// created the plaintext room `id` in its place.
-    pub(in crate::e2e) async fn check_plaintext(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
+    pub(in crate::e2e) async fn check_plaintext_successor(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
         let Some(mut former) = self.former_lineage(subject).await? else { return Ok(()) };
         former.admins.push(sha256(self.client.identity().user_key.as_bytes()));
 
@@ -59,19 +60,23 @@ impl<P: Platform> Sealer<P> {
         let is_chosen = match creation.created_ms > former.created_ms {
             true => former.admins.contains(&creation.fingerprint),
             // A restore that has lost the encrypted room brings back the one before it.
-            false => {
-                self.client.restore_notices().await?.iter().any(|notice| is_in_lost_period(notice, former.created_ms))
-            }
+            false => self
+                .client
+                .fetch_verified_restore_notices()
+                .await?
+                .iter()
+                .any(|notice| is_in_lost_period(notice, former.created_ms)),
         };
         if !is_chosen {
             let found =
                 format!("that {} created, expected a later one by an admin of the encrypted room", creation.creator);
             return Err(was_encrypted_error(subject, &found));
         }
-        self.forget_former(subject).await
+        self.forget_former_room(subject).await
     }
 
-    /// Returns the [`Lineage`] of the removed encrypted room that last had `subject`, if this device remembers one.
+    /// Returns the creation time and admins of the removed encrypted room that last had `subject`, if this device
+    /// remembers one.
     pub(in crate::e2e) async fn former_lineage(&self, subject: &Subject) -> Result<Option<Lineage>, Error> {
         if !self.store().await?.exists() {
             return Ok(None);
@@ -79,7 +84,7 @@ impl<P: Platform> Sealer<P> {
         self.read(|records| records.get(&former_room_record_name(subject.as_str()))).await
     }
 
-    async fn forget_former(&self, subject: &Subject) -> Result<(), Error> {
+    async fn forget_former_room(&self, subject: &Subject) -> Result<(), Error> {
         self.change(|records| {
             records.remove(&former_room_record_name(subject.as_str()));
             Ok(())

@@ -48,10 +48,10 @@ impl<P: Platform> Sealer<P> {
         let seen = self.read(|records| RosterPins::load(records, room)).await?;
 
         let mut roster = Roster::new(room, self.client.cluster_id());
-        self.fetch_events(room, &mut roster, None).await?;
+        self.fetch_and_apply_events(room, &mut roster, None).await?;
         seen.check_creation(room, &roster)?;
         let members = roster.members().into_iter().map(|(user, _)| user).collect();
-        roster.note_ended(&seen.ended);
+        roster.merge_ended_memberships(&seen.ended);
         let lacks_changes = seen.is_ahead_of(&roster) || !roster.excluded().is_empty();
         Ok(lacks_changes.then(|| RestoredRoster { members, room, anchor: roster.anchor() }))
     }
@@ -61,7 +61,7 @@ impl<P: Platform> Sealer<P> {
     pub async fn accept_restored(&self, roster: &RestoredRoster) -> Result<(), Error> {
         let mut state = self.state.lock().await;
         state.drop_roster(roster.room);
-        self.retire_writer_unless_for(roster.room, None);
+        self.retire_keyring_unless_made_for(roster.room, None);
         self.change(|records| {
             records.put(&anchor_record_name(roster.room), &roster.anchor);
             records.remove(&ended_memberships_record_name(roster.room));
@@ -74,14 +74,14 @@ impl<P: Platform> Sealer<P> {
 
     /// Brings a room's roster in `state` up to date.
     pub(in crate::e2e) async fn read_roster(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
-        self.continue_roster(state, room, None).await
+        self.read_roster_from_page(state, room, None).await
     }
 
     /// Like [`read_roster`](Self::read_roster), with the next page if a node has sent it already.
     ///
     /// A new roster stays out of `state` until it is checked: otherwise a node could plant its first page there by
     /// failing the request for the second.
-    pub(in crate::e2e) async fn continue_roster(
+    pub(in crate::e2e) async fn read_roster_from_page(
         &self,
         state: &mut SealerState,
         room: RoomId,
@@ -91,25 +91,25 @@ impl<P: Platform> Sealer<P> {
             return Ok(());
         }
         if let Some(roster) = state.rosters.get_mut(&room) {
-            self.fetch_events(room, roster, page).await?;
+            self.fetch_and_apply_events(room, roster, page).await?;
             return self.check_roster(state, room, None).await;
         }
         let mut roster = Roster::new(room, self.client.cluster_id());
-        self.fetch_events(room, &mut roster, page).await?;
+        self.fetch_and_apply_events(room, &mut roster, page).await?;
         self.check_roster(state, room, Some(roster)).await
     }
 
     /// Fetches the events that follow `roster`, and applies them. If the cluster was restored meanwhile, reads the
     /// whole roster again, and replaces `roster` only once that has succeeded.
-    pub(in crate::e2e) async fn fetch_events(
+    pub(in crate::e2e) async fn fetch_and_apply_events(
         &self,
         room: RoomId,
         roster: &mut Roster,
         page: Option<ReadRosterResponse>,
     ) -> Result<(), Error> {
-        if !self.fetch_pages(room, roster, page).await? {
+        if !self.fetch_roster_pages(room, roster, page).await? {
             let mut restored = Roster::new(room, self.client.cluster_id());
-            if !self.fetch_pages(room, &mut restored, None).await? {
+            if !self.fetch_roster_pages(room, &mut restored, None).await? {
                 let message = format!("roster of room {room}: the cluster was restored while it was read; try again");
                 return Err(Error::new(ErrorCode::Overloaded, message));
             }
@@ -128,7 +128,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Fetches and applies all remaining pages of a roster, starting with `sent` if given. Returns false if a page
     /// belongs to another history of the cluster.
-    async fn fetch_pages(
+    async fn fetch_roster_pages(
         &self,
         room: RoomId,
         roster: &mut Roster,
@@ -137,7 +137,7 @@ impl<P: Platform> Sealer<P> {
         loop {
             let page = match sent.take() {
                 Some(page) => page,
-                None => self.client.read_roster(room.into(), roster.next_height(), roster.next_bump()).await?,
+                None => self.client.read_roster(room.into(), roster.next_height(), roster.next_bump_epoch()).await?,
             };
             if !roster.is_continued_by(&page) {
                 return Ok(false);
@@ -157,30 +157,30 @@ impl<P: Platform> Sealer<P> {
         room: RoomId,
         new: Option<Roster>,
     ) -> Result<(), Error> {
-        let compared = state.anchors.get(&room).copied();
+        let compared = state.compared_anchors.get(&room).copied();
         let Some(mut roster) = new.or(state.drop_roster(room)) else { return Ok(()) };
         self.shared.trust.check_roster(room, &roster)?;
-        self.check_accepted(room, &roster)?;
+        self.check_accepted_creation(room, &roster)?;
         let mut seen = self.read(|records| RosterPins::load(records, room)).await?;
         let mut read_in = None;
         loop {
-            let trail = self.compare_roster(room, &mut roster, &seen).await?;
+            let trail = self.compare_roster_with_pins(room, &mut roster, &seen).await?;
             let is_released = trail != seen.trail;
-            let found = seen.after(&mut roster, trail, self.client.core.platform.wall_ms());
+            let found = seen.updated_for_roster(&mut roster, trail, self.client.core.platform.wall_ms());
             // An anchor is saved once: a program that has run since before a restore must not bring a lost one back.
             if (found.anchor == compared && found.anchor != seen.anchor && !is_released) || found == seen {
                 break;
             }
             let saved = self.change(|records| found.save_if_unchanged(records, room, &seen)).await?;
-            self.shared.saved_rosters.fetch_add(1, Ordering::Relaxed);
+            self.shared.roster_save_count.fetch_add(1, Ordering::Relaxed);
             if saved == seen {
                 read_in = seen.anchor.map(|_| seen.trail.history()).filter(|history| *history < roster.history());
                 break;
             }
             seen = saved;
         }
-        state.anchors.extend(roster.anchor().map(|anchor| (room, anchor)));
-        self.retire_writer_unless_for(room, Some(&roster));
+        state.compared_anchors.extend(roster.anchor().map(|anchor| (room, anchor)));
+        self.retire_keyring_unless_made_for(room, Some(&roster));
         state.rosters.insert(room, roster);
         if let Some(history) = read_in {
             self.report_cut(room, &state.rosters[&room], history).await;
@@ -188,7 +188,8 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Tells the client's watchers where a restore has cut a room that this device last used in an earlier history.
+    /// Tells the client's watchers from which sequence on a restore has lost a room's entries. `history` is the
+    /// cluster's history number when this device last used the room.
     async fn report_cut(&self, room_id: RoomId, roster: &Roster, history: u64) {
         // The room may have been removed, and the news is no reason to fail the call that has found it.
         let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
@@ -199,12 +200,12 @@ impl<P: Platform> Sealer<P> {
 
     /// Returns whether a signed notice says that a restore has lost a room: it was created after the backup, and this
     /// device has not seen it since the restore.
-    pub(in crate::e2e) async fn is_lost(&self, room: RoomId) -> Result<bool, Error> {
+    pub(in crate::e2e) async fn is_room_lost_in_restore(&self, room: RoomId) -> Result<bool, Error> {
         let seen = self.read(|records| RosterPins::load(records, room)).await?;
         let Some(Lineage { created_ms, .. }) = seen.lineage else { return Ok(false) };
-        let mut notices = self.client.restore_notices().await?;
+        let mut notices = self.client.fetch_verified_restore_notices().await?;
         notices.retain(|notice| is_in_lost_period(notice, created_ms));
-        Ok(seen.trail.release(&notices).is_some_and(|rest| rest.pin().is_none()))
+        Ok(seen.trail.roll_back_for_restores(&notices).is_some_and(|rest| rest.pin().is_none()))
     }
 
     /// Refuses a roster from a backup of the cluster whose creation is not the one that this device has seen.
@@ -213,8 +214,8 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Fails if a roster contradicts the pins in `seen`, or lacks a pinned event whose loss no signed restore notice
-    /// explains. Returns the trail of the anchors that remain valid.
-    async fn compare_roster(
+    /// explains. Returns the recently pinned event hashes (anchors) that remain valid.
+    async fn compare_roster_with_pins(
         &self,
         room: RoomId,
         roster: &mut Roster,
@@ -224,7 +225,7 @@ impl<P: Platform> Sealer<P> {
         if seen.is_ahead_of(roster) {
             // Another program of this device may have read the roster later than this one. Reads are linearizable,
             // so even a lagging node must show the anchor this time.
-            self.fetch_events(room, roster, None).await?;
+            self.fetch_and_apply_events(room, roster, None).await?;
             // The roster was replaced if nodes now name another history.
             self.shared.trust.check_roster(room, roster)?;
             seen.check_creation(room, roster)?;
@@ -233,7 +234,7 @@ impl<P: Platform> Sealer<P> {
             return Ok(seen.trail.clone());
         }
 
-        let rest = seen.trail.release(&self.client.restore_notices().await?);
+        let rest = seen.trail.roll_back_for_restores(&self.client.fetch_verified_restore_notices().await?);
         rest.filter(|rest| rest.pin().is_none_or(|anchor| roster.contains(&anchor))).ok_or_else(|| {
             let subject = roster.subject();
             let message = format!(
@@ -249,14 +250,15 @@ impl<P: Platform> Sealer<P> {
 }
 
 impl SealerState {
-    /// Returns whether a room's roster has an anchor that was not compared with the store yet.
+    /// Returns whether a room's roster has a new anchor (an event that may have taken a right away) that was not
+    /// compared with the key store yet.
     pub(in crate::e2e) fn has_new_anchor(&self, room: RoomId) -> bool {
-        self.rosters.get(&room).and_then(Roster::anchor) != self.anchors.get(&room).copied()
+        self.rosters.get(&room).and_then(Roster::anchor) != self.compared_anchors.get(&room).copied()
     }
 
     pub(in crate::e2e) fn drop_roster(&mut self, room: RoomId) -> Option<Roster> {
         self.reader_checks.remove(&room);
-        self.anchors.remove(&room);
+        self.compared_anchors.remove(&room);
         self.rosters.remove(&room)
     }
 }
@@ -267,7 +269,8 @@ struct RosterPins {
     creation: Option<[u8; 32]>,
     anchor: Option<[u8; 32]>,
     lineage: Option<Lineage>,
-    /// The roster's recent anchors, to which a restore of the cluster can set the pin back.
+    /// The roster's recent anchors (hashes of events that may have taken a right away), to which a restore of the
+    /// cluster can set the pin back.
     trail: PinTrail<[u8; 32]>,
     /// The ids of the memberships that this device has seen end.
     ended: BTreeSet<u64>,
@@ -280,7 +283,7 @@ impl RosterPins {
         Ok(Self {
             creation: hash(creation_record_name(room))?,
             anchor,
-            lineage: lineage(records, room)?,
+            lineage: load_lineage(records, room)?,
             trail: records.get::<PinTrail<_>>(&trail_record_name(room))?.unwrap_or_default().reconciled_with(anchor),
             ended: records.get(&ended_memberships_record_name(room))?.unwrap_or_default(),
         })
@@ -288,14 +291,14 @@ impl RosterPins {
 
     /// Returns the pins to store after `roster` was accepted, given the `trail` of the anchors that remain valid. Also
     /// tells the roster which memberships have ended.
-    fn after(&self, roster: &mut Roster, trail: PinTrail<[u8; 32]>, now_ms: u64) -> Self {
-        let trail = roster.anchor().into_iter().fold(trail, |trail, anchor| trail.learn(anchor, now_ms));
+    fn updated_for_roster(&self, roster: &mut Roster, trail: PinTrail<[u8; 32]>, now_ms: u64) -> Self {
+        let trail = roster.anchor().into_iter().fold(trail, |trail, anchor| trail.push_if_changed(anchor, now_ms));
         Self {
             creation: roster.creation(),
             anchor: roster.anchor(),
             lineage: Some(roster.lineage()),
-            trail: trail.confirm(roster.history()),
-            ended: roster.note_ended(&self.ended),
+            trail: trail.confirm_in_history(roster.history()),
+            ended: roster.merge_ended_memberships(&self.ended),
         }
     }
 
@@ -339,7 +342,7 @@ impl RosterPins {
 
 /// Pins the roster of a room that this device has created. If another program of the device has pinned the room
 /// already, only checks that the creation is the same.
-pub(in crate::e2e) fn save_created<P: Platform>(
+pub(in crate::e2e) fn pin_created_roster<P: Platform>(
     records: &mut Records<'_, P>,
     room: RoomId,
     roster: &mut Roster,
@@ -349,36 +352,40 @@ pub(in crate::e2e) fn save_created<P: Platform>(
     if seen.creation.is_some() {
         return seen.check_creation(room, roster);
     }
-    seen.after(roster, seen.trail.clone(), now_ms).save_if_unchanged(records, room, &seen).map(drop)
+    seen.updated_for_roster(roster, seen.trail.clone(), now_ms).save_if_unchanged(records, room, &seen).map(drop)
 }
 
 /// Adds the memberships that have ended in a roster to those in the store.
-pub(in crate::e2e) fn save_ended<P: Platform>(
+pub(in crate::e2e) fn save_ended_memberships<P: Platform>(
     records: &mut Records<'_, P>,
     room: RoomId,
     roster: &mut Roster,
 ) -> Result<(), Error> {
-    let ended = roster.note_ended(&RosterPins::load(records, room)?.ended);
+    let ended = roster.merge_ended_memberships(&RosterPins::load(records, room)?.ended);
     records.put(&ended_memberships_record_name(room), &ended);
     Ok(())
 }
 
 /// Removes the pins of a removed room's roster. Its ended memberships stay, because a restore may bring the room back.
-pub(in crate::e2e) fn forget<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
+pub(in crate::e2e) fn remove_roster_pins<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
     records.remove(&creation_record_name(room));
     records.remove(&anchor_record_name(room));
     records.remove(&lineage_record_name(room));
     records.remove(&trail_record_name(room));
 }
 
-/// The newest anchor that this device has seen in a room's roster.
-pub(in crate::e2e) fn anchor<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<[u8; 32]>, Error> {
+/// Loads a room's pinned anchor: the hash of the newest roster event that this device has seen and that may have taken
+/// a right away.
+pub(in crate::e2e) fn load_anchor<P: Platform>(
+    records: &Records<'_, P>,
+    room: RoomId,
+) -> Result<Option<[u8; 32]>, Error> {
     records.get::<Option<[u8; 32]>>(&anchor_record_name(room)).map(Option::flatten)
 }
 
 /// Returns whether the key store pins a change that `roster` lacks, or the removal of a member who is still a reader in
 /// `roster`.
-pub(in crate::e2e) fn is_outdated<P: Platform>(
+pub(in crate::e2e) fn is_roster_behind_pins<P: Platform>(
     records: &Records<'_, P>,
     room: RoomId,
     roster: &Roster,
@@ -389,7 +396,7 @@ pub(in crate::e2e) fn is_outdated<P: Platform>(
 
 /// Returns a room's pin from the key store in the form of a trust file, or `None` if its creation or anchor is not
 /// stored.
-pub(in crate::e2e) fn pin_of<P: Platform>(
+pub(in crate::e2e) fn load_room_pin<P: Platform>(
     records: &Records<'_, P>,
     subject: &str,
     room: RoomId,
@@ -401,8 +408,11 @@ pub(in crate::e2e) fn pin_of<P: Platform>(
     Ok(Some(PinnedRoom::new(subject, room, (creation, anchor), lineage.unwrap_or_default())))
 }
 
-/// Loads the [`Lineage`] of a room as this device last saw it.
-pub(in crate::e2e) fn lineage<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<Lineage>, Error> {
+/// Loads a room's creation time and admins, as this device last saw them.
+pub(in crate::e2e) fn load_lineage<P: Platform>(
+    records: &Records<'_, P>,
+    room: RoomId,
+) -> Result<Option<Lineage>, Error> {
     records.get::<Option<Lineage>>(&lineage_record_name(room)).map(Option::flatten)
 }
 
@@ -415,12 +425,13 @@ fn creation_record_name(room: RoomId) -> String {
     format!("creation/{room}")
 }
 
-/// Returns the name of the record with the newest anchor that this device has seen in a room's roster.
+/// Returns the name of the record with a room's pinned anchor: the hash of the newest roster event that may have taken
+/// a right away.
 fn anchor_record_name(room: RoomId) -> String {
     format!("anchor/{room}")
 }
 
-/// Returns the name of the record with the [`PinTrail`] of a room's anchors.
+/// Returns the name of the record with the recent values of a room's roster pin (its [`PinTrail`]).
 fn trail_record_name(room: RoomId) -> String {
     format!("anchors/{room}")
 }

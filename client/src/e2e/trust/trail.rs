@@ -26,7 +26,8 @@ struct TrailEntry<T> {
     /// The time at which this device learnt the value, in milliseconds since the Unix epoch. It is 0 if an older
     /// release of the SDK saved the value.
     learnt_ms: u64,
-    /// The newest history of the cluster in which the nodes have shown this value.
+    /// The newest history number under which the nodes have shown this value. Each restore of the cluster begins a new
+    /// history.
     history: u64,
 }
 
@@ -49,7 +50,8 @@ impl<T: Copy + PartialEq> PinTrail<T> {
         self.0.last().map(|step| step.pin)
     }
 
-    /// The newest history in which nodes have shown the pin.
+    /// Returns the newest history number under which the nodes have shown the pin. Each restore of the cluster begins a
+    /// new history.
     pub fn history(&self) -> u64 {
         self.0.last().map_or(0, |step| step.history)
     }
@@ -64,7 +66,7 @@ impl<T: Copy + PartialEq> PinTrail<T> {
     }
 
     /// Appends a new value of the pin, unless it equals the current one.
-    pub fn learn(mut self, pin: T, now_ms: u64) -> Self {
+    pub fn push_if_changed(mut self, pin: T, now_ms: u64) -> Self {
         if self.pin() != Some(pin) {
             self.0.push(TrailEntry { pin, learnt_ms: now_ms, history: self.history() });
         }
@@ -76,7 +78,7 @@ impl<T: Copy + PartialEq> PinTrail<T> {
 
     /// Records that the nodes have shown the current value in this `history` of the cluster. The notice of the restore
     /// that began that history then no longer discards the value.
-    pub fn confirm(mut self, history: u64) -> Self {
+    pub fn confirm_in_history(mut self, history: u64) -> Self {
         if let Some(newest) = self.0.last_mut() {
             newest.history = newest.history.max(history);
         }
@@ -85,7 +87,7 @@ impl<T: Copy + PartialEq> PinTrail<T> {
 
     /// Returns the trail without the newest values that were lost in the restores of the verified `notices`. Returns
     /// `None` if the current value stays valid.
-    pub fn release(&self, notices: &[RestoreNotice]) -> Option<Self> {
+    pub fn roll_back_for_restores(&self, notices: &[RestoreNotice]) -> Option<Self> {
         let is_released = |step: &&TrailEntry<T>| {
             notices.iter().any(|notice| step.history < notice.history && is_in_lost_period(notice, step.learnt_ms))
         };
@@ -106,12 +108,12 @@ mod tests {
     }
 
     fn learnt_at(hours: &[u64]) -> PinTrail<u64> {
-        hours.iter().fold(PinTrail::default(), |trail, hour| trail.learn(*hour, hour * HOUR))
+        hours.iter().fold(PinTrail::default(), |trail, hour| trail.push_if_changed(*hour, hour * HOUR))
     }
 
     #[test]
     fn a_notice_releases_only_the_pins_of_its_period() {
-        let released = |hours| learnt_at(hours).release(&notices()).map(|trail| trail.pin());
+        let released = |hours| learnt_at(hours).roll_back_for_restores(&notices()).map(|trail| trail.pin());
         assert_eq!(released(&[1, 5, 12, 15]), Some(Some(5)));
         assert_eq!(released(&[12]), Some(None));
         assert_eq!(released(&[5]), None, "it is in the backup");
@@ -121,13 +123,17 @@ mod tests {
 
     #[test]
     fn a_pin_that_has_outlived_the_restore_stays() {
-        let confirmed = learnt_at(&[12]).confirm(20 * HOUR);
-        assert_eq!(confirmed.release(&notices()), None);
-        assert_eq!(confirmed.learn(99, 20 * HOUR + 1).release(&notices()), None, "also within the clocks' tolerance");
+        let confirmed = learnt_at(&[12]).confirm_in_history(20 * HOUR);
+        assert_eq!(confirmed.roll_back_for_restores(&notices()), None);
+        assert_eq!(
+            confirmed.push_if_changed(99, 20 * HOUR + 1).roll_back_for_restores(&notices()),
+            None,
+            "also within the clocks' tolerance"
+        );
     }
 
     #[test]
     fn a_pin_of_an_earlier_release_stays() {
-        assert_eq!(learnt_at(&[12]).reconciled_with(Some(13)).release(&notices()), None);
+        assert_eq!(learnt_at(&[12]).reconciled_with(Some(13)).roll_back_for_restores(&notices()), None);
     }
 }

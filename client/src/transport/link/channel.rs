@@ -1,5 +1,5 @@
-//! The gRPC channel of a call that has a [`CallWatchdog`]. It asks the node for progress frames, reports all traffic to the
-//! watch, and hides the progress frames from the gRPC library.
+//! The gRPC channel of a call that has a [`CallWatchdog`]. It asks the node for progress frames, reports all traffic to
+//! the watchdog, and hides the progress frames from the gRPC library.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -18,7 +18,7 @@ use super::frames::FrameFilter;
 use crate::transport::platform::Channel;
 
 impl CallWatchdog {
-    /// Returns a gRPC channel that reports its traffic to this watch. Several calls may use it one after another.
+    /// Returns a gRPC channel that reports its traffic to this watchdog. Several calls may use it one after another.
     pub fn channel(&self) -> Channel {
         let watch = self.clone();
         Channel::new(tower::service_fn(move |request| call(watch.clone(), request)))
@@ -29,7 +29,7 @@ async fn call(watch: CallWatchdog, mut request: Request<Body>) -> Result<Respons
     request.headers_mut().insert(HEADER, HeaderValue::from_static(ON));
     let meter = watch.link.meter.clone();
     let note_sent = move |frame: Frame<Bytes>| {
-        meter.note_size(frame.data_ref().map_or(0, Bytes::len));
+        meter.note_frame_size(frame.data_ref().map_or(0, Bytes::len));
         frame
     };
     let request = request.map(|body| Body::new(body.map_frame(note_sent)));
@@ -74,7 +74,7 @@ impl http_body::Body for WatchedBody {
                 return Poll::Ready(Some(Ok(Frame::data(bytes))));
             }
             let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)?) else { return Poll::Ready(None) };
-            self.watch.note_heard();
+            self.watch.note_bytes_received();
             match frame.into_data() {
                 Ok(bytes) => self.filter.push(bytes),
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),

@@ -24,7 +24,7 @@ pub(crate) const LONG_ROUND_TRIP: Duration = Duration::from_millis(15);
 /// slow node, and not a distant one.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(600);
 /// The number of round trips that a timeout allows for: TCP, TLS, the call, and two for a retransmission.
-const ROUND_TRIPS_ALLOWED: u32 = 5;
+const ROUND_TRIPS_PER_TIMEOUT: u32 = 5;
 /// A frame of at least this size counts as bulk data, behind which other calls may queue. It is half a default HTTP/2
 /// frame.
 const BULK_FRAME_BYTES_MIN: usize = 8 << 10;
@@ -44,8 +44,8 @@ pub(crate) struct Link {
 struct LinkMeter {
     clock: Box<dyn Fn() -> Duration + Send + Sync>,
     /// Counts the calls that wait for their response headers: each holds a clone of this `Arc`.
-    unanswered: Arc<()>,
-    readings: Mutex<LinkMeasurements>,
+    unanswered_calls: Arc<()>,
+    measurements: Mutex<LinkMeasurements>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -68,15 +68,15 @@ impl LinkMeter {
     }
 
     fn begin_call(&self) -> Arc<()> {
-        if Arc::strong_count(&self.unanswered) > REQUESTS_PER_CONNECTION_MAX {
-            self.readings.lock().congested_at = Some(self.now());
+        if Arc::strong_count(&self.unanswered_calls) > REQUESTS_PER_CONNECTION_MAX {
+            self.measurements.lock().congested_at = Some(self.now());
         }
-        self.unanswered.clone()
+        self.unanswered_calls.clone()
     }
 
-    fn note_size(&self, frame_bytes: usize) {
+    fn note_frame_size(&self, frame_bytes: usize) {
         if frame_bytes >= BULK_FRAME_BYTES_MIN {
-            self.readings.lock().congested_at = Some(self.now());
+            self.measurements.lock().congested_at = Some(self.now());
         }
     }
 }
@@ -87,55 +87,55 @@ impl Link {
         let channel = erase_channel_type(platform.channel(address), label);
         let platform = platform.clone();
         let clock = Box::new(move || platform.now());
-        let readings = Mutex::new(LinkMeasurements { assumed_round_trip, ..LinkMeasurements::default() });
-        let meter = LinkMeter { clock, unanswered: Arc::default(), readings };
+        let measurements = Mutex::new(LinkMeasurements { assumed_round_trip, ..LinkMeasurements::default() });
+        let meter = LinkMeter { clock, unanswered_calls: Arc::default(), measurements };
         Self { channel, meter: Arc::new(meter) }
     }
 
-    fn readings(&self) -> LinkMeasurements {
-        *self.meter.readings.lock()
+    fn measurements(&self) -> LinkMeasurements {
+        *self.meter.measurements.lock()
     }
 
     /// Returns a new [`CallWatchdog`] for one call on this connection.
     pub fn watch(&self) -> CallWatchdog {
-        let call = CallProgress { data_at: self.meter.now(), heard_at: None, download: None };
+        let call = CallProgress { last_data_at: self.meter.now(), heard_at: None, partial_download: None };
         CallWatchdog { link: self.clone(), call: Arc::new(Mutex::new(call)) }
     }
 
     pub fn round_trip(&self) -> Duration {
-        let readings = self.readings();
-        readings.round_trip.unwrap_or(readings.assumed_round_trip)
+        let measurements = self.measurements();
+        measurements.round_trip.unwrap_or(measurements.assumed_round_trip)
     }
 
     pub fn assume_round_trip(&self, round_trip: Duration) {
-        self.meter.readings.lock().assumed_round_trip = round_trip;
+        self.meter.measurements.lock().assumed_round_trip = round_trip;
     }
 
     /// Returns the measured download rate in bytes per second, or `None` until a large message has arrived.
     pub fn download_rate(&self) -> Option<f64> {
-        self.readings().download_rate
+        self.measurements().download_rate
     }
 
     /// Returns whether the node sends progress frames, according to its last response.
     pub fn reports_progress(&self) -> bool {
-        self.readings().reports_progress
+        self.measurements().reports_progress
     }
 
     /// Returns whether the node has answered on this connection before, but has sent nothing for at least `time`.
     pub fn has_fallen_silent(&self, time: Duration) -> bool {
-        self.readings().heard_at.is_some_and(|at| at + time <= self.meter.now())
+        self.measurements().heard_at.is_some_and(|at| at + time <= self.meter.now())
     }
 
     /// Extends a timeout for a distant node. Returns half of `limit` for the node's work plus several round trips, and
     /// at least `limit`.
     pub fn scale_timeout(&self, limit: Duration) -> Duration {
-        limit.max(limit / 2 + ROUND_TRIPS_ALLOWED * self.round_trip())
+        limit.max(limit / 2 + ROUND_TRIPS_PER_TIMEOUT * self.round_trip())
     }
 
     /// Returns the time at which a call times out, if it was last heard from at `since` and may be silent for `limit`.
     fn silent_at(&self, since: Duration, limit: Duration) -> Duration {
         // Other calls count only while this one may be queued behind them: a proxy may send them to other nodes.
-        let LinkMeasurements { heard_at, congested_at, .. } = self.readings();
+        let LinkMeasurements { heard_at, congested_at, .. } = self.measurements();
         let queued_until = congested_at.map(|at| at.min(since) + QUEUE_TIME_MAX);
         let others = heard_at.min(queued_until).unwrap_or_default();
         since.max(others).saturating_add(self.scale_timeout(limit))
@@ -154,9 +154,9 @@ struct CallProgress {
     /// The time at which the call last received any bytes, including progress frames.
     heard_at: Option<Duration>,
     /// The time at which the call last received bytes of a real message, or else the start of the call.
-    data_at: Duration,
+    last_data_at: Duration,
     /// While a message is partly received: the time of its first frame, and the number of bytes received since.
-    download: Option<(Duration, usize)>,
+    partial_download: Option<(Duration, usize)>,
 }
 
 impl CallWatchdog {
@@ -166,7 +166,7 @@ impl CallWatchdog {
 
     /// Resets the start of the call to now, so that the time of a preceding sign-in does not count as silence.
     pub fn restart(&self) {
-        self.call.lock().data_at = self.link.meter.now();
+        self.call.lock().last_data_at = self.link.meter.now();
     }
 
     /// Returns the time at which the call last received any bytes, including progress frames.
@@ -176,7 +176,7 @@ impl CallWatchdog {
 
     /// Returns whether a message has begun to arrive and is not complete yet.
     pub fn is_downloading(&self) -> bool {
-        self.call.lock().download.is_some()
+        self.call.lock().partial_download.is_some()
     }
 
     /// Returns the time at which a wait that began at `begun` times out, if nothing more arrives for `limit`.
@@ -184,10 +184,11 @@ impl CallWatchdog {
         self.link.silent_at(begun.max(self.heard_at().unwrap_or_default()), limit)
     }
 
-    /// Like [`silent_at`](Self::silent_at), but progress frames do not count.
+    /// Returns the time at which a wait that began at `begun` times out, if no bytes of a real message arrive for
+    /// `limit`. Progress frames do not count.
     pub fn no_data_at(&self, begun: Duration, limit: Duration) -> Duration {
-        let data_at = self.call.lock().data_at;
-        self.link.silent_at(begun.max(data_at), limit)
+        let last_data_at = self.call.lock().last_data_at;
+        self.link.silent_at(begun.max(last_data_at), limit)
     }
 
     /// Returns the deadline of an attempt that began at `begun`. That is `deadline`, extended while the attempt
@@ -197,7 +198,7 @@ impl CallWatchdog {
     /// progress only once the attempt has lasted for `limit`, so an earlier deadline is not extended.
     pub fn extended_deadline(&self, deadline: Duration, begun: Duration, limit: Duration) -> Duration {
         let is_heard = self.heard_at().is_some_and(|at| at > begun);
-        let is_queued = self.link.readings().congested_at.is_some_and(|at| at > begun);
+        let is_queued = self.link.measurements().congested_at.is_some_and(|at| at > begun);
         let is_alive = (is_heard || is_queued) && deadline.saturating_sub(begun) >= limit;
         if is_alive { deadline.max(self.silent_at(begun, limit).min(begun + CALL_DURATION_MAX)) } else { deadline }
     }
@@ -213,34 +214,34 @@ impl CallWatchdog {
         run_until_deadline(platform, || self.silent_at(begun, limit), future).await
     }
 
-    fn note_heard(&self) {
+    fn note_bytes_received(&self) {
         let now = Some(self.link.meter.now());
         self.call.lock().heard_at = now;
-        self.link.meter.readings.lock().heard_at = now;
+        self.link.meter.measurements.lock().heard_at = now;
     }
 
     /// Records that response headers have arrived. `sent_at` is the time of the request, or `None` if the headers'
     /// delay is no measure of the round trip.
     fn note_headers(&self, sent_at: Option<Duration>, reports_progress: bool) {
-        self.note_heard();
-        let mut readings = self.link.meter.readings.lock();
-        readings.reports_progress = reports_progress;
+        self.note_bytes_received();
+        let mut measurements = self.link.meter.measurements.lock();
+        measurements.reports_progress = reports_progress;
         if let Some(sent_at) = sent_at {
             let sample = self.link.meter.now().saturating_sub(sent_at);
-            readings.round_trip = Some(sample.min(readings.round_trip.unwrap_or(ROUND_TRIP_MAX)));
+            measurements.round_trip = Some(sample.min(measurements.round_trip.unwrap_or(ROUND_TRIP_MAX)));
         }
     }
 
     fn note_data(&self, bytes: usize, is_mid_message: bool) {
         let meter = &self.link.meter;
-        meter.note_size(bytes);
+        meter.note_frame_size(bytes);
         let now = meter.now();
         let mut call = self.call.lock();
-        let (begun, total) = call.download.map_or((now, 0), |(begun, total)| (begun, total + bytes));
-        call.data_at = now;
-        call.download = is_mid_message.then_some((begun, total));
+        let (begun, total) = call.partial_download.map_or((now, 0), |(begun, total)| (begun, total + bytes));
+        call.last_data_at = now;
+        call.partial_download = is_mid_message.then_some((begun, total));
         if total >= RATE_SAMPLE_BYTES {
-            meter.readings.lock().download_rate = Some(total as f64 / now.saturating_sub(begun).as_secs_f64());
+            meter.measurements.lock().download_rate = Some(total as f64 / now.saturating_sub(begun).as_secs_f64());
         }
     }
 }
